@@ -29,7 +29,7 @@ fn main() -> Result<()> {
         state_dir,
         ..Default::default()
     };
-    let ctx = settings.build_context(netpipe::ops::StoreAccess::Claim, Interrupt::default())?;
+    let ctx = settings.build_context(netpipe::ops::StoreAccessMode::Claim, Interrupt::default())?;
     let namespaces = (0..count.div_ceil(EACH))
         .map(|_| without_ipv6())
         .collect::<Result<Vec<_>>>()?;

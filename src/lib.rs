@@ -8,7 +8,7 @@ pub mod cli;
 
 pub use netpipe_agent as agent;
 pub use netpipe_base::{self as error, Error, Result};
-pub use netpipe_console::telemetry;
+pub use netpipe_console::logging;
 pub use netpipe_containers as containers;
 pub use netpipe_engines as engines;
 pub use netpipe_exec as exec;
@@ -30,8 +30,8 @@ pub use netpipe_topology as topology;
 /// The operations on this host.
 pub mod ops {
     pub use netpipe_attach as attachment;
-    pub use netpipe_context::{self as context, Context, StoreAccess, hints, records, targets};
+    pub use netpipe_context::{self as context, Context, StoreAccessMode, hints, records, targets};
     pub use netpipe_dns as dns;
-    pub use netpipe_host::{self as host, address, firewall, setup};
+    pub use netpipe_host::{self as host, address, firewall_check, setup};
     pub use netpipe_tenants::{self as router, compose, ipam};
 }

@@ -8,16 +8,16 @@ use super::{RunCommand, metrics};
 use netpipe_agent::dns::{self, DnsLaunchConfig, DnsMode};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::output::Output;
-use netpipe_console::{GlobalOptions, telemetry};
+use netpipe_console::{GlobalOptions, logging};
 use netpipe_context::agent::{AgentEvent, follow_events};
 use netpipe_context::pause::{self, AgentPause};
-use netpipe_context::{Context, HostSettings, StoreAccess};
+use netpipe_context::{Context, HostSettings, StoreAccessMode};
 use netpipe_engines::docker::server;
 use netpipe_host::dns::fallback::FallbackDnsBlocker;
 use netpipe_reconcile::ObjectKind;
 use netpipe_spec::{escape_truncated, find_similar_name};
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{clock, inherited};
+use netpipe_sys::{clock, fd_store};
 
 /// Run the background service that keeps this host's networks working
 ///
@@ -104,7 +104,7 @@ impl AgentCommand {
                 resume_repairs(global, out, thing.as_deref())
             }
             None => {
-                let out = &init_logging(self.log_format, global);
+                let out = &init_logging_and_tune_malloc(self.log_format, global);
                 let settings = self
                     .start_background_services(global, out)
                     .inspect_err(server::fail_waiting_requests)?;
@@ -121,11 +121,11 @@ impl AgentCommand {
                 // It ends without a signal when the settings have changed.
                 match interrupt
                     .restore_default_handlers()
-                    .inspect_err(|_| dns::stop_server_if_in_container(&state_dir))
+                    .inspect_err(|_| dns::stop_server_if_agent_in_container(&state_dir))
                 {
-                    Ok(()) => Err(inherited::reexec_with_stored_fds()),
+                    Ok(()) => Err(fd_store::reexec_with_stored_fds()),
                     #[cfg(feature = "cluster")]
-                    Err(_) => netpipe_fabric::process::stop(&state_dir),
+                    Err(_) => netpipe_fabric::controller_process::stop(&state_dir),
                     #[cfg(not(feature = "cluster"))]
                     Err(_) => Ok(()),
                 }
@@ -143,7 +143,11 @@ impl AgentCommand {
         let mut settings = global.load_settings()?;
         #[cfg(feature = "cluster")]
         if let Some(socket) = &self.kv_proxy {
-            netpipe_agent::proxy::start(settings.remote.clone(), socket, out.is_json())?;
+            netpipe_agent::kv_proxy::spawn_and_supervise(
+                settings.remote.clone(),
+                socket,
+                out.is_json(),
+            )?;
         }
         settings.start_cache()?;
         self.metrics.start_server_if_requested(&settings)?;
@@ -154,14 +158,14 @@ impl AgentCommand {
     }
 }
 
-fn init_logging(format: Option<LogFormat>, global: &GlobalOptions) -> Output {
+fn init_logging_and_tune_malloc(format: Option<LogFormat>, global: &GlobalOptions) -> Output {
     netpipe_sys::heap::tune_malloc_for_low_memory();
     let is_read = format.map_or_else(|| !Output::is_terminal(), |it| it == LogFormat::Json);
     let out = Output::new(global.json || is_read);
     if out.is_json() {
-        telemetry::init_json_log("warn", Output::print_json_log_line);
+        logging::init_json_log("warn", Output::print_json_log_line);
     } else {
-        telemetry::init_server_log("warn", Output::print_json_log_line);
+        logging::init_server_log("warn", Output::print_json_log_line);
     }
     out
 }
@@ -179,7 +183,7 @@ pub struct DnsServerCommand {
 
 impl DnsServerCommand {
     pub fn run(self, global: &GlobalOptions) -> Result<()> {
-        init_logging(self.log_format, global);
+        init_logging_and_tune_malloc(self.log_format, global);
         netpipe_sys::process::mark_long_running();
         let served = global.load_settings().and_then(|settings| {
             let identity = serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
@@ -215,7 +219,7 @@ fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
         out.print_field("engine", format!("{} {state}", engine.display()));
     }
     for pause in &status.paused {
-        out.print_field("paused", format_pause(pause));
+        out.print_field("paused", format_repair_pause(pause));
     }
     for (word, all) in [("problem", &status.problems), ("warning", &status.warnings)] {
         for one in all {
@@ -229,7 +233,7 @@ fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
     Ok(())
 }
 
-fn format_pause(pause: &AgentPause) -> String {
+fn format_repair_pause(pause: &AgentPause) -> String {
     let name = pause
         .name
         .as_deref()
@@ -248,7 +252,7 @@ fn resolve_object_name(ctx: &Context, thing: &str) -> Result<String> {
         names.extend(
             objects
                 .iter()
-                .flat_map(|one| netpipe_reconcile::list_object_names(ctx, &**one)),
+                .flat_map(|one| netpipe_reconcile::list_names_referring_to_object(ctx, &**one)),
         );
     }
     let as_target = || {
@@ -273,7 +277,7 @@ fn resolve_object_name(ctx: &Context, thing: &str) -> Result<String> {
 }
 
 fn open_read_only_context(global: &GlobalOptions) -> Result<Context> {
-    global.build_context(StoreAccess::Report, Interrupt::default())
+    global.build_context(StoreAccessMode::Report, Interrupt::default())
 }
 
 fn pause_repairs(
@@ -295,7 +299,7 @@ fn pause_repairs(
         },
     )?;
     out.print_json(&pause);
-    out.print_line(&format!("paused: {}", format_pause(&pause)));
+    out.print_line(&format!("paused: {}", format_repair_pause(&pause)));
     Ok(())
 }
 
@@ -326,7 +330,7 @@ fn resume_repairs(global: &GlobalOptions, out: &Output, thing: Option<&str>) -> 
         out.print_line("no such pause");
     }
     for pause in &left {
-        out.print_line(&format!("still paused: {}", format_pause(pause)));
+        out.print_line(&format!("still paused: {}", format_repair_pause(pause)));
     }
     Ok(())
 }
@@ -366,10 +370,10 @@ fn print_event(event: &AgentEvent, before: &str, out: &Output) {
 Examples:
   netpipe events
   netpipe events --json | jq 'select(.event == \"failed\")'")]
-pub struct EventsCommand {}
+pub struct FollowEventsCommand {}
 
-impl RunCommand for EventsCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+impl RunCommand for FollowEventsCommand {
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         follow_events(&ctx.state_dir, &|event| {

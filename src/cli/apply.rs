@@ -3,13 +3,13 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::topology::TopologyFileArgs;
+use super::topology_file::TopologyApplyArgs;
 use super::{RunCommand, attach, plan};
-use netpipe_attach::dhcp::hold;
+use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, StatusColour};
-use netpipe_context::{Context, StoreAccess};
-use netpipe_engines::docker::kept;
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_engines::docker::mirrored_network;
 use netpipe_topology::apply::{
     self, ApplyReport, ChangeAction, ChangeResult, ResourceChange, ResourceKind,
 };
@@ -55,15 +55,15 @@ Examples:
   netpipe export | netpipe apply -f -")]
 pub struct ApplyCommand {
     #[command(flatten)]
-    file: TopologyFileArgs,
+    file: TopologyApplyArgs,
     /// Print the changes, as `netpipe plan` does, without applying them
     #[arg(long)]
     dry_run: bool,
 }
 
 impl RunCommand for ApplyCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(self.dry_run)
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -84,13 +84,13 @@ impl RunCommand for ApplyCommand {
                 change.sort == ResourceKind::Network && matches!(fate, ChangeResult::Done);
             change.name.parse().ok().filter(|_| is_done)
         });
-        kept::sync_changed_networks(ctx, &networks.collect::<Vec<_>>());
-        print_report(&report, out);
+        mirrored_network::sync_changed_networks(ctx, &networks.collect::<Vec<_>>());
+        print_apply_report(&report, out);
         let attached = report.changes.iter().filter_map(|(_, fate)| match fate {
             ChangeResult::Attached(outcome) => Some(&outcome.record),
             _ => None,
         });
-        hold::warn_if_leases_will_expire(ctx, attached);
+        renewer_process::warn_if_leases_will_expire(ctx, attached);
         hooks::disown_objects(
             ctx,
             &HostObjectRequest::list_objects_of_file(topology.topology()),
@@ -99,7 +99,7 @@ impl RunCommand for ApplyCommand {
     }
 }
 
-fn print_report(report: &ApplyReport, out: &Output) {
+fn print_apply_report(report: &ApplyReport, out: &Output) {
     let views: Vec<_> = report.changes.iter().map(change_to_json).collect();
     let count = |action: ChangeAction| {
         let done = |(change, fate): &&(ResourceChange, ChangeResult)| {
@@ -154,7 +154,7 @@ fn change_to_json((change, fate): &(ResourceChange, ChangeResult)) -> Value {
     match fate {
         ChangeResult::Failed(error) => view["error"] = error.to_string().into(),
         ChangeResult::Attached(outcome) => {
-            view["attachment"] = json!(attach::Report::from(&**outcome));
+            view["attachment"] = json!(attach::AttachOutcomeView::from(&**outcome));
         }
         _ => {}
     }

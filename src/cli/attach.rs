@@ -5,22 +5,22 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::view::{AttachmentView, define_json_view};
-use super::{RunCommand, dhcp, exact, typed};
+use super::output_view::{AttachmentView, define_json_view};
+use super::{RunCommand, attach_argv, dhcp, exact_output};
 use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome};
 use netpipe_attach::check;
-use netpipe_attach::dhcp::hold as renewer_process;
+use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::seconds_parser;
-use netpipe_context::{Context, RequestOrigin, StoreAccess};
-use netpipe_registry::hooks::{AttachHook, HookRequest, HookTarget};
+use netpipe_context::{Context, RequestOrigin, StoreAccessMode};
+use netpipe_registry::compose_hooks::{AttachHook, HookRequest, HookTarget};
 use netpipe_registry::lease::LeaseKind;
 use netpipe_spec::{
     AttachLinkArgs, AttachRequest, LinkKind, ServiceName, Target, TargetArg, comma_list_or_dash,
 };
 use netpipe_topology::apply::ExactRequest;
-use netpipe_topology::hooks::HookOutcome;
+use netpipe_topology::hooks::AttachOrShapeOutcome;
 
 /// How long `--wait` waits without a number, in seconds.
 const DEFAULT_WAIT_SECS: &str = "60";
@@ -124,7 +124,7 @@ pub struct AttachCommand {
 }
 
 define_json_view! {
-    pub Report of outcome: AttachOutcome {
+    pub AttachOutcomeView of outcome: AttachOutcome {
         change: AttachChangeKind = outcome.change,
         #[serde(flatten)]
         attachment: AttachmentView<'a> = (&outcome.record).into(),
@@ -133,8 +133,8 @@ define_json_view! {
 }
 
 impl RunCommand for AttachCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(self.dry_run)
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -144,16 +144,16 @@ impl RunCommand for AttachCommand {
         let is_exact = self.exact;
         self.validate_hold_option()?;
         let request = self.into_request(ctx)?;
-        let ctx = &ctx.for_origin(RequestOrigin::Typed(typed::scan_process_args));
+        let ctx = &ctx.for_origin(RequestOrigin::Typed(attach_argv::scan_own_command_line));
 
         if dry_run && is_exact {
             let object = ExactRequest::for_attachment(ctx, request, wait)?;
-            return exact::print_dry_run(ctx, &object, out);
+            return exact_output::print_dry_run(ctx, &object, out);
         }
         if dry_run {
             let commands = attach::dry_run_attach(ctx, &request, wait)?;
             netpipe_attach::publish::dry_run_port_checks(ctx, &request)?;
-            warn_of_unshown_changes(ctx, &request);
+            warn_of_changes_dry_run_omits(ctx, &request);
             return out.print_dry_run_commands(Ok(commands));
         }
 
@@ -161,12 +161,12 @@ impl RunCommand for AttachCommand {
             apply_exact_attachment(ctx, ExactRequest::for_attachment(ctx, request, wait)?, out)?
         } else {
             let outcome = attach::attach_target(ctx, &request, wait)?;
-            out.print_json(&Report::from(&outcome));
+            out.print_json(&AttachOutcomeView::from(&outcome));
             print_outcome(&outcome, out);
             outcome
         };
 
-        start_renewer_or_warn(ctx, &outcome, hold, out)
+        start_dhcp_renewer_if_asked(ctx, &outcome, hold, out)
     }
 }
 
@@ -214,14 +214,14 @@ impl AttachCommand {
     pub fn print_hook_and_renew_leases(
         &self,
         ctx: &Context,
-        effects: &[HookOutcome],
+        effects: &[AttachOrShapeOutcome],
         out: &Output,
     ) -> Result<()> {
         for effect in effects {
-            if let HookOutcome::Attached(outcome) = effect {
-                out.print_json(&Report::from(&**outcome));
+            if let AttachOrShapeOutcome::Attached(outcome) = effect {
+                out.print_json(&AttachOutcomeView::from(&**outcome));
                 print_outcome(outcome, out);
-                start_renewer_or_warn(ctx, outcome, self.hold, out)?;
+                start_dhcp_renewer_if_asked(ctx, outcome, self.hold, out)?;
             }
         }
         Ok(())
@@ -256,7 +256,7 @@ impl AttachCommand {
     }
 }
 
-fn start_renewer_or_warn(
+fn start_dhcp_renewer_if_asked(
     ctx: &Context,
     outcome: &AttachOutcome,
     hold: Option<dhcp::RenewerProcessMode>,
@@ -270,7 +270,7 @@ fn start_renewer_or_warn(
             if outcome.may_have_stale_renewer() {
                 renewer_process::wait_for_exit(ctx, &outcome.record.owner)?;
             }
-            dhcp::start_lease_renewer(ctx, out, &outcome.record.owner, manner)
+            dhcp::run_or_spawn_lease_renewer(ctx, out, &outcome.record.owner, manner)
         }
         None => {
             renewer_process::warn_if_leases_will_expire(ctx, [&outcome.record]);
@@ -295,11 +295,11 @@ fn apply_exact_attachment(
         outcome.change = AttachChangeKind::Updated;
     }
 
-    let mut view = json!(Report::from(&outcome));
+    let mut view = json!(AttachOutcomeView::from(&outcome));
     view["changes"] = json!(result.differences);
     out.print_json(&view);
     print_outcome(&outcome, out);
-    exact::print_differences(&result.differences, out);
+    exact_output::print_corrected_differences(&result.differences, out);
     Ok(outcome)
 }
 
@@ -344,7 +344,7 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &Output) {
 }
 
 /// A dry run has no commands for a repair, access lists or services, so its silence must not pass for "unchanged".
-fn warn_of_unshown_changes(ctx: &Context, request: &AttachRequest) {
+fn warn_of_changes_dry_run_omits(ctx: &Context, request: &AttachRequest) {
     let all = check::list_attachments_with_drift(ctx, &request.target, request.ifname.as_ref())
         .unwrap_or_default();
     for one in all {

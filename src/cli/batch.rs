@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser};
 
-use super::attach::{self, AttachCommand, Report};
-use super::{Cli, Command, RunCommand, topology};
+use super::attach::{self, AttachCommand, AttachOutcomeView};
+use super::{Cli, Command, RunCommand, topology_file};
 use netpipe_attach::attach::batch;
-use netpipe_attach::dhcp::hold;
+use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result, ResultExt as _, non_comment_lines};
 use netpipe_console::output::Output;
 use netpipe_context::Context;
@@ -21,12 +21,12 @@ const MAX_BATCH_FILE_BYTES: u64 = 64 << 20;
 /// blank lines and lines that start with #, and reads the whole file before it changes anything. If
 /// an attachment fails, netpipe rolls it back and continues with the others.
 #[derive(Debug, Args)]
-pub struct BatchCommand {
+pub struct BatchAttachCommand {
     /// The file with the attach commands; use - for standard input
     file: PathBuf,
 }
 
-impl RunCommand for BatchCommand {
+impl RunCommand for BatchAttachCommand {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let lines = parse_batch_file(&self.read_file()?)?;
         let mut requests = Vec::with_capacity(lines.len());
@@ -44,17 +44,20 @@ impl RunCommand for BatchCommand {
                 Err(error) => errors.push((*number, error)),
             }
         }
-        out.print_json(&done.iter().map(Report::from).collect::<Vec<_>>());
+        out.print_json(&done.iter().map(AttachOutcomeView::from).collect::<Vec<_>>());
         done.iter()
             .for_each(|outcome| attach::print_outcome(outcome, out));
-        hold::warn_if_leases_will_expire(ctx, done.iter().map(|outcome| &outcome.record));
+        renewer_process::warn_if_leases_will_expire(
+            ctx,
+            done.iter().map(|outcome| &outcome.record),
+        );
         batch::combine_line_errors(errors, lines.len())
     }
 }
 
-impl BatchCommand {
+impl BatchAttachCommand {
     fn read_file(&self) -> Result<String> {
-        let bytes = topology::read_file_or_stdin(&self.file, MAX_BATCH_FILE_BYTES)
+        let bytes = topology_file::read_file_or_stdin(&self.file, MAX_BATCH_FILE_BYTES)
             .or_file_error("read", &self.file)?;
         if bytes.len() as u64 > MAX_BATCH_FILE_BYTES {
             let why = format!(

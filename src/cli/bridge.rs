@@ -5,13 +5,13 @@ use ipnetwork::IpNetwork;
 use serde::Serialize;
 use serde_json::json;
 
+use super::output_view::define_json_view;
 use super::port::BridgePortCommand;
-use super::view::define_json_view;
-use super::{RunCommand, exact};
+use super::{RunCommand, exact_output};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess};
-use netpipe_host::bridge::ovs_owner::{OvsPortOwner, is_netpipe_bridge};
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_host::bridge::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
 use netpipe_host::bridge::{self, BridgeAddOutcome, BridgeRequest, LinuxBridge, ovs_bridge};
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{
@@ -19,8 +19,8 @@ use netpipe_spec::{
     escape_truncated,
 };
 use netpipe_sys::ovsdb;
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, claim_objects};
 use netpipe_tenants::sync_nat_with_host_routing;
-use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::ExactRequest;
 use netpipe_topology::hooks::HostObjectRequest;
 
@@ -73,7 +73,7 @@ pub struct BridgeAddArgs {
 }
 
 define_json_view! {
-    View of found: LinuxBridge {
+    BridgeView of found: LinuxBridge {
         name: &'a str = &found.link.name,
         kind: LinkKind = LinkKind::Bridge,
         mac: Option<Mac> = found.link.mac,
@@ -87,11 +87,11 @@ define_json_view! {
         addresses: Vec<IpNetwork> = found.addresses.iter().map(|address| address.ip).collect(),
         ports: Vec<&'a str> = found.ports.iter().map(|port| port.name.as_str()).collect(),
         #[serde(flatten)]
-        switch: Option<OvsDetails<'a>> = None,
+        switch: Option<OvsBridgeView<'a>> = None,
     }
 }
 
-impl<'a> From<&'a ovs_bridge::OvsBridgeState> for View<'a> {
+impl<'a> From<&'a ovs_bridge::OvsBridgeState> for BridgeView<'a> {
     fn from(found: &'a ovs_bridge::OvsBridgeState) -> Self {
         let link = found.link.as_ref();
         Self {
@@ -131,8 +131,8 @@ fn list_ovs_bridges(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
 const TABLE_HEADER: &str = "BRIDGE KIND MAC MTU STATE OWNER VLANS ADDRESSES PORTS";
 
 impl RunCommand for BridgeCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(match self {
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(match self {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del(_) => false,
@@ -162,8 +162,8 @@ impl RunCommand for BridgeCommand {
             Self::List => {
                 let all = bridge::list(ctx)?;
                 let switched = list_ovs_bridges(ctx);
-                let mut views: Vec<View<'_>> = all.iter().map(Into::into).collect();
-                views.extend(switched.iter().map(View::from));
+                let mut views: Vec<BridgeView<'_>> = all.iter().map(Into::into).collect();
+                views.extend(switched.iter().map(BridgeView::from));
                 out.print_json_or_table(TABLE_HEADER, views.into_iter(), format_table_row);
             }
             Self::Show(BridgeNameArg { name }) => match ovs_bridge::exists(ctx, &name)? {
@@ -191,10 +191,15 @@ impl BridgeAddArgs {
             let name = &wanted.name;
             let object = ExactRequest::for_bridge(ctx, item)?;
             if self.dry_run {
-                return exact::print_dry_run(ctx, &object, out);
+                return exact_output::print_dry_run(ctx, &object, out);
             }
             let view = json!({ "name": name });
-            exact::print_result(&object.apply(ctx)?, view, &format!("bridge {name}"), out);
+            exact_output::print_bridge_or_tunnel_outcome(
+                &object.apply(ctx)?,
+                view,
+                &format!("bridge {name}"),
+                out,
+            );
             return Ok(());
         }
 
@@ -204,7 +209,7 @@ impl BridgeAddArgs {
         let BridgeAddOutcome { made, changes } = bridge::add(ctx, &wanted)?;
         sync_nat_with_host_routing(ctx);
         bridge::change::warn_of_kept_options(ctx, &wanted)?;
-        claim_objects(ctx, &[SharedObject::Bridge(wanted.name.clone())])?;
+        claim_objects(ctx, &[NetworkBridgeOrTunnel::Bridge(wanted.name.clone())])?;
         let name = &wanted.name;
         if changes.is_empty() {
             out.print_named_change("made", made, "bridge", name.as_str());
@@ -221,7 +226,7 @@ impl BridgeAddArgs {
     }
 }
 
-fn format_table_row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &BridgeView<'_>) -> Vec<String> {
     vec![
         view.name.to_owned(),
         view.kind.to_string(),
@@ -235,7 +240,7 @@ fn format_table_row(view: &View<'_>) -> Vec<String> {
     ]
 }
 
-fn format_vlan_protocol(view: &View<'_>) -> String {
+fn format_vlan_protocol(view: &BridgeView<'_>) -> String {
     comma_list_or_dash(view.vlan_filtering.then_some(view.vlan_protocol))
 }
 
@@ -245,7 +250,7 @@ fn not_found_error(name: &IfName) -> Error {
 
 fn print_linux_bridge(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
     let found = bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
-    let view = View::from(&found);
+    let view = BridgeView::from(&found);
     out.print_json(&view);
     out.print_line(view.name);
     let state = if view.up { "up" } else { "down" };
@@ -265,7 +270,7 @@ fn print_linux_bridge(ctx: &Context, name: &IfName, out: &Output) -> Result<()> 
 }
 
 define_json_view! {
-    OvsDetails of found: ovs_bridge::OvsBridgeState {
+    OvsBridgeView of found: ovs_bridge::OvsBridgeState {
         datapath: &'a str = if found.bridge.has_userspace_datapath() { "netdev" } else { "system" },
         port_details: Vec<OvsPortView<'a>> =
             found.bridge.ports_except_local().zip(&found.owners).map(|(port, owner)| build_ovs_port_view(port, owner)).collect(),
@@ -306,9 +311,9 @@ fn build_ovs_port_view<'a>(
 
 fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
     let found = ovs_bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
-    let view = View::from(&found);
+    let view = BridgeView::from(&found);
     out.print_json(&view);
-    let details = OvsDetails::from(&found);
+    let details = OvsBridgeView::from(&found);
     let link = found.link.as_ref();
     let state = match link {
         None => "not on the host",

@@ -7,15 +7,15 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::RunCommand;
-use super::view::AttachmentView;
+use super::output_view::AttachmentView;
 use netpipe_attach::{access, check};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, StatusColour};
-use netpipe_context::{Context, RequestOrigin, StoreAccess};
+use netpipe_context::{Context, RequestOrigin, StoreAccessMode};
 use netpipe_observe::health::HealthReport;
 use netpipe_reconcile::{DriftRemedy, ObjectKind, ReconcileResult, ReconcileScope};
 use netpipe_spec::TargetArg;
-use netpipe_tenants::exit::faults;
+use netpipe_tenants::exit::diagnose;
 
 /// Check that the host's networks match netpipe's records, and optionally repair them
 ///
@@ -38,7 +38,7 @@ Examples:
   netpipe check
   netpipe check web --repair
   netpipe check --host --repair")]
-pub struct CheckCommand {
+pub struct CheckDriftCommand {
     /// Check only the attachments of this target
     target: Option<TargetArg>,
     /// Check only the host's bridges, ports, tunnels and direct routes, and the host's own
@@ -50,15 +50,15 @@ pub struct CheckCommand {
     repair: bool,
 }
 
-impl RunCommand for CheckCommand {
-    fn store_access(&self) -> StoreAccess {
+impl RunCommand for CheckDriftCommand {
+    fn store_access(&self) -> StoreAccessMode {
         match (self.repair, self.host) {
-            (false, _) => StoreAccess::Read,
-            (true, false) => StoreAccess::RESTORE,
+            (false, _) => StoreAccessMode::Read,
+            (true, false) => StoreAccessMode::RESTORE,
             // A boot waits for the host's repair, when the network or the members may not be up yet.
-            (true, true) => {
-                StoreAccess::restore_with_timeout(netpipe_context::records::STORE_TIMEOUT_AT_BOOT)
-            }
+            (true, true) => StoreAccessMode::restore_with_timeout(
+                netpipe_context::records::STORE_TIMEOUT_AT_BOOT,
+            ),
         }
     }
 
@@ -86,7 +86,7 @@ impl RunCommand for CheckCommand {
         };
         let mut found = look();
         let deadline =
-            (ctx.interrupt).retry_deadline(Duration::from_secs(3), Duration::from_millis(200));
+            (ctx.interrupt).retry_timer(Duration::from_secs(3), Duration::from_millis(200));
         while found.as_deref().is_ok_and(waits) && deadline.sleep_before_retry()? {
             found = look();
         }
@@ -109,10 +109,10 @@ impl RunCommand for CheckCommand {
         });
         let rows: Vec<Value> = found
             .iter()
-            .map(|one| self.comparison_to_json(ctx, one))
+            .map(|one| self.object_drift_to_json(ctx, one))
             .collect();
         out.print_json(&rows);
-        found.iter().for_each(|one| print_comparison(one, out));
+        found.iter().for_each(|one| print_object_drift(one, out));
         self.warn_of_net_admin_targets(ctx, &found, out);
         if !self.host {
             let unknown = access::unknown_client_warnings(ctx, target.as_ref());
@@ -128,12 +128,12 @@ impl RunCommand for CheckCommand {
                 .for_each(|text| out.print_warning(text));
         }
         if target.is_none() {
-            let reports = faults::build_exit_reports(ctx, None).unwrap_or_default();
+            let reports = diagnose::read_exit_status_reports(ctx, None).unwrap_or_default();
             let faults = reports.iter().flat_map(|report| &report.faults);
             faults.for_each(|fault| out.print_warning(&fault.format_warning()));
         }
         let hooks = if self.repair && matches!(scope, ReconcileScope::All) {
-            apply_compose_hooks(ctx, out)
+            rerun_recorded_compose_hooks(ctx, out)
         } else {
             Ok(())
         };
@@ -142,7 +142,7 @@ impl RunCommand for CheckCommand {
 }
 
 /// Does the agent's work for the containers that have started since their project's hooks ran.
-fn apply_compose_hooks(ctx: &Context, out: &Output) -> Result<()> {
+fn rerun_recorded_compose_hooks(ctx: &Context, out: &Output) -> Result<()> {
     let report = netpipe_topology::hooks::sync_projects(ctx)?;
     for change in &report.changes {
         out.print_line(change);
@@ -158,7 +158,7 @@ fn is_record_unreadable(one: &ReconcileResult) -> bool {
     one.diff.remedy == Some(DriftRemedy::Unreadable)
 }
 
-fn print_comparison(one: &ReconcileResult, out: &Output) {
+fn print_object_drift(one: &ReconcileResult, out: &Output) {
     let (tone, word) = match (&one.repair, one.diff.lines.is_empty()) {
         _ if is_record_unreadable(one) && one.kind == ObjectKind::Attachment => {
             (StatusColour::Bad, "unreadable")
@@ -181,7 +181,7 @@ fn print_comparison(one: &ReconcileResult, out: &Output) {
 }
 
 /// The kinds of things that were compared, in words.
-fn format_checked_kinds(found: &[ReconcileResult]) -> String {
+fn format_checked_object_kinds(found: &[ReconcileResult]) -> String {
     let has = |kinds: &[ObjectKind]| found.iter().any(|one| kinds.contains(&one.kind));
     let kinds = [
         (true, "attachments"),
@@ -204,7 +204,7 @@ fn format_checked_kinds(found: &[ReconcileResult]) -> String {
     }
 }
 
-impl CheckCommand {
+impl CheckDriftCommand {
     fn warn_of_net_admin_targets(&self, ctx: &Context, found: &[ReconcileResult], out: &Output) {
         let is_due = |one: &&ReconcileResult| {
             one.diff.remedy == Some(DriftRemedy::Repair) && !one.diff.restarted
@@ -226,7 +226,7 @@ impl CheckCommand {
         }
     }
 
-    fn comparison_to_json(&self, ctx: &Context, one: &ReconcileResult) -> Value {
+    fn object_drift_to_json(&self, ctx: &Context, one: &ReconcileResult) -> Value {
         let fields = match one.object.attachment_record() {
             Some(record) => json!(AttachmentView::from(record)),
             None => one.object.json_id_fields(),
@@ -246,7 +246,11 @@ impl CheckCommand {
             !one.diff.lines.is_empty() && !matches!(one.repair, Some(Ok(())))
         };
         let wrong = || found.iter().filter(is_wrong);
-        let (count, total, what) = (wrong().count(), found.len(), format_checked_kinds(found));
+        let (count, total, what) = (
+            wrong().count(),
+            found.len(),
+            format_checked_object_kinds(found),
+        );
         if count == 0 {
             return Ok(());
         }

@@ -8,13 +8,13 @@ use clap::builder::PossibleValuesParser;
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
-use super::{overview, quick};
+use super::{fast_parse, help_overview};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
-use netpipe_context::hints::complete;
-use netpipe_context::{Context, StoreAccess};
-use netpipe_dns::NameDirectory;
-use netpipe_host::setup::manual::COMPLETION_ENV_VAR;
+use netpipe_context::hints::completion;
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_dns::NameTablesByTenant;
+use netpipe_host::setup::man_pages::COMPLETION_ENV_VAR;
 use netpipe_sys::signal::Interrupt;
 
 /// Bash cuts words at `:`, `=` and `@`, and replaces only the last piece. This joins the pieces for
@@ -82,7 +82,7 @@ pub(super) fn generate_script(name: &str) -> Result<String> {
 }
 
 /// Answers a shell, if one asks; whether it did.
-pub fn print_if_requested(words: &[OsString]) -> bool {
+pub fn print_candidates_if_shell_asks(words: &[OsString]) -> bool {
     let asked = std::env::var_os(COMPLETION_ENV_VAR).is_some();
     let here = std::env::current_dir().ok();
     let all = CompleteEnv::with_factory(build_completion_command).var(COMPLETION_ENV_VAR);
@@ -93,7 +93,7 @@ pub fn print_if_requested(words: &[OsString]) -> bool {
 fn build_completion_command() -> clap::Command {
     let root = add_name_completers(super::build_clap_command(), "").disable_help_subcommand(true);
     let commands = root.get_subcommands().map(clap::Command::get_name);
-    let all = commands.chain(overview::HELP_TOPICS.map(|(topic, _)| topic));
+    let all = commands.chain(help_overview::HELP_TOPICS.map(|(topic, _)| topic));
     let all: Vec<_> = all.map(str::to_owned).collect();
     let topics =
         ArgValueCandidates::new(move || all.iter().map(CompletionCandidate::new).collect());
@@ -124,27 +124,27 @@ fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
 
 fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
     Some(match (parent, argument) {
-        (_, "target" | "targets") => complete::list_targets,
-        ("netpipe", "from" | "to") => complete::list_trace_endpoints,
-        ("netns", "name") => complete::list_namespaces,
-        ("tunnel" | "peer", "name") => complete::list_tunnels,
-        (_, "nic" | "dev" | "ports") => complete::list_host_interfaces,
-        (_, "link") => complete::list_attachable_links,
-        (_, "bridge") | ("bridge", "name") => complete::list_bridges,
-        (_, "network") | ("network", "name") => complete::list_networks,
-        (_, "ifname") => complete::list_attached_ifnames,
-        ("host", "name") => complete::list_hosts,
-        ("service", "name") => complete::list_services,
+        (_, "target" | "targets") => completion::list_targets,
+        ("netpipe", "from" | "to") => completion::list_trace_endpoints,
+        ("netns", "name") => completion::list_namespaces,
+        ("tunnel" | "peer", "name") => completion::list_tunnels,
+        (_, "nic" | "dev" | "ports") => completion::list_host_interfaces,
+        (_, "link") => completion::list_attachable_links,
+        (_, "bridge") | ("bridge", "name") => completion::list_bridges,
+        (_, "network") | ("network", "name") => completion::list_networks,
+        (_, "ifname") => completion::list_attached_ifnames,
+        ("host", "name") => completion::list_hosts,
+        ("service", "name") => completion::list_services,
         ("netpipe", "name") => list_dns_names,
-        (_, "thing") => complete::list_pausable_objects,
-        (_, "tenant") => complete::list_tenants,
+        (_, "thing") => completion::list_pausable_objects,
+        (_, "tenant") => completion::list_tenants,
         _ => return None,
     })
 }
 
 fn list_dns_names(ctx: &Context) -> Vec<String> {
-    let found = NameDirectory::read(ctx);
-    let all = found.iter().flat_map(NameDirectory::all_name_tables);
+    let found = NameTablesByTenant::read(ctx);
+    let all = found.iter().flat_map(NameTablesByTenant::all_name_tables);
     let names = all
         .flat_map(netpipe_dns::NameTable::all_records)
         .map(|one| one.name.clone());
@@ -156,11 +156,11 @@ fn complete_link_arg(typed: &OsStr) -> Vec<CompletionCandidate> {
     let typed = typed.to_str().unwrap_or_default();
     let (kind, start) = typed.split_at(typed.find(':').map_or(0, |colon| colon + 1));
     let names: ListNamesFn = match kind {
-        "" => complete::list_attachable_links,
-        "net:" => complete::list_networks,
-        "veth:" => complete::list_targets,
-        "bridge:" | "ovs:" => complete::list_bridges,
-        _ => complete::list_host_interfaces,
+        "" => completion::list_attachable_links,
+        "net:" => completion::list_networks,
+        "veth:" => completion::list_targets,
+        "bridge:" | "ovs:" => completion::list_bridges,
+        _ => completion::list_host_interfaces,
     };
     let fitting = read_candidate_names(names)
         .into_iter()
@@ -179,10 +179,10 @@ fn list_candidates(names: ListNamesFn) -> Vec<CompletionCandidate> {
 
 fn read_candidate_names(names: ListNamesFn) -> Vec<String> {
     // With the variables that give options their defaults.
-    let cli = quick::try_parse_args(&["netpipe", "list"].map(OsString::from));
+    let cli = fast_parse::try_parse_args(&["netpipe", "list"].map(OsString::from));
     let ctx = cli.and_then(|cli| {
         cli.global
-            .build_context(StoreAccess::Read, Interrupt::default())
+            .build_context(StoreAccessMode::Read, Interrupt::default())
             .ok()
     });
     ctx.map(|ctx| names(&ctx)).unwrap_or_default()

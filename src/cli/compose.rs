@@ -5,13 +5,13 @@ use std::ffi::{OsStr, OsString};
 use clap::{Args, Subcommand};
 
 use super::RunCommand;
-use super::view::define_json_view;
+use super::output_view::define_json_view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_engines::compose::options::{self, ProviderOptions};
 use netpipe_engines::compose::{self as provider, ProviderMessage, metadata};
-use netpipe_registry::compose::ComposeRecord;
+use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_spec::{ComposeName, comma_list_or_dash};
 use netpipe_tenants::compose;
 
@@ -43,7 +43,7 @@ Examples:
   netpipe compose --project-name=lamp up --bridge=br-lamp --dry-run net
   netpipe compose list
   netpipe compose --project-name=lamp down net")]
-pub struct ComposeCommand {
+pub struct ComposeProviderCommand {
     /// The name of the Compose project
     #[arg(long, value_name = "PROJECT")]
     project_name: Option<ComposeName>,
@@ -84,7 +84,7 @@ struct ComposeServiceArgs {
 }
 
 define_json_view! {
-    View of record: ComposeRecord where
+    ComposeServiceView of record: ComposeServiceRecord where
         bridge = record.bridge.as_ref(),
         network = record.network.as_ref(),
         tunnel = record.tunnel.as_ref();
@@ -106,7 +106,7 @@ define_json_view! {
 
 /// The words for clap, and whether Compose is the caller. If it is, options without a value are dropped:
 /// a variable in compose.yaml left them empty.
-pub fn normalize_args(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
+pub fn strip_empty_provider_options(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
     let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
     let is_verb = |word: &OsString| ["up", "down", "stop"].iter().any(|verb| word == verb);
     let listens = word(1) == Some("compose") && words.iter().any(is_verb);
@@ -121,7 +121,7 @@ pub fn normalize_args(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
 }
 
 /// Reports a refused command line as a message, because Compose hides stderr.
-pub fn print_usage_error(out: &Output, error: &clap::Error) {
+pub fn print_usage_error_for_compose(out: &Output, error: &clap::Error) {
     let text = error.to_string();
     let mut told = text
         .lines()
@@ -139,9 +139,9 @@ fn print_provider_message(out: &Output, message: &ProviderMessage) {
     out.print_compose_message(kind, text);
 }
 
-impl RunCommand for ComposeCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(match &self.command {
+impl RunCommand for ComposeProviderCommand {
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(match &self.command {
             ComposeSubcommand::Metadata | ComposeSubcommand::List => true,
             ComposeSubcommand::Up(wanted) => wanted.service.dry_run,
             ComposeSubcommand::Down(service) | ComposeSubcommand::Stop(service) => service.dry_run,
@@ -156,10 +156,10 @@ impl RunCommand for ComposeCommand {
         };
         let work = || match self.command {
             ComposeSubcommand::Metadata => {
-                out.write_raw(format!("{}\n", metadata::build_json()).as_bytes());
+                out.write_raw(format!("{}\n", metadata::build_option_metadata_json()).as_bytes());
                 Ok(())
             }
-            ComposeSubcommand::List => print_provider_services(ctx, project.as_ref(), out),
+            ComposeSubcommand::List => print_provider_service_table(ctx, project.as_ref(), out),
             ComposeSubcommand::Up(wanted) => {
                 let project = require_project_name(project)?;
                 let segment = wanted.options.to_validated_request()?;
@@ -213,14 +213,14 @@ fn dry_run_down(
     })
 }
 
-fn print_provider_services(
+fn print_provider_service_table(
     ctx: &Context,
     project: Option<&ComposeName>,
     out: &Output,
 ) -> Result<()> {
     let mut all = compose::list_service_records(ctx)?;
     all.retain(|record| project.is_none_or(|project| *project == record.project));
-    let row = |view: &View<'_>| {
+    let row = |view: &ComposeServiceView<'_>| {
         vec![
             view.project.to_string(),
             view.service.to_string(),
@@ -232,6 +232,6 @@ fn print_provider_services(
         ]
     };
     let head = "PROJECT SERVICE STATE BRIDGE NETWORK TUNNEL MADE";
-    out.print_json_or_table(head, all.iter().map(View::from), row);
+    out.print_json_or_table(head, all.iter().map(ComposeServiceView::from), row);
     Ok(())
 }

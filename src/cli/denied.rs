@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use super::RunCommand;
 use netpipe_base::Result;
 use netpipe_console::output::{Output, StatusColour};
-use netpipe_context::{Context, StoreAccess};
-use netpipe_observe::access::rows::DeniedRow;
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_observe::access::denied_rows::DeniedRow;
 use netpipe_observe::access::suggest::AccessListSuggestion;
 use netpipe_observe::access::{AccessVerdict, DeniedTraffic};
 use netpipe_spec::options::parse_for_clap;
 use netpipe_spec::{Target, TargetArg, join_with_commas};
-use netpipe_tenants::access::wanted::DENY_LOG_TIMEOUT;
+use netpipe_tenants::access::desired::DENY_LOG_TIMEOUT;
 
 /// Show the connections that access lists have denied, on all hosts
 ///
@@ -37,7 +37,7 @@ Examples:
   netpipe denied
   netpipe denied db
   netpipe denied --suggest shop > compose.override.yaml")]
-pub struct DeniedCommand {
+pub struct DeniedTrafficCommand {
     /// Show only the rows whose client or destination is this container, Compose service or Compose
     /// project, on any host
     #[arg(value_parser = parse_for_clap::<TargetArg>)]
@@ -51,8 +51,8 @@ pub struct DeniedCommand {
 const MASQUERADED_CLIENT_WARNING: &str = "the host has masqueraded a client of a published port, so no list can name it; let a \
     container connect by name, and for other clients exempt the interfaces `npr*` from the MASQUERADE rule of your VPN or firewall";
 
-impl RunCommand for DeniedCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Report;
+impl RunCommand for DeniedTrafficCommand {
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Report;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let target = self.target.map(TargetArg::into_target_as_container);
@@ -71,7 +71,7 @@ impl RunCommand for DeniedCommand {
             out.print_json(&json!({ "suggestions": changed, "gaps": survey.gaps }));
             let gaps = survey.gaps.iter();
             gaps.for_each(|gap| out.print_line(&format!("# incomplete: {}", gap.why)));
-            suggestions_to_yaml(&all)
+            suggestions_to_compose_yaml(&all)
                 .iter()
                 .for_each(|line| out.print_line(line));
             return Ok(());
@@ -133,7 +133,7 @@ fn print_table(rows: &[DeniedRow], has_hosts: bool, out: &Output) {
 }
 
 /// The lines of one document for each Compose project, and of one for each tenant's other containers.
-fn suggestions_to_yaml(all: &[AccessListSuggestion]) -> Vec<String> {
+fn suggestions_to_compose_yaml(all: &[AccessListSuggestion]) -> Vec<String> {
     if all.is_empty() {
         return vec!["# nothing to suggest: these containers' lists have no `watch`, and have denied nothing".into()];
     }
@@ -188,7 +188,7 @@ fn quote_yaml_key(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{AccessListSuggestion, suggestions_to_yaml};
+    use super::{AccessListSuggestion, suggestions_to_compose_yaml};
 
     #[test]
     fn each_tenant_is_a_document_whose_names_stay_text() {
@@ -208,7 +208,7 @@ mod tests {
             "# tenant a\nservices:\n  web:\n{labels}\n---\n# tenant b\nservices:\n  \"no\":\n{labels}"
         );
         assert_eq!(
-            suggestions_to_yaml(&[one("a", "web"), one("b", "no")]).join("\n"),
+            suggestions_to_compose_yaml(&[one("a", "web"), one("b", "no")]).join("\n"),
             expected
         );
     }

@@ -3,13 +3,13 @@
 use clap::Args;
 
 use super::RunCommand;
-use super::view::AttachmentView;
-use netpipe_attach::detach::{self, DetachOutcome, InterfaceSelector, preview, select};
+use super::output_view::AttachmentView;
+use netpipe_attach::detach::{self, DetachOutcome, InterfaceSelector, dry_run, select};
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::hints::spelling;
-use netpipe_context::{Context, StoreAccess};
-use netpipe_spec::{ListedName, Target, TargetArg, TargetOrName, comma_list_or_dash};
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_spec::{AttachmentLookupName, Target, TargetArg, TargetOrName, comma_list_or_dash};
 
 /// Disconnect a container from a network
 ///
@@ -32,7 +32,7 @@ pub struct DetachCommand {
     /// The interface in the container, or its link, network or address; required if the container
     /// has several attachments
     #[arg(conflicts_with = "all")]
-    ifname: Option<ListedName>,
+    ifname: Option<AttachmentLookupName>,
     /// Disconnect all interfaces that netpipe created
     #[arg(long)]
     all: bool,
@@ -45,7 +45,7 @@ pub struct DetachCommand {
 enum DetachScope {
     Interfaces(Target, InterfaceSelector),
     NoInterface(Target),
-    NoTarget(ListedName),
+    NoTarget(AttachmentLookupName),
 }
 
 impl DetachCommand {
@@ -77,8 +77,12 @@ impl DetachCommand {
         Ok(DetachScope::Interfaces(target, which))
     }
 
-    fn select_by_name(&self, ctx: &Context, name: &ListedName) -> Result<Option<DetachScope>> {
-        let owner = select::select_attachment_by_name(ctx, name, self.ifname.as_ref())?;
+    fn select_by_name(
+        &self,
+        ctx: &Context,
+        name: &AttachmentLookupName,
+    ) -> Result<Option<DetachScope>> {
+        let owner = select::select_by_address_or_host_ifname(ctx, name, self.ifname.as_ref())?;
         Ok(owner.map(|owner| {
             let which = if self.all {
                 InterfaceSelector::All
@@ -91,8 +95,8 @@ impl DetachCommand {
 }
 
 impl RunCommand for DetachCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(self.dry_run)
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -118,7 +122,7 @@ impl DetachCommand {
         let (target, outcome) = match self.select_attachments(ctx, target)? {
             DetachScope::Interfaces(target, which) if self.dry_run => {
                 return out
-                    .print_dry_run_commands(preview::plan_detach_commands(ctx, &target, &which));
+                    .print_dry_run_commands(dry_run::plan_detach_commands(ctx, &target, &which));
             }
             _ if self.dry_run => return out.print_dry_run_commands(Ok(Vec::new())),
             DetachScope::Interfaces(target, which) => (
@@ -128,7 +132,7 @@ impl DetachCommand {
             DetachScope::NoInterface(target) => {
                 let outcome = DetachOutcome {
                     removed: Vec::new(),
-                    others: detach::list_ifnames(ctx, &target)?,
+                    others: detach::list_target_ifnames(ctx, &target)?,
                 };
                 (target.to_string(), outcome)
             }

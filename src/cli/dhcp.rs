@@ -5,12 +5,12 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::RunCommand;
-use super::view::AttachmentView;
-use netpipe_attach::dhcp::holding::RenewerExitReason;
-use netpipe_attach::dhcp::{self, hold};
+use super::output_view::AttachmentView;
+use netpipe_attach::dhcp::renewer::RenewerExitReason;
+use netpipe_attach::dhcp::{self, renewer_process};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_console::output::{Output, StatusColour, split_column_names};
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, Target, comma_list_or_dash};
@@ -81,12 +81,12 @@ struct LeaseView<'a> {
 }
 
 impl RunCommand for DhcpCommand {
-    fn store_access(&self) -> StoreAccess {
+    fn store_access(&self) -> StoreAccessMode {
         match self {
-            Self::List { .. } => StoreAccess::Read,
+            Self::List { .. } => StoreAccessMode::Read,
             // A link that was repaired during an outage needs a process that renews its leases.
-            Self::Hold { .. } => StoreAccess::RESTORE,
-            _ => StoreAccess::Claim,
+            Self::Hold { .. } => StoreAccessMode::RESTORE,
+            _ => StoreAccessMode::Claim,
         }
     }
 
@@ -98,14 +98,14 @@ impl RunCommand for DhcpCommand {
                     true => RenewerProcessMode::Background,
                     false => RenewerProcessMode::Foreground,
                 };
-                start_lease_renewer(ctx, out, &which.resolve_attachment_id(ctx)?, manner)
+                run_or_spawn_lease_renewer(ctx, out, &which.resolve_attachment_id(ctx)?, manner)
             }
-            Self::Renew(which) => print_lease_result(
+            Self::Renew(which) => print_renew_or_release_result(
                 dhcp::renew_leases(ctx, &which.resolve_attachment_id(ctx)?),
                 "renewed",
                 out,
             ),
-            Self::Release(which) => print_lease_result(
+            Self::Release(which) => print_renew_or_release_result(
                 dhcp::release_leases(ctx, &which.resolve_attachment_id(ctx)?),
                 "released",
                 out,
@@ -116,7 +116,7 @@ impl RunCommand for DhcpCommand {
 
 impl DhcpAttachmentArgs {
     fn resolve_attachment_id(&self, ctx: &Context) -> Result<AttachmentId> {
-        dhcp::select_attachment(
+        dhcp::select_leased_attachment(
             ctx,
             &ctx.resolve_compose_service(&self.target)?,
             self.ifname.as_ref(),
@@ -124,7 +124,11 @@ impl DhcpAttachmentArgs {
     }
 }
 
-fn print_lease_result(record: Result<AttachmentRecord>, verb: &str, out: &Output) -> Result<()> {
+fn print_renew_or_release_result(
+    record: Result<AttachmentRecord>,
+    verb: &str,
+    out: &Output,
+) -> Result<()> {
     let record = record?;
     let (target, ifname) = (&record.owner.target, &record.owner.ifname);
     let addresses = comma_list_or_dash(record.leasing.addresses());
@@ -133,7 +137,7 @@ fn print_lease_result(record: Result<AttachmentRecord>, verb: &str, out: &Output
     Ok(())
 }
 
-pub fn start_lease_renewer(
+pub fn run_or_spawn_lease_renewer(
     ctx: &Context,
     out: &Output,
     owner: &AttachmentId,
@@ -141,13 +145,13 @@ pub fn start_lease_renewer(
 ) -> Result<()> {
     let (target, ifname) = (&owner.target, &owner.ifname);
     if manner == RenewerProcessMode::Background {
-        let pid = hold::start_in_background(ctx, owner)?;
+        let pid = renewer_process::start_in_background(ctx, owner)?;
         let shown = json!({ "target": target.to_string(), "ifname": ifname, "holder": pid });
         let line = format!("holding: {target} {ifname} by process {pid}");
         out.print_json_or_line(&shown, &line);
         return Ok(());
     }
-    let end = hold::run_in_foreground(ctx, owner, &|text| out.print_line(text))?;
+    let end = renewer_process::run_in_foreground(ctx, owner, &|text| out.print_line(text))?;
     let shown = json!({ "target": target.to_string(), "ifname": ifname, "end": end });
     let why = match end {
         RenewerExitReason::Gone => "its target no longer exists",
@@ -173,7 +177,7 @@ fn print_leases(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<
     let at = unix_now_secs();
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for record in &records {
-        let holder = hold::find_renewer_or_agent_pid(ctx, record);
+        let holder = renewer_process::find_renewer_or_agent_pid(ctx, record);
         let (target, ifname) = (record.owner.target.to_string(), &record.owner.ifname);
         let line = |kind: LeaseKind, lease: Option<&AddressLease>| {
             let left = lease.map(|lease| format_time_left(lease.remaining_secs(at), out));

@@ -7,10 +7,10 @@ use ipnetwork::IpNetwork;
 use serde_json::json;
 
 use super::RunCommand;
-use super::view::define_json_view;
+use super::output_view::define_json_view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::direct_route::{self, DirectRouteRequest};
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_spec::options::parse_for_clap;
@@ -114,7 +114,7 @@ fn parse_next_hop(text: &str) -> std::result::Result<IpAddr, String> {
 }
 
 define_json_view! {
-    View of record: DirectRouteRecord {
+    DirectRouteView of record: DirectRouteRecord {
         subnet: IpNetwork = record.subnet,
         via: IpAddr = record.via,
         dev: &'a str = record.dev.as_str(),
@@ -127,8 +127,8 @@ define_json_view! {
 const TABLE_HEADER: &str = "SUBNET VIA DEV METRIC STATE RULES";
 
 impl RunCommand for DirectRouteCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(match self {
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(match self {
             Self::Add(add) => add.dry_run,
             Self::Del { dry_run, .. } => *dry_run,
             Self::List => true,
@@ -147,14 +147,18 @@ impl RunCommand for DirectRouteCommand {
                 if dry_run {
                     return out.print_dry_run_commands(direct_route::dry_run_delete(ctx, subnet));
                 }
-                let removed = direct_route::delete(ctx, subnet)?;
+                let removed = direct_route::delete_route_to_host_subnet(ctx, subnet)?;
                 sync_nat_with_host_routing(ctx);
                 let what = format!("direct route {subnet}");
                 out.print_change("removed", removed, json!({ "subnet": subnet }), &what);
             }
             Self::List => {
                 let all = direct_route::list_records(ctx)?;
-                out.print_json_or_table(TABLE_HEADER, all.iter().map(View::from), format_table_row);
+                out.print_json_or_table(
+                    TABLE_HEADER,
+                    all.iter().map(DirectRouteView::from),
+                    format_table_row,
+                );
             }
         }
         Ok(())
@@ -188,16 +192,16 @@ impl DirectRouteAddArgs {
         if self.dry_run {
             return out.print_dry_run_commands(direct_route::dry_run_add(ctx, &request));
         }
-        let (made, record) = direct_route::add(ctx, &request)?;
+        let (made, record) = direct_route::add_route_to_host_subnet(ctx, &request)?;
         sync_nat_with_host_routing(ctx);
         let (subnet, via, dev) = (record.subnet, record.via, &record.dev);
         let what = format!("direct route {subnet} via {via} dev {dev}");
-        out.print_change("made", made, json!(View::from(&record)), &what);
+        out.print_change("made", made, json!(DirectRouteView::from(&record)), &what);
         Ok(())
     }
 }
 
-fn format_table_row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &DirectRouteView<'_>) -> Vec<String> {
     vec![
         view.subnet.to_string(),
         view.via.to_string(),

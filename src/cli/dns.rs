@@ -5,8 +5,10 @@ use clap::Args;
 use super::RunCommand;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess, agent};
-use netpipe_dns::{NameDirectory, NameRecord, NameTable, is_netpipe_dns_at, list_listen_addresses};
+use netpipe_context::{Context, StoreAccessMode, agent};
+use netpipe_dns::{
+    NameRecord, NameTable, NameTablesByTenant, is_netpipe_dns_at, list_listen_addresses,
+};
 use netpipe_host::dns::server;
 use netpipe_spec::{TenantName, join_with_commas};
 
@@ -28,7 +30,7 @@ Examples:
   netpipe dns web
   netpipe dns web --tenant acme
   netpipe dns 10.0.0.5")]
-pub struct DnsCommand {
+pub struct DnsRecordsCommand {
     /// Show only the records with this DNS name or IP address
     name: Option<String>,
 
@@ -37,11 +39,11 @@ pub struct DnsCommand {
     tenant: Option<TenantName>,
 }
 
-impl RunCommand for DnsCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+impl RunCommand for DnsRecordsCommand {
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let all = NameDirectory::read(ctx)?;
+        let all = NameTablesByTenant::read(ctx)?;
         let is_asked =
             |names: &&NameTable| self.tenant.is_none() || names.tenant() == self.tenant.as_ref();
         let asked: Vec<_> = all.all_name_tables().filter(is_asked).collect();
@@ -80,7 +82,7 @@ impl RunCommand for DnsCommand {
         });
         if self.name.is_none() && !out.is_json() {
             let tenants: Vec<_> = asked.iter().filter_map(|names| names.tenant()).collect();
-            let is_answered = !tenants.is_empty() && server::is_dns_enabled(ctx);
+            let is_answered = !tenants.is_empty() && server::is_dns_enabled_on_host(ctx);
             for tenant in tenants.into_iter().filter(|_| is_answered) {
                 out.print_line(&format!(
                     "DNS is served for {tenant} at {}",
@@ -88,17 +90,17 @@ impl RunCommand for DnsCommand {
                 ));
             }
             if self.tenant.is_none() || !is_answered {
-                print_listen_addresses(ctx, out, is_answered)?;
+                probe_and_print_listen_addresses(ctx, out, is_answered)?;
             }
         }
         Ok(())
     }
 }
 
-impl DnsCommand {
+impl DnsRecordsCommand {
     fn find_matching_records<'n>(
         &self,
-        all: &NameDirectory,
+        all: &NameTablesByTenant,
         names: &'n NameTable,
     ) -> Vec<&'n NameRecord> {
         match &self.name {
@@ -114,7 +116,11 @@ impl DnsCommand {
     }
 }
 
-fn print_listen_addresses(ctx: &Context, out: &Output, answers_tenants: bool) -> Result<()> {
+fn probe_and_print_listen_addresses(
+    ctx: &Context,
+    out: &Output,
+    answers_tenants: bool,
+) -> Result<()> {
     let all: Vec<_> = list_listen_addresses(ctx)?
         .into_iter()
         .map(|(_, ip)| ip)

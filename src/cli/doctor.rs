@@ -51,7 +51,7 @@ impl DoctorCommand {
             let found = all.iter().filter(|it| it.status == status && it.matters);
             Vec::from_iter(found.map(|check| check.check.as_str()))
         });
-        let (tone, verdict) = format_verdict(bad.len(), warnings.len());
+        let (tone, verdict) = format_overall_verdict(bad.len(), warnings.len());
         out.print_line(&format!("verdict: {}", out.colourize(tone, &verdict)));
         if bad.is_empty() {
             return Ok(());
@@ -63,7 +63,7 @@ impl DoctorCommand {
     }
 }
 
-fn format_verdict(bad: usize, warnings: usize) -> (StatusColour, String) {
+fn format_overall_verdict(bad: usize, warnings: usize) -> (StatusColour, String) {
     match (bad, warnings) {
         (0, 0) => (StatusColour::Good, "no problems found".into()),
         (0, 1) => (StatusColour::Warn, "1 warning needs attention".into()),

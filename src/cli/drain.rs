@@ -182,7 +182,7 @@ fn drain_for_shutdown(ctx: &Context, out: &Output, wait: DrainWaiter<'_>) -> Res
     ) {
         return unchanged("this host is not shutting down");
     }
-    let impact = (ctx.membership.is_some() && may_have_backends(ctx))
+    let impact = (ctx.membership.is_some() && host_may_have_backends(ctx))
         .then(|| DrainImpact::read(ctx, &ctx.host));
     let impact = impact.transpose()?.unwrap_or_default();
     let replaced = &impact.replaced;
@@ -206,7 +206,7 @@ fn drain_for_shutdown(ctx: &Context, out: &Output, wait: DrainWaiter<'_>) -> Res
 }
 
 /// Asks the local copy, so that a host without backends does not wait for a store that has already shut down.
-fn may_have_backends(ctx: &Context) -> bool {
+fn host_may_have_backends(ctx: &Context) -> bool {
     let copy = ctx.records.open_local_copy();
     let own = copy.and_then(|kv| {
         Registry::new(&kv, &ctx.host)

@@ -8,7 +8,7 @@ use super::RunCommand;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::Context;
-use netpipe_context::targets::enter;
+use netpipe_context::targets::netns_exec;
 use netpipe_spec::Target;
 
 /// Run a program of this host in a container's network namespace
@@ -43,9 +43,9 @@ pub fn exec_in_target_netns(
     target: &Target,
     command: &[OsString],
 ) -> Result<()> {
-    let warnings = enter::enter_target_netns(ctx, &ctx.resolve_compose_service(target)?)?;
+    let warnings = netns_exec::enter_target_netns(ctx, &ctx.resolve_compose_service(target)?)?;
     warnings
         .iter()
         .for_each(|warning| out.print_warning(warning));
-    Err(enter::exec_program(command))
+    Err(netns_exec::exec_program(command))
 }

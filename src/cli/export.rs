@@ -5,7 +5,7 @@ use clap::Args;
 use super::RunCommand;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_spec::TopologyName;
 use netpipe_topology::export;
 
@@ -19,14 +19,14 @@ use netpipe_topology::export;
 Examples:
   netpipe export > topology.yaml
   netpipe export --name shop | netpipe plan -f -")]
-pub struct ExportCommand {
+pub struct ExportTopologyCommand {
     /// Export only the objects of this topology
     #[arg(long, value_name = "NAME")]
     name: Option<TopologyName>,
 }
 
-impl RunCommand for ExportCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+impl RunCommand for ExportTopologyCommand {
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let file = export::export(ctx, self.name.as_ref())?;

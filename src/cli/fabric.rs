@@ -9,19 +9,19 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{deploy, fabric_status, setup, trust};
+use super::{fabric_credentials, fabric_deploy, fabric_status, setup};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
-use netpipe_console::{GlobalOptions, seconds_parser, telemetry};
-use netpipe_context::{Context, StoreAccess, agent};
+use netpipe_console::{GlobalOptions, logging, seconds_parser};
+use netpipe_context::{Context, StoreAccessMode, agent};
 use netpipe_fabric::{
-    EnrolmentOutcome, FabricAdmin, FabricOptions, FabricRequirements, JoinToken, UnderlayOptions,
-    not_in_fabric_error,
+    EnrolmentOutcome, FabricAdminClient, FabricOptions, FabricRequirements, JoinToken,
+    UnderlayOptions, not_in_fabric_error,
 };
-use netpipe_host::firewall;
+use netpipe_host::firewall_check;
 use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_observe::{fabric as fabric_view, finding::Finding};
-use netpipe_spec::{Transport, join_with_commas};
+use netpipe_spec::{FabricTransport, join_with_commas};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::drain::{self, DrainWaiter};
 
@@ -51,7 +51,7 @@ Examples:
   netpipe fabric add root@192.0.2.2 root@192.0.2.3
   netpipe fabric add --transport wireguard root@203.0.113.2
   netpipe fabric add pi@raspberrypi --from netpipe-0.5.0-linux-arm64.tar.gz")]
-    Add(deploy::FabricAddArgs),
+    Add(fabric_deploy::FabricAddArgs),
     /// Upgrade all hosts to this program's version through SSH, one at a time
     ///
     /// Unpack the new release, and run its program. The command checks all hosts, and then upgrades each one and waits
@@ -62,7 +62,7 @@ Examples:
   netpipe fabric upgrade
   netpipe fabric upgrade --user admin --ssh h3=root@203.0.113.3
   netpipe fabric upgrade --from netpipe-0.5.0-linux-arm64.tar.gz")]
-    Upgrade(deploy::FabricUpgradeArgs),
+    Upgrade(fabric_deploy::FabricUpgradeArgs),
     /// Create a fabric with this host as its first manager, and print the join command
     ///
     /// Creates the certificates and a shared store with this host's records, and sets the host up
@@ -76,10 +76,10 @@ Examples:
   netpipe fabric init --kv https://10.0.0.9:2379 --kv-cacert ca.crt")]
     Init {
         #[command(flatten)]
-        own: UnderlayArgs,
+        own: UnderlayAddressAndMtuArgs,
         /// The tunnel protocol between hosts: vxlan, gre, or wireguard (encrypted) [default: vxlan]
         #[arg(long, value_name = "TRANSPORT")]
-        transport: Option<Transport>,
+        transport: Option<FabricTransport>,
         /// The transport's UDP port [default: 4789, or 51820 for WireGuard]
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
         port: Option<u16>,
@@ -97,7 +97,7 @@ Examples:
   netpipe fabric token
   netpipe fabric token --uses 1 --ttl 10m | ssh h4 netpipe fabric join -
   netpipe fabric token list")]
-    Token(trust::JoinTokenCommand),
+    Token(fabric_credentials::JoinTokenCommand),
     /// Join this host to a fabric, together with its networks and containers
     ///
     /// netpipe verifies the fabric's certificate authority (CA) before sending the token's secret,
@@ -112,7 +112,7 @@ Examples:
         /// input
         token: String,
         #[command(flatten)]
-        own: UnderlayArgs,
+        own: UnderlayAddressAndMtuArgs,
         /// This host's UDP port for WireGuard [default: the fabric's port, or the next free port]
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
         port: Option<u16>,
@@ -175,7 +175,7 @@ Examples:
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
         #[command(flatten)]
-        own: UnderlayArgs,
+        own: UnderlayAddressAndMtuArgs,
     },
     /// Show the hosts of the fabric, test the connection to each, and suggest fixes
     ///
@@ -196,7 +196,7 @@ Examples:
 }
 
 #[derive(Debug, Args)]
-pub struct UnderlayArgs {
+pub struct UnderlayAddressAndMtuArgs {
     /// The fixed address at which other hosts reach this host [default: the source address of the
     /// route to the other hosts]
     #[arg(long, value_name = "ADDRESS")]
@@ -206,8 +206,8 @@ pub struct UnderlayArgs {
     mtu: Option<u32>,
 }
 
-impl From<UnderlayArgs> for UnderlayOptions {
-    fn from(UnderlayArgs { advertise, mtu }: UnderlayArgs) -> Self {
+impl From<UnderlayAddressAndMtuArgs> for UnderlayOptions {
+    fn from(UnderlayAddressAndMtuArgs { advertise, mtu }: UnderlayAddressAndMtuArgs) -> Self {
         Self {
             advertise,
             mtu,
@@ -240,16 +240,16 @@ impl FabricCommand {
                     recover,
                 };
                 let changes_mtu = own.mtu.is_some();
-                let entered = join_and_install_man_pages(out, |it| {
+                let entered = enrol_and_install_man_pages(out, |it| {
                     netpipe_fabric::init(global, fixed, own.into(), it)
                 })?;
                 if entered.is_new {
-                    warn_of_exposure_and_firewall(&entered.ctx);
+                    warn_if_unencrypted_or_firewalled(&entered.ctx);
                 }
                 // `status` suggests `--mtu`, and people paste the output of a remedy into reports.
                 let wants_token = entered.is_new || recover || !changes_mtu || out.is_json();
                 let admin = wants_token
-                    .then(|| FabricAdmin::open_for_command(&entered.ctx, "create a token"));
+                    .then(|| FabricAdminClient::open_for_command(&entered.ctx, "create a token"));
                 let admin = admin.and_then(Result::ok);
                 let token = admin
                     .map(|admin| admin.create_token(SECONDS_PER_DAY, None))
@@ -264,13 +264,13 @@ impl FabricCommand {
                 )
             }
             Self::Token(tokens) => tokens.run(global, out),
-            Self::RotateCa => trust::rotate_ca(global, out),
+            Self::RotateCa => fabric_credentials::rotate_ca(global, out),
             Self::Join { token, own, port } => {
                 let (token, own) = (
                     read_join_token(&token)?,
                     UnderlayOptions { port, ..own.into() },
                 );
-                let entered = join_and_install_man_pages(out, |it| {
+                let entered = enrol_and_install_man_pages(out, |it| {
                     netpipe_fabric::join(global, &token, own, it)
                 })?;
                 probe_and_print_join_result(out, &entered, "joined", None)
@@ -304,8 +304,8 @@ impl FabricCommand {
             Self::Controller => {
                 netpipe_sys::heap::tune_malloc_for_low_memory();
                 match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
-                    Ok("text") => telemetry::init_server_log("warn", Output::print_json_log_line),
-                    _ => telemetry::init_json_log("warn", Output::print_json_log_line),
+                    Ok("text") => logging::init_server_log("warn", Output::print_json_log_line),
+                    _ => logging::init_json_log("warn", Output::print_json_log_line),
                 }
                 netpipe_fabric::controller::run(global, &Interrupt::install_handlers()?)
             }
@@ -314,7 +314,7 @@ impl FabricCommand {
 }
 
 /// Warns about a new fabric's public address, and about a firewall that keeps the hosts out which are yet to join.
-fn warn_of_exposure_and_firewall(ctx: &Context) {
+fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
     let Some(own) = &ctx.membership else { return };
     if let Some(why) = own
         .fabric
@@ -325,7 +325,7 @@ fn warn_of_exposure_and_firewall(ctx: &Context) {
             "{why}; to encrypt it, run `netpipe fabric leave`, and pass --transport wireguard"
         ));
     }
-    let anybody = firewall::sample_address(own.address.is_ipv6());
+    let anybody = firewall_check::sample_external_address(own.address.is_ipv6());
     let rules = FabricRequirements::from_membership(own)
         .check_firewall(ctx, &[anybody])
         .rules;
@@ -338,7 +338,7 @@ fn warn_of_exposure_and_firewall(ctx: &Context) {
 }
 
 /// Enters a fabric. The manual that `setup` brings is made meanwhile.
-fn join_and_install_man_pages(
+fn enrol_and_install_man_pages(
     out: &Output,
     work: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
 ) -> Result<EnrolmentOutcome> {
@@ -358,7 +358,7 @@ fn save_backup(global: &GlobalOptions, out: &Output, file: &Path) -> Result<()> 
             Error::usage("a backup cannot be written to stdout").with_hint("specify a file name")
         );
     }
-    let ctx = global.build_context(StoreAccess::Read, Interrupt::default())?;
+    let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default())?;
     let saved = netpipe_fabric::backup::save(&ctx, file)?;
     ctx.take_warnings()
         .iter()
@@ -379,7 +379,7 @@ fn restore_from_backup(
     asked: UnderlayOptions,
 ) -> Result<()> {
     let (mut backup_at, mut missing) = (0, Vec::new());
-    let EnrolmentOutcome { ctx, has_units, .. } = join_and_install_man_pages(out, |interrupt| {
+    let EnrolmentOutcome { ctx, has_units, .. } = enrol_and_install_man_pages(out, |interrupt| {
         let restored = netpipe_fabric::backup::restore(global, file, asked, interrupt)?;
         (backup_at, missing) = (restored.backup_at, restored.missing);
         Ok(restored.entered)
@@ -444,7 +444,7 @@ fn probe_and_print_join_result(
     } = entered;
     let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
     // It has joined, whatever the probes find.
-    let probed = fabric_view::collect_status(
+    let probed = fabric_view::probe_and_collect_status(
         ctx,
         own,
         Some(JOIN_PROBE_COUNT_AND_TIMEOUT.0),

@@ -3,7 +3,7 @@
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::{Output, StatusColour, split_column_names};
-use netpipe_context::StoreAccess;
+use netpipe_context::StoreAccessMode;
 use netpipe_fabric::not_in_fabric_error;
 use netpipe_host::setup::SetupPaths;
 use netpipe_observe::fabric::{self as fabric_view, FabricHostStatus, FabricStatus};
@@ -12,7 +12,7 @@ use netpipe_spec::escape_truncated;
 use netpipe_sys::signal::Interrupt;
 
 pub fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
-    let mut ctx = global.build_context(StoreAccess::Report, Interrupt::default())?;
+    let mut ctx = global.build_context(StoreAccessMode::Report, Interrupt::default())?;
     let own = &*ctx.membership.clone().ok_or_else(not_in_fabric_error)?;
     let found = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
         .and_then(|health| {
@@ -26,7 +26,7 @@ pub fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
             Ok(status)
         });
     let status = found.map_err(|error| {
-        netpipe_fabric::query_removal_via_renewal(&ctx.state_dir, own).unwrap_or(error)
+        netpipe_fabric::query_removal_via_cert_renewal(&ctx.state_dir, own).unwrap_or(error)
     })?;
     // The store closes the connections of a removed host, which looks like an outage.
     if let Some(removal) = (!status.store_answers)
@@ -73,8 +73,9 @@ fn format_host_row(out: &Output, host: &FabricHostStatus) -> Vec<String> {
         Some(false) => out.colourize(StatusColour::Bad, no),
         None => "-".into(),
     };
-    let passed =
-        |part: fn(fabric_view::HostProbeResult) -> bool| told(host.probe.map(part), "ok", "lost");
+    let passed = |part: fn(fabric_view::HostTunnelProbeResult) -> bool| {
+        told(host.probe.map(part), "ok", "lost")
+    };
     let time = host.probe.and_then(|it| it.round_trip_ms);
     vec![
         escape_truncated(&host.name),

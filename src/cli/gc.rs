@@ -7,9 +7,9 @@ use super::RunCommand;
 use netpipe_attach::detach;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess};
-use netpipe_engines::docker::holder;
-use netpipe_exec::pretend;
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_engines::docker::address_owner;
+use netpipe_exec::dry_run;
 
 /// Clean up after crashed commands and removed containers
 ///
@@ -28,19 +28,19 @@ pub struct GcCommand {
 }
 
 impl RunCommand for GcCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(self.dry_run)
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if self.dry_run {
-            pretend::enable();
+            dry_run::enable();
         }
         let bar = out.progress_bar(usize::MAX, "collecting");
         let mut outcome = netpipe_reconcile::gc(
             ctx,
             self.force,
-            holder::gc_removed_container_addresses,
+            address_owner::gc_removed_container_addresses,
             |nth, total| {
                 bar.set_length(total as u64);
                 bar.set_position(nth as u64);

@@ -48,12 +48,12 @@ fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
 
 /// Arranges a definition for people: examples first, long lists of options in groups, and the
 /// options of a shared store only on netpipe's own page.
-pub fn apply_help_layout(mut root: Command) -> Command {
+pub fn with_help_layout(mut root: Command) -> Command {
     root.build();
-    move_examples_before_options(root).mut_subcommands(apply_subcommand_layout)
+    move_examples_before_options(root).mut_subcommands(with_subcommand_help_layout)
 }
 
-fn apply_subcommand_layout(command: Command) -> Command {
+fn with_subcommand_help_layout(command: Command) -> Command {
     let name = command.get_display_name().unwrap_or_default();
     let name = name.trim_start_matches("netpipe-").to_owned();
     let command = command.mut_args(|arg| {
@@ -70,7 +70,7 @@ fn apply_subcommand_layout(command: Command) -> Command {
             _ => arg,
         }
     });
-    move_examples_before_options(command).mut_subcommands(apply_subcommand_layout)
+    move_examples_before_options(command).mut_subcommands(with_subcommand_help_layout)
 }
 
 /// Moves the examples of `after_long_help` to `before_long_help`.
@@ -92,11 +92,11 @@ fn move_examples_before_options(command: Command) -> Command {
 }
 
 /// The help that was asked for, or the refusal of a command line, as people should see it.
-pub fn improve_clap_error(words: &[OsString], error: clap::Error) -> clap::Error {
+pub fn rerender_help_or_usage_error(words: &[OsString], error: clap::Error) -> clap::Error {
     let command = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            apply_help_layout(super::build_clap_command())
-                .override_help(super::overview::TOP_LEVEL_HELP)
+            with_help_layout(super::build_clap_command())
+                .override_help(super::help_overview::TOP_LEVEL_HELP)
         }
         // clap takes a global option that a variable sets for one that was given, and puts it
         // into the usage line, unless it is hidden.
@@ -113,11 +113,11 @@ pub fn improve_clap_error(words: &[OsString], error: clap::Error) -> clap::Error
 
 #[cfg(test)]
 mod tests {
-    use super::{OPTION_GROUP_HEADINGS, apply_help_layout};
+    use super::{OPTION_GROUP_HEADINGS, with_help_layout};
 
     #[test]
     fn every_option_in_a_group_exists() {
-        let root = apply_help_layout(crate::cli::build_clap_command());
+        let root = with_help_layout(crate::cli::build_clap_command());
         for line in OPTION_GROUP_HEADINGS.lines() {
             let (name, group) = line.split_once(": ").unwrap();
             let (_, options) = group.split_once(": ").unwrap();
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn examples_stand_before_the_options() {
-        let mut root = apply_help_layout(crate::cli::build_clap_command());
+        let mut root = with_help_layout(crate::cli::build_clap_command());
         let attach = root.find_subcommand_mut("attach").unwrap();
         let help = attach.render_long_help().to_string();
         let at = |text: &str| {

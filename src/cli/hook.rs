@@ -10,8 +10,8 @@ use super::attach;
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
-use netpipe_engines::hook;
-use netpipe_engines::hook::dns::ResolvConfEdit;
+use netpipe_engines::oci_hook;
+use netpipe_engines::oci_hook::dns::ResolvConfEdit;
 use netpipe_spec::NetworkName;
 
 /// Connect a container while it starts (called by container engines)
@@ -50,9 +50,13 @@ pub struct OciHookCommand {
 }
 
 /// The exit status for a failure of the program: none for a hook that nobody has asked for.
-pub fn exit_code_for_failure(words: &[OsString], error: &dyn Display, status: u8) -> ExitCode {
+pub fn log_if_ignorable_and_get_exit_code(
+    words: &[OsString],
+    error: &dyn Display,
+    status: u8,
+) -> ExitCode {
     let is_hook = words.get(1).is_some_and(|word| word == "hook");
-    match is_hook && hook::log_error_if_ignorable(&error.to_string()) {
+    match is_hook && oci_hook::log_error_if_ignorable(&error.to_string()) {
         true => ExitCode::SUCCESS,
         false => ExitCode::from(status),
     }
@@ -61,11 +65,12 @@ pub fn exit_code_for_failure(words: &[OsString], error: &dyn Display, status: u8
 impl OciHookCommand {
     pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         if let Some(json) = &self.listing {
-            return hook::run_deferred_resolv_conf_edit(json);
+            return oci_hook::run_deferred_resolv_conf_edit(json);
         }
-        let outcomes = hook::connect_starting_container(global, self.network.as_ref(), &|text| {
-            out.print_warning(text);
-        })?;
+        let outcomes =
+            oci_hook::connect_starting_container(global, self.network.as_ref(), &|text| {
+                out.print_warning(text);
+            })?;
         outcomes
             .iter()
             .for_each(|outcome| attach::print_outcome(outcome, out));

@@ -8,15 +8,15 @@ use super::agent::format_time_ago;
 use super::drain::DrainArgs;
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::output::{Output, StatusColour, split_column_names};
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::tunnel::{self, PeerRemovalCommand};
 use netpipe_observe::host_list;
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_registry::retire::HostRecords;
+use netpipe_registry::host_removal::HostRecordsToRemove;
 use netpipe_registry::trust::RemovedHosts;
 use netpipe_spec::escape_truncated;
 use netpipe_tenants::drain;
-use netpipe_tenants::mesh::unreachable;
+use netpipe_tenants::mesh::unreachable_hosts;
 
 /// List, drain and remove the hosts of a fabric or shared store
 #[derive(Debug, Subcommand)]
@@ -88,8 +88,8 @@ Examples:
 }
 
 impl RunCommand for HostCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(matches!(
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(matches!(
             self,
             Self::List | Self::Del { dry_run: true, .. }
         ))
@@ -136,14 +136,14 @@ fn delete_host(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bo
     let tell = || {
         let mut report = print_removal_report(out, host, &estate, is_there, dry_run);
         if !peers.is_empty() {
-            report["peers"] = print_peer_removal_commands(out, &peers);
+            report["peers"] = print_tunnel_peer_del_commands(out, &peers);
         }
         report
     };
     match &ctx.membership {
         #[cfg(feature = "cluster")]
         Some(own) if !dry_run && (is_there || force) => {
-            let admin = netpipe_fabric::FabricAdmin::open_for_command(ctx, "remove a host")?;
+            let admin = netpipe_fabric::FabricAdminClient::open_for_command(ctx, "remove a host")?;
             let silent = match may_run {
                 true => admin.force_remove_host(ctx, host)?,
                 false => admin.remove_stopped_host(ctx, host, &estate)?,
@@ -163,7 +163,7 @@ fn delete_host(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bo
             {
                 out.print_warning(&netpipe_fabric::change_etcd_credentials_hint(etcd));
             }
-            let ca = rotate_ca_or_warn(ctx, out, &admin, host, force);
+            let ca = rotate_exposed_ca_if_forced(ctx, out, &admin, host, force);
             report["ca"] = ca.as_ref().ok().cloned().into();
             out.print_json(&report);
             ca.map(drop)
@@ -180,15 +180,15 @@ fn delete_host(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bo
 
 /// Deals with the CA's key on a removed host. Returns the new CA as JSON, or null.
 #[cfg(feature = "cluster")]
-fn rotate_ca_or_warn(
+fn rotate_exposed_ca_if_forced(
     ctx: &Context,
     out: &Output,
-    admin: &netpipe_fabric::FabricAdmin,
+    admin: &netpipe_fabric::FabricAdminClient,
     host: &str,
     force: bool,
 ) -> Result<Value> {
     if !force {
-        if admin.sync_removals_and_check_ca_leak(ctx, host)? {
+        if admin.save_removals_and_check_ca_exposure(ctx, host)? {
             out.print_warning(
                 "the removed host was a manager, so its disk has the key of the fabric's CA; if \
                  others can read that disk, run: netpipe fabric rotate-ca",
@@ -204,7 +204,7 @@ fn rotate_ca_or_warn(
         .rotate_ca_if_exposed_to(ctx, host)
         .map_err(|error| error.with_prefix(&still))?;
     Ok(rotated
-        .map(|rotated| super::trust::print_ca_rotation(out, &rotated))
+        .map(|rotated| super::fabric_credentials::print_ca_rotation(out, &rotated))
         .into())
 }
 
@@ -212,7 +212,7 @@ fn rotate_ca_or_warn(
 fn print_removal_report(
     out: &Output,
     host: &str,
-    estate: &HostRecords,
+    estate: &HostRecordsToRemove,
     is_there: bool,
     dry_run: bool,
 ) -> Value {
@@ -244,7 +244,7 @@ fn print_removal_report(
 }
 
 /// Prints the commands that remove the host from tunnels, and returns them as JSON.
-fn print_peer_removal_commands(out: &Output, removals: &[PeerRemovalCommand]) -> Value {
+fn print_tunnel_peer_del_commands(out: &Output, removals: &[PeerRemovalCommand]) -> Value {
     out.print_line(
         "tunnels still send to its address, and trust that address's next owner; to stop that:",
     );
@@ -259,7 +259,7 @@ fn print_hosts(ctx: &Context, out: &Output) -> Result<()> {
     let all = host_list::list_with_agents(ctx)?;
     let (drained, unreachable) = (
         drain::list_drained_hosts(ctx)?,
-        unreachable::read(&ctx.state_dir),
+        unreachable_hosts::read(&ctx.state_dir),
     );
     let view = all.iter().map(|(host, agent)| {
         let agent = agent.as_ref();

@@ -6,14 +6,14 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::RunCommand;
-use super::view::define_json_view;
-use netpipe_attach::stray;
+use super::output_view::define_json_view;
+use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, split_column_names};
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::host_address::HostLinkId;
-use netpipe_registry::note::ReservationNote;
 use netpipe_registry::record::{AddressRecord, AttachmentId};
+use netpipe_registry::reservation_note::ReservationNote;
 use netpipe_spec::options::clap_parser_from;
 use netpipe_spec::{NetworkName, OWNER_MARK_PREFIX, comma_list_or_dash, escape_truncated};
 use netpipe_tenants::ipam::network;
@@ -24,13 +24,13 @@ pub enum IpCommand {
     /// Reserve an IP address, for later use with `attach --reserved`
     Reserve {
         #[command(flatten)]
-        address: NetworkAddressArgs,
+        address: NetworkAndIpArgs,
         /// A note on the purpose of the reservation
         #[arg(long, value_parser = parse_reservation_note)]
         note: Option<String>,
     },
     /// Release a reserved IP address; use `detach` for an address that is in use
-    Release(NetworkAddressArgs),
+    Release(NetworkAndIpArgs),
     /// List the registered IP addresses and their owners
     #[command(visible_alias = "ls")]
     List {
@@ -40,7 +40,7 @@ pub enum IpCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct NetworkAddressArgs {
+pub struct NetworkAndIpArgs {
     /// The name of the network
     network: NetworkName,
     /// The address, without a prefix length
@@ -61,7 +61,7 @@ fn parse_reservation_note(text: &str) -> std::result::Result<String, String> {
 }
 
 define_json_view! {
-    pub(super) View of taken: (NetworkName, IpAddr, AddressRecord) {
+    pub(super) AddressView of taken: (NetworkName, IpAddr, AddressRecord) {
         network: &'a NetworkName = &taken.0,
         address: IpAddr = taken.1,
         owner: Option<&'a AttachmentId> = taken.2.owner.as_ref(),
@@ -77,23 +77,23 @@ define_json_view! {
 }
 
 impl RunCommand for IpCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(matches!(self, Self::List { .. }))
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(matches!(self, Self::List { .. }))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::Reserve {
-                address: NetworkAddressArgs { network, ip },
+                address: NetworkAndIpArgs { network, ip },
                 note,
             } => {
                 network::reserve_address(ctx, &network, ip, note.as_deref())?;
                 let shown = json!({ "network": network, "address": ip });
                 out.print_json_or_line(&shown, &format!("reserved: {ip} of {network}"));
             }
-            Self::Release(NetworkAddressArgs { network, ip }) => {
-                stray::reject_ip_in_use_by_engine(ctx, &network, ip)?;
-                if !network::release_address(ctx, &network, ip)? {
+            Self::Release(NetworkAndIpArgs { network, ip }) => {
+                stray_links::reject_ip_in_use_by_engine(ctx, &network, ip)?;
+                if !network::release_reserved_address(ctx, &network, ip)? {
                     return Err(Error::not_found(format!(
                         "{ip} of network `{network}` is not reserved"
                     ))
@@ -103,8 +103,8 @@ impl RunCommand for IpCommand {
                 out.print_json_or_line(&shown, &format!("released: {ip} of {network}"));
             }
             Self::List { network } => {
-                let taken = list_addresses(ctx, network.as_ref())?;
-                let all: Vec<_> = taken.iter().map(View::from).collect();
+                let taken = list_allocated_addresses(ctx, network.as_ref())?;
+                let all: Vec<_> = taken.iter().map(AddressView::from).collect();
                 out.print_json(&all);
                 print_address_table(&all, out);
             }
@@ -114,7 +114,7 @@ impl RunCommand for IpCommand {
 }
 
 /// The registered addresses. The store has those of a veth pair under one end; here each end has its own.
-pub(super) fn list_addresses(
+pub(super) fn list_allocated_addresses(
     ctx: &Context,
     network: Option<&NetworkName>,
 ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
@@ -143,14 +143,17 @@ pub(super) fn find_address_owner(
         .iter()
         .find(|it| it.1 == ip)
     {
-        return Ok(Some((found.0.clone(), format_owner(&View::from(found)))));
+        return Ok(Some((
+            found.0.clone(),
+            format_owner(&AddressView::from(found)),
+        )));
     }
     let mut networks = ctx.registry()?.readable_networks()?.into_iter();
     let found = networks.find(|(_, spec)| spec.gateways.contains(&ip));
     Ok(found.map(|(name, _)| (name, "the network's gateway".to_owned())))
 }
 
-pub(super) fn print_address_table(all: &[View<'_>], out: &Output) {
+pub(super) fn print_address_table(all: &[AddressView<'_>], out: &Output) {
     // OWNER names Docker's containers and services too.
     let is_spare = |note: &str| {
         matches!(
@@ -167,7 +170,7 @@ pub(super) fn print_address_table(all: &[View<'_>], out: &Output) {
 }
 
 /// An engine's address is a reservation in the registry, but for its user it is simply a container's.
-fn format_owner(view: &View<'_>) -> String {
+fn format_owner(view: &AddressView<'_>) -> String {
     let note = view.note.map(ReservationNote::from);
     match (view.holder, view.owner, note) {
         (Some(link), ..) => format!(
@@ -193,7 +196,7 @@ fn format_owner(view: &View<'_>) -> String {
     }
 }
 
-fn format_table_row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &AddressView<'_>) -> Vec<String> {
     let (network, ip) = (view.network.to_string(), view.address.to_string());
     let note = match view.note.map(ReservationNote::from) {
         Some(ReservationNote::Docker(_, holder)) if holder.name.is_empty() => {

@@ -6,10 +6,10 @@ use clap::Args;
 use serde_json::Value;
 
 use super::RunCommand;
-use super::view::NetworkAndServiceInfo;
+use super::output_view::DefaultAccessListsAndServices;
 use netpipe_base::{ErrorKind, Result, unix_now_secs};
 use netpipe_console::output::{Output, StatusColour, split_column_names};
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::list::{self, KernelLinkState, ListedAttachment};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
@@ -44,7 +44,7 @@ pub struct ListCommand {
     all_hosts: bool,
 }
 
-fn attachment_to_json(one: &ListedAttachment, around: &NetworkAndServiceInfo) -> Value {
+fn attachment_to_json(one: &ListedAttachment, around: &DefaultAccessListsAndServices) -> Value {
     let mut view = around.attachment_to_json(&one.record);
     view["kernel"] = one.kernel.as_str().into();
     if let Some((_, kernel)) = &one.far {
@@ -120,11 +120,11 @@ impl ListCommand {
 }
 
 impl RunCommand for ListCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let all = self.find_attachments(ctx)?;
-        let around = NetworkAndServiceInfo::read(ctx, all.iter().map(|one| &one.record))?;
+        let around = DefaultAccessListsAndServices::read(ctx, all.iter().map(|one| &one.record))?;
         out.print_json(&Vec::from_iter(
             all.iter().map(|one| attachment_to_json(one, &around)),
         ));

@@ -11,7 +11,7 @@ use clap_mangen::Man as Page;
 use super::help;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
-use netpipe_host::setup::manual::MAN_PAGE_TITLE;
+use netpipe_host::setup::man_pages::MAN_PAGE_TITLE;
 use netpipe_spec::escape_truncated;
 
 /// The reference on a page without a parent.
@@ -91,7 +91,7 @@ fn page_name(command: &Command) -> &str {
 }
 
 fn build_root_command() -> Command {
-    help::apply_help_layout(super::build_clap_command().disable_help_subcommand(true))
+    help::with_help_layout(super::build_clap_command().disable_help_subcommand(true))
 }
 
 /// The file name and the text of each page: netpipe's own, one for each command with all its subcommands, and aliases.
@@ -101,7 +101,7 @@ pub(super) fn render_all_pages() -> Result<Vec<(String, String)>> {
     let page = |(it, parents)| Ok((format!("{}.1", page_name(it)), render_page(it, parents)?));
     let aliases = root
         .get_subcommands()
-        .flat_map(|it| render_alias_pages(it, it));
+        .flat_map(|it| render_subcommand_redirect_pages(it, it));
     std::iter::once((&root, &[][..]))
         .chain(commands)
         .map(page)
@@ -110,12 +110,12 @@ pub(super) fn render_all_pages() -> Result<Vec<(String, String)>> {
 }
 
 /// For each subcommand at any depth, a file that leads man(1) to the page of `top`. `setup` knows its files by the title.
-fn render_alias_pages(command: &Command, top: &Command) -> Vec<(String, String)> {
+fn render_subcommand_redirect_pages(command: &Command, top: &Command) -> Vec<(String, String)> {
     let text = format!(".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n", page_name(top));
     let alias = |it| (format!("{}.1", page_name(it)), text.clone());
     let below = command
         .get_subcommands()
-        .flat_map(|it| render_alias_pages(it, top));
+        .flat_map(|it| render_subcommand_redirect_pages(it, top));
     command.get_subcommands().map(alias).chain(below).collect()
 }
 

@@ -10,7 +10,7 @@ use super::RunCommand;
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, HostSettings, StoreAccess};
+use netpipe_context::{Context, HostSettings, StoreAccessMode};
 use netpipe_host::setup::SetupPaths;
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::metrics;
@@ -35,7 +35,7 @@ pub struct MetricsCommand {
 }
 
 impl RunCommand for MetricsCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Report;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Report;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let mut text = metrics::render_all(ctx, &Arc::default(), self.cadvisor)?;

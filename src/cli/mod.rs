@@ -3,45 +3,48 @@
 mod agent;
 mod apply;
 mod attach;
+mod attach_argv;
 mod batch;
 mod bridge;
 mod check;
 mod completions;
 mod compose;
 mod denied;
-#[cfg(feature = "cluster")]
-mod deploy;
 mod detach;
 mod dhcp;
 mod direct_route;
 mod dns;
 mod doctor;
 mod drain;
-mod exact;
+mod exact_output;
 mod exec;
 mod export;
 #[cfg(feature = "cluster")]
 mod fabric;
 #[cfg(feature = "cluster")]
+mod fabric_credentials;
+#[cfg(feature = "cluster")]
+mod fabric_deploy;
+#[cfg(feature = "cluster")]
 mod fabric_status;
+mod fast_parse;
 mod gc;
 mod graph;
 mod help;
+mod help_overview;
 mod hook;
 mod host;
 mod ip;
 mod iproute;
 mod list;
 mod man;
-mod meant;
 mod metrics;
 mod netns;
 mod network;
-mod overview;
+mod output_view;
 mod pipework;
 mod plan;
 mod port;
-mod quick;
 #[cfg(feature = "etcd")]
 mod service;
 mod setup;
@@ -50,15 +53,12 @@ mod show;
 mod sidecar;
 mod stats;
 mod status;
+mod suggest;
 mod tenant;
 mod top;
-mod topology;
+mod topology_file;
 mod trace;
-#[cfg(feature = "cluster")]
-mod trust;
 mod tunnel;
-mod typed;
-mod view;
 mod vlan;
 mod wait;
 
@@ -70,12 +70,12 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_console::{GlobalOptions, run_and_print_warnings, telemetry};
-use netpipe_context::{Context, StoreAccess};
-use netpipe_host::setup::runtime;
+use netpipe_console::{GlobalOptions, logging, run_and_print_warnings};
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_host::setup::runc_wrapper;
 use netpipe_spec::escape_truncated;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{nss, patience};
+use netpipe_sys::{nss, wait_notice};
 use netpipe_topology::hooks::{self, HostObjectRequest};
 
 macro_rules! help_footer {
@@ -136,10 +136,10 @@ pub struct Cli {
 
 /// A subcommand that works with the records of this host.
 trait RunCommand: Sized {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Claim;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Claim;
 
     /// What it opens the records for.
-    fn store_access(&self) -> StoreAccess {
+    fn store_access(&self) -> StoreAccessMode {
         Self::STORE_ACCESS
     }
 
@@ -161,7 +161,7 @@ macro_rules! define_subcommands {
         }
 
         impl RunCommand for Command {
-            fn store_access(&self) -> StoreAccess {
+            fn store_access(&self) -> StoreAccessMode {
                 match self {
                     $(Self::$name(command) => command.store_access(),)*
                     _ => Self::STORE_ACCESS,
@@ -188,10 +188,10 @@ macro_rules! define_subcommands {
 
 define_subcommands! {
     Attach(Box<attach::AttachCommand>),
-    Batch(batch::BatchCommand),
+    Batch(batch::BatchAttachCommand),
     Apply(apply::ApplyCommand),
     Plan(plan::PlanCommand),
-    Export(export::ExportCommand),
+    Export(export::ExportTopologyCommand),
     #[command(visible_alias = "rm")]
     Detach(detach::DetachCommand),
     #[command(subcommand)]
@@ -204,9 +204,9 @@ define_subcommands! {
     Top(top::TopCommand),
     Metrics(metrics::MetricsCommand),
     Trace(trace::TraceCommand),
-    Denied(denied::DeniedCommand),
-    Dns(dns::DnsCommand),
-    Check(check::CheckCommand),
+    Denied(denied::DeniedTrafficCommand),
+    Dns(dns::DnsRecordsCommand),
+    Check(check::CheckDriftCommand),
     Gc(gc::GcCommand),
     Graph(graph::GraphCommand),
     Exec(exec::ExecCommand),
@@ -230,8 +230,8 @@ define_subcommands! {
     Host(host::HostCommand),
     #[command(subcommand)]
     Netns(netns::NetnsCommand),
-    Compose(compose::ComposeCommand),
-    Events(agent::EventsCommand),
+    Compose(compose::ComposeProviderCommand),
+    Events(agent::FollowEventsCommand),
     #[command(subcommand)]
     Ip(ip::IpCommand),
     ;
@@ -257,7 +257,7 @@ define_subcommands! {
 impl Command {
     fn dispatch(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         let interrupt = match self {
-            Self::Wait(_) if sidecar::is_main_process() => {
+            Self::Wait(_) if sidecar::is_sidecar_entrypoint() => {
                 return sidecar::wait_for_hooks_then_prune(global, out);
             }
             Self::Completions(command) => return command.run(out),
@@ -342,16 +342,16 @@ const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
 pub fn main() -> ExitCode {
     nss::restrict_to_builtin_sources();
     let words: Vec<OsString> = args_with_implied_subcommand().collect();
-    if completions::print_if_requested(&words) {
+    if completions::print_candidates_if_shell_asks(&words) {
         return ExitCode::SUCCESS;
     }
     if words.first().and_then(|it| Path::new(it).file_name()) == Some(RUNC_WRAPPER_NAME.as_ref()) {
         // It returns only if it fails.
-        let error = runtime::add_hook_and_exec_runc(&words[1..]);
+        let error = runc_wrapper::add_hook_and_exec_runc(&words[1..]);
         Output::new(false).print_error(&error);
         return ExitCode::FAILURE;
     }
-    run_if_network_plugin(&words).unwrap_or_else(|| {
+    run_if_cni_or_netavark_call(&words).unwrap_or_else(|| {
         parse_args_and_run(words, |mut cli, out| {
             sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
             cli.command.dispatch(&cli.global, out)
@@ -360,7 +360,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Prints the answer of the plugin for CNI or netavark; none if the call is not an engine's.
-fn run_if_network_plugin(words: &[OsString]) -> Option<ExitCode> {
+fn run_if_cni_or_netavark_call(words: &[OsString]) -> Option<ExitCode> {
     let reply =
         netpipe_engines::handle_plugin_call(words, &|text| Output::new(false).print_warning(text))?;
     let out = Output::new(false);
@@ -396,39 +396,40 @@ fn parse_args_and_run(
 ) -> ExitCode {
     #[cfg(feature = "cluster")]
     let words = netpipe_kv::member::normalize_etcd_args(words);
-    let (words, for_compose) = compose::normalize_args(words);
-    if let Some(text) = overview::format_version_or_help_topic(&words) {
+    let (words, for_compose) = compose::strip_empty_provider_options(words);
+    if let Some(text) = help_overview::format_version_or_help_topic(&words) {
         Output::new(false).write_raw(text.as_bytes());
         return ExitCode::SUCCESS;
     }
-    let cli = match quick::try_parse_args(&words).map_or_else(|| Cli::try_parse_from(&words), Ok) {
-        Ok(cli) => cli,
-        Err(error) => {
-            let error = meant::add_usage_hint(
-                &words,
-                sanitize_clap_error(help::improve_clap_error(&words, error)),
-            );
-            if for_compose && error.use_stderr() {
-                compose::print_usage_error(&Output::new(false), &error);
+    let cli =
+        match fast_parse::try_parse_args(&words).map_or_else(|| Cli::try_parse_from(&words), Ok) {
+            Ok(cli) => cli,
+            Err(error) => {
+                let error = suggest::add_corrected_command_hint(
+                    &words,
+                    sanitize_clap_error(help::rerender_help_or_usage_error(&words, error)),
+                );
+                if for_compose && error.use_stderr() {
+                    compose::print_usage_error_for_compose(&Output::new(false), &error);
+                }
+                // Help and version go to stdout with status 0, errors to stderr with 2.
+                let _ = error.print();
+                return hook::log_if_ignorable_and_get_exit_code(
+                    &words,
+                    &error,
+                    u8::try_from(error.exit_code()).unwrap_or(2),
+                );
             }
-            // Help and version go to stdout with status 0, errors to stderr with 2.
-            let _ = error.print();
-            return hook::exit_code_for_failure(
-                &words,
-                &error,
-                u8::try_from(error.exit_code()).unwrap_or(2),
-            );
-        }
-    };
-    telemetry::init_cli_log(cli.global.verbose);
-    patience::set_printer(Output::print_notice);
+        };
+    logging::init_cli_log(cli.global.verbose);
+    wait_notice::set_printer(Output::print_notice);
     let out = Output::new(cli.global.json);
     let outcome = command(cli, &out);
     match outcome.and_then(|()| out.take_write_error()) {
         Ok(()) => ExitCode::from(out.exit_status()),
         Err(error) => {
             out.print_error(&error);
-            hook::exit_code_for_failure(
+            hook::log_if_ignorable_and_get_exit_code(
                 &words,
                 &error,
                 u8::try_from(error.exit_code()).unwrap_or(1),

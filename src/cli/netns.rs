@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::RunCommand;
-use super::view::define_json_view;
+use super::output_view::define_json_view;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::Context;
@@ -35,7 +35,7 @@ pub struct NetnsNameArg {
 }
 
 define_json_view! {
-    Row of named: NamedNetns {
+    NetnsView of named: NamedNetns {
         name: &'a str = &named.name,
         namespace: bool = named.namespace,
         attachments: Vec<&'a str> =
@@ -66,7 +66,7 @@ impl RunCommand for NetnsCommand {
                 let all = netns::list(ctx)?;
                 out.print_json_or_table(
                     "NETNS ATTACHED",
-                    all.iter().map(Row::from),
+                    all.iter().map(NetnsView::from),
                     format_table_row,
                 );
             }
@@ -75,7 +75,7 @@ impl RunCommand for NetnsCommand {
     }
 }
 
-fn format_table_row(row: &Row<'_>) -> Vec<String> {
+fn format_table_row(row: &NetnsView<'_>) -> Vec<String> {
     let attached = match row.namespace {
         true => comma_list_or_dash(&row.attachments),
         false => "(no namespace behind the name)".into(),

@@ -3,21 +3,21 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::view::define_json_view;
-use super::{RunCommand, exact, ip};
+use super::output_view::define_json_view;
+use super::{RunCommand, exact_output, ip};
 use netpipe_attach::network_change;
-use netpipe_attach::stray;
+use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, split_column_names};
-use netpipe_context::{Context, StoreAccess};
-use netpipe_engines::docker::kept;
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_engines::docker::mirrored_network;
 use netpipe_spec::{
     AccessLists, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
     comma_list_or_dash,
 };
 use netpipe_tenants::exit;
-use netpipe_tenants::ipam::{defaults, network};
-use netpipe_tenants::users::{SharedObject, claim_objects};
+use netpipe_tenants::ipam::{network, network_defaults};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, claim_objects};
 use netpipe_topology::apply::{ChangeAction, ExactRequest};
 use netpipe_topology::hooks::HostObjectRequest;
 
@@ -100,7 +100,7 @@ pub struct NetworkAddArgs {
 }
 
 define_json_view! {
-    pub View of network: (NetworkName, NetworkSpec) {
+    pub NetworkView of network: (NetworkName, NetworkSpec) {
         name: &'a NetworkName = &network.0,
         #[serde(flatten)]
         spec: &'a NetworkSpec = &network.1,
@@ -108,8 +108,8 @@ define_json_view! {
 }
 
 impl RunCommand for NetworkCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(match self {
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(match self {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del(_) => false,
@@ -130,12 +130,12 @@ impl RunCommand for NetworkCommand {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(NetworkNameArg { name }) => {
-                stray::reject_strays_in_networks(ctx, |other, _| *other == name)?;
+                stray_links::reject_strays_in_networks(ctx, |other, _| *other == name)?;
                 let was_served = network::find(ctx, &name)
                     .is_ok_and(|found| found.is_some_and(|it| it.is_managed()));
                 let removed = network::delete(ctx, &name)?;
                 if was_served {
-                    kept::sync_changed_networks(ctx, std::slice::from_ref(&name));
+                    mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&name));
                 }
                 out.print_named_change("removed", removed, "network", name.as_str());
             }
@@ -144,7 +144,7 @@ impl RunCommand for NetworkCommand {
                 let is_wide = all.iter().any(|(_, spec)| spec.is_managed());
                 out.print_json_or_table(
                     &format_table_header(is_wide),
-                    all.iter().map(View::from),
+                    all.iter().map(NetworkView::from),
                     |view| format_table_row(view, is_wide),
                 );
             }
@@ -153,10 +153,10 @@ impl RunCommand for NetworkCommand {
                     Error::not_found(format!("there is no network `{name}`"))
                         .with_hint("see `netpipe network list`")
                 })?;
-                let taken = ip::list_addresses(ctx, Some(&name))?;
-                let addresses: Vec<_> = taken.iter().map(ip::View::from).collect();
+                let taken = ip::list_allocated_addresses(ctx, Some(&name))?;
+                let addresses: Vec<_> = taken.iter().map(ip::AddressView::from).collect();
                 let network = (name, spec);
-                let view = View::from(&network);
+                let view = NetworkView::from(&network);
                 let mut all = json!(view);
                 all["addresses"] = json!(addresses);
                 out.print_json(&all);
@@ -230,7 +230,7 @@ impl NetworkAddArgs {
         let kept_exit = known.spec.exit.clone().filter(|_| !self.no_exit);
         let lists = request.spec.default_access_lists().with_defaults(kept);
         let exit = request.spec.exit.clone().or(kept_exit);
-        network_change::set_network_defaults(
+        network_change::set_access_lists_exit_and_ipv6(
             ctx,
             &self.name,
             &known,
@@ -250,13 +250,13 @@ impl NetworkAddArgs {
     ) -> Result<bool> {
         request.spec.tenant = self.effective_tenant()?;
         if let Some(tenant) = request.spec.tenant.as_ref().filter(|_| self.no_exit) {
-            exit::admit::reject_conflicting_exit(ctx, tenant, None)?;
+            exit::validate::reject_conflicting_exit(ctx, tenant, None)?;
         }
         let has_no_link = !request.spec.is_managed() && request.spec.bridge.is_none();
         let subnets = comma_list_or_dash(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;
         if !is_new {
-            claim_objects(ctx, &[SharedObject::Network(self.name.clone())])?;
+            claim_objects(ctx, &[NetworkBridgeOrTunnel::Network(self.name.clone())])?;
         }
         // Attachments to a link use the network of its name.
         let name = self.name.as_str();
@@ -279,11 +279,11 @@ impl NetworkAddArgs {
         let action = if self.exact {
             request.spec.tenant = self.effective_tenant()?;
             if self.no_exit {
-                defaults::reject_removing_shared_exit(ctx, &self.name, &request.spec)?;
+                network_defaults::reject_removing_shared_exit(ctx, &self.name, &request.spec)?;
             }
             let object = ExactRequest::for_network(ctx, self.name.clone(), request)?;
             if self.dry_run {
-                return exact::print_dry_run(ctx, &object, out);
+                return exact_output::print_dry_run(ctx, &object, out);
             }
             let result = object.apply(ctx)?;
             differences = result.differences;
@@ -299,14 +299,14 @@ impl NetworkAddArgs {
 
         let spec = network::find(ctx, &self.name)?;
         if updated || spec.as_ref().is_some_and(NetworkSpec::is_managed) {
-            kept::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
+            mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
         }
         // A command with only a list or an exit is meant to leave the rest alone.
         let is_partial = self.requests_in_place_update(&asked)
             && !self.exact
             && asked.eq_ignoring_access_and_exit(&NetworkSpec::default());
         if let Some(stored) = spec.as_ref().filter(|_| !made && !is_partial) {
-            defaults::warn_of_kept_settings(ctx, &self.name, &asked, stored)?;
+            network_defaults::warn_of_kept_settings(ctx, &self.name, &asked, stored)?;
         }
         let word = match (made, updated) {
             (true, _) => "registered",
@@ -326,7 +326,7 @@ impl NetworkAddArgs {
             let lists = spec.default_access_lists().to_shell_options();
             line.extend(lists.iter().map(|option| format!(" {option}")));
             line.extend(spec.exit.iter().map(|exit| format!(" --exit {exit}")));
-            shown = json!(View::from(&(self.name, spec)));
+            shown = json!(NetworkView::from(&(self.name, spec)));
         }
         shown["made"] = made.into();
         if updated {
@@ -336,7 +336,7 @@ impl NetworkAddArgs {
             shown["changes"] = json!(differences);
         }
         out.print_json_or_line(&shown, &line);
-        exact::print_differences(&differences, out);
+        exact_output::print_corrected_differences(&differences, out);
         Ok(())
     }
 }
@@ -347,7 +347,7 @@ fn format_table_header(is_wide: bool) -> String {
     format!("NETWORK BRIDGE VLAN SUBNETS GATEWAYS RANGES EXCLUDED{more}")
 }
 
-pub(super) fn format_outbound_access(spec: &NetworkSpec) -> String {
+pub(super) fn format_nat_or_exit(spec: &NetworkSpec) -> String {
     match (spec.has_outbound_nat(), &spec.exit) {
         (true, Some(exit)) => format!("exit {exit}"),
         (true, None) => "NAT".into(),
@@ -356,7 +356,7 @@ pub(super) fn format_outbound_access(spec: &NetworkSpec) -> String {
     }
 }
 
-fn format_table_row(view: &View<'_>, is_wide: bool) -> Vec<String> {
+fn format_table_row(view: &NetworkView<'_>, is_wide: bool) -> Vec<String> {
     let mut cells = vec![
         view.name.to_string(),
         comma_list_or_dash(&view.spec.bridge),
@@ -374,7 +374,7 @@ fn format_table_row(view: &View<'_>, is_wide: bool) -> Vec<String> {
     if is_wide {
         cells.extend([
             comma_list_or_dash(&view.spec.tenant),
-            format_outbound_access(view.spec),
+            format_nat_or_exit(view.spec),
         ]);
     }
     cells

@@ -4,14 +4,14 @@ use std::ffi::OsString;
 
 use clap::Args;
 
-use super::attach::Report;
+use super::attach::AttachOutcomeView;
 use netpipe_attach::attach::{self, AttachOutcome, pipework};
-use netpipe_attach::dhcp::hold;
+use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_console::output::Output;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
-use netpipe_context::targets::{enter, wait};
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::targets::{interface_wait, netns_exec};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_spec::pipework::{GuestIprouteCommand, PipeworkAction, PipeworkAttachArgs, parse};
 use netpipe_sys::signal::Interrupt;
 
@@ -81,22 +81,27 @@ impl PipeworkCompatCommand {
             .iter()
             .for_each(|warning| out.print_warning(warning));
         let open_context = |purpose, interrupt| {
-            super::sidecar::with_services_if_hook(global, global.build_context(purpose, interrupt)?)
+            super::sidecar::compose_context_if_hook(
+                global,
+                global.build_context(purpose, interrupt)?,
+            )
         };
         match parsed.line {
             // Inside a container there is no state to have a context of.
-            PipeworkAction::Wait(ifname) => {
-                wait::wait_until_any_ready(&[ifname], None, &Interrupt::install_handlers()?)
-                    .map(|_| ())
-            }
+            PipeworkAction::Wait(ifname) => interface_wait::wait_until_any_ready(
+                &[ifname],
+                None,
+                &Interrupt::install_handlers()?,
+            )
+            .map(|_| ()),
             // Nothing to undo: signals do what they do to any program.
             PipeworkAction::Run(run) => exec_in_guest_netns(
-                &open_context(StoreAccess::Claim, Interrupt::default())?,
+                &open_context(StoreAccessMode::Claim, Interrupt::default())?,
                 out,
                 &run,
             ),
             PipeworkAction::Plug(plug) => {
-                let purpose = StoreAccess::from_read_only_flag(self.dry_run);
+                let purpose = StoreAccessMode::from_read_only_flag(self.dry_run);
                 let ctx = open_context(purpose, Interrupt::install_handlers()?)?;
                 run_and_print_warnings(ctx, out, |ctx| attach_guest(ctx, out, *plug, self.dry_run))
             }
@@ -118,12 +123,12 @@ fn add_conflict_hint(error: Error) -> Error {
 
 fn exec_in_guest_netns(ctx: &Context, out: &Output, run: &GuestIprouteCommand) -> Result<()> {
     let warnings = pipework::with_container_or_cgroup(ctx, &run.guest, |guest, _| {
-        enter::enter_target_netns(ctx, guest)
+        netns_exec::enter_target_netns(ctx, guest)
     })?;
     warnings
         .iter()
         .for_each(|warning| out.print_warning(warning));
-    Err(enter::exec_program(&run.command))
+    Err(netns_exec::exec_program(&run.command))
 }
 
 fn attach_guest(
@@ -155,18 +160,18 @@ fn attach_guest(
     })?;
     let warnings = outcome.warnings.iter();
     warnings.for_each(|warning| out.print_warning(warning));
-    out.print_json(&Report::from(&outcome));
+    out.print_json(&AttachOutcomeView::from(&outcome));
     let owner = &outcome.record.owner;
     // One that stays from an earlier time goes on, unless its link is gone.
     if !meant.stays {
         return Ok(());
     }
     let nobody = match outcome.may_have_stale_renewer() {
-        true => hold::wait_for_exit(ctx, owner)?,
-        false => hold::find_renewer_pid(ctx, owner).is_none(),
+        true => renewer_process::wait_for_exit(ctx, owner)?,
+        false => renewer_process::find_renewer_pid(ctx, owner).is_none(),
     };
     match nobody {
-        true => hold::start_in_background(ctx, owner).map(drop),
+        true => renewer_process::start_in_background(ctx, owner).map(drop),
         false => Ok(()),
     }
 }

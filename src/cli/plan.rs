@@ -4,10 +4,10 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::RunCommand;
-use super::topology::TopologyFileArgs;
+use super::topology_file::TopologyApplyArgs;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, StatusColour};
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_topology::apply::{self, ChangeAction, ResourceChange};
 
 /// The exit status with --exit-code if there are changes.
@@ -26,14 +26,14 @@ Examples:
   netpipe plan -f topology.yaml --prune --exit-code || echo differs")]
 pub struct PlanCommand {
     #[command(flatten)]
-    file: TopologyFileArgs,
+    file: TopologyApplyArgs,
     /// Exit with status 5 if there are changes
     #[arg(long)]
     exit_code: bool,
 }
 
 impl RunCommand for PlanCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let topology = self.file.load_topology(ctx, out)?;
@@ -46,7 +46,7 @@ impl RunCommand for PlanCommand {
     }
 }
 
-fn print_change(change: &ResourceChange, commands: &Result<Vec<String>>, out: &Output) {
+fn print_planned_change(change: &ResourceChange, commands: &Result<Vec<String>>, out: &Output) {
     let tone = match change.action {
         ChangeAction::Add => StatusColour::Good,
         ChangeAction::Change => StatusColour::Warn,
@@ -89,7 +89,7 @@ pub fn print_plan(plan: &apply::ApplyPlan, out: &Output) -> Result<bool> {
             out.print_line(change.sort.section_name());
             section = Some(head);
         }
-        print_change(change, commands, out);
+        print_planned_change(change, commands, out);
     }
     if !plan.kept.is_empty() {
         out.print_line("not in the file, and kept without --prune");

@@ -4,13 +4,13 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::view::define_json_view;
+use super::output_view::define_json_view;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_console::seconds_parser;
 use netpipe_context::Context;
 use netpipe_host::bridge::port::{self, BridgePortRequest};
-use netpipe_registry::hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObject;
 use netpipe_registry::port::MovedNicConfig;
 use netpipe_spec::{IfName, Mac, comma_list_or_dash};
 use netpipe_sys::link::BR_STATE_FORWARDING;
@@ -78,7 +78,7 @@ pub struct BridgePortAddArgs {
 }
 
 define_json_view! {
-    View of port: port::HostBridgePort where
+    BridgePortView of port: port::HostBridgePort where
         record = port.record.as_ref();
     {
         name: &'a str = &port.link.name,
@@ -90,11 +90,11 @@ define_json_view! {
             Some(_) => Some("netpipe"),
             None => port.is_attachment().then_some("attachment"),
         },
-        taken: Vec<IpNetwork> = moved_addresses(record.and_then(|record| record.moved.as_ref())),
+        taken: Vec<IpNetwork> = addresses_moved_to_bridge(record.and_then(|record| record.moved.as_ref())),
     }
 }
 
-fn moved_addresses(moved: Option<&MovedNicConfig>) -> Vec<IpNetwork> {
+fn addresses_moved_to_bridge(moved: Option<&MovedNicConfig>) -> Vec<IpNetwork> {
     let all = moved.into_iter().flat_map(|moved| &moved.addresses);
     all.map(|address| address.ip).collect()
 }
@@ -142,7 +142,11 @@ impl BridgePortCommand {
             }
             Self::List { bridge } => {
                 let all = port::list(ctx, &ctx.canonical_link_name(&bridge)?)?;
-                out.print_json_or_table(TABLE_HEADER, all.iter().map(View::from), format_table_row);
+                out.print_json_or_table(
+                    TABLE_HEADER,
+                    all.iter().map(BridgePortView::from),
+                    format_table_row,
+                );
             }
         }
         Ok(())
@@ -166,7 +170,7 @@ impl BridgePortAddArgs {
         let added = port::add(ctx, &request)?;
         netpipe_tenants::sync_nat_with_host_routing(ctx);
         let BridgePortRequest { bridge, nic, .. } = &request;
-        let taken = moved_addresses(added.moved.as_ref());
+        let taken = addresses_moved_to_bridge(added.moved.as_ref());
         let routes = added.moved.iter().flat_map(|moved| &moved.routes);
         let routes: Vec<_> = routes.map(ToString::to_string).collect();
         let thing = json!({
@@ -190,7 +194,7 @@ impl BridgePortAddArgs {
     }
 }
 
-fn format_table_row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &BridgePortView<'_>) -> Vec<String> {
     let state = match (view.up, view.forwarding) {
         (false, _) => "down",
         (true, true) => "forwarding",

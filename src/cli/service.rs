@@ -1,24 +1,24 @@
 //! The tenants' services in `netpipe service list` and `show`. The crate `kv` has the subcommands, because they
 //! share their name and options with the announced addresses.
 
-use super::view::format_backend_state;
+use super::output_view::format_backend_state;
 use netpipe_base::Result;
 use netpipe_console::output::{Output, StatusColour, split_column_names};
 use netpipe_context::Context;
-use netpipe_kv::{ServiceList, TenantServices};
+use netpipe_kv::{TenantServiceListOutput, TenantServiceLister};
 use netpipe_observe::service::{BackendView, ServiceOverview, ServiceView};
 use netpipe_spec::{TenantName, comma_list_or_dash, escape_truncated};
 use netpipe_tenants::ipam::tenant;
 
 pub struct TenantServicePrinter;
 
-impl TenantServices for TenantServicePrinter {
+impl TenantServiceLister for TenantServicePrinter {
     fn list(
         &self,
         ctx: &Context,
         name: Option<&str>,
         tenant: Option<&TenantName>,
-    ) -> Result<ServiceList> {
+    ) -> Result<TenantServiceListOutput> {
         if let Some(tenant) = tenant {
             tenant::find(ctx, tenant)?;
         }
@@ -26,8 +26,8 @@ impl TenantServices for TenantServicePrinter {
         services.all.retain(|one| {
             name.is_none_or(|it| one.matches_name(it)) && tenant.is_none_or(|it| *it == one.tenant)
         });
-        let all = fetch_connections_and_ports(ctx, services)?;
-        Ok(ServiceList {
+        let all = fetch_connection_counts_and_ports(ctx, services)?;
+        Ok(TenantServiceListOutput {
             json: all.iter().map(|one| serde_json::json!(one)).collect(),
             print_table: Box::new(move |out| print_table(&all, out)),
         })
@@ -49,7 +49,7 @@ impl TenantServices for TenantServicePrinter {
                 .filter(|_| is_unknown)
                 .unwrap_or(error));
         }
-        for service in fetch_connections_and_ports(ctx, services)? {
+        for service in fetch_connection_counts_and_ports(ctx, services)? {
             out.print_json(&service);
             out.print_line(service.name.as_str());
             out.print_field("tenant", &service.tenant);
@@ -78,7 +78,7 @@ impl TenantServices for TenantServicePrinter {
     }
 }
 
-fn fetch_connections_and_ports(
+fn fetch_connection_counts_and_ports(
     ctx: &Context,
     mut services: ServiceOverview,
 ) -> Result<Vec<ServiceView>> {

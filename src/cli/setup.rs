@@ -10,12 +10,12 @@ use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
 use netpipe_context::records::RecordStore;
 use netpipe_context::settings_file::KvServeSettings;
-use netpipe_context::{Context, StoreAccess};
-use netpipe_engines::docker::kept;
-use netpipe_host::setup::manual::{self, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_engines::docker::mirrored_network;
+use netpipe_host::setup::man_pages::{self, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
 use netpipe_host::setup::{
-    self, DockerRuntimeEntry, SetupFileChange, SetupFileStep, SetupPaths, SetupPlan, runtime,
-    systemd,
+    self, DockerRuntimeEntry, SetupFileChangeKind, SetupFileStep, SetupPaths, SetupPlan,
+    runc_wrapper, systemd,
 };
 use netpipe_install::uninstall::Uninstaller;
 use netpipe_sys::signal::Interrupt;
@@ -107,7 +107,7 @@ impl SetupCommand {
             let plan = || SetupPlan::plan_undo(global, places.clone(), interrupt.clone());
             if manages && systemd::is_init_system() {
                 // A Docker that fails must not prevent the undo, which names the networks that are left.
-                _suspended = kept::suspend_and_remove_unused(&plan()?.ctx).ok();
+                _suspended = mirrored_network::suspend_and_remove_unused(&plan()?.ctx).ok();
             }
             plan()?
         } else {
@@ -116,7 +116,7 @@ impl SetupCommand {
             }
             let member = self
                 .member
-                .then(|| parse_member_settings(&self.options))
+                .then(|| parse_kv_serve_settings(&self.options))
                 .transpose()?;
             SetupPlan::new(
                 global,
@@ -150,7 +150,7 @@ impl SetupCommand {
         let steps = || plan.steps.iter().chain(&manual);
         out.print_json(&steps().collect::<Vec<_>>());
         steps().for_each(|step| self.print_file_change(out, step));
-        self.converge_after_store_move(&plan, out);
+        self.converge_if_store_moved(&plan, out);
         if !units.is_empty() {
             let state = if self.undo { "stopped" } else { "running" };
             out.print_line(&format!("{state}: {}", units.join(" ")));
@@ -183,7 +183,7 @@ impl SetupCommand {
         Ok(())
     }
 
-    fn converge_after_store_move(&self, plan: &SetupPlan, out: &Output) {
+    fn converge_if_store_moved(&self, plan: &SetupPlan, out: &Output) {
         let Some(count) = plan.count_moving_records() else {
             return;
         };
@@ -197,7 +197,7 @@ impl SetupCommand {
         ));
 
         // Tenants may have other numbers in the new store.
-        let records = RecordStore::open(plan.ctx.records.config().clone(), StoreAccess::Claim);
+        let records = RecordStore::open(plan.ctx.records.config().clone(), StoreAccessMode::Claim);
         let ctx = plan.ctx.with_record_store(records, Interrupt::default());
         let followed = netpipe_tenants::converge(&ctx, ConvergeScope::Host);
         ctx.records.refresh_local_copy(&followed);
@@ -242,7 +242,7 @@ impl SetupCommand {
         let report = json!({ "done": all, "would": [] });
         out.print_json_or_line(&report, "removed: everything but netpipe's programs");
         print_next_steps(out, &steps);
-        if manual::is_installed_by_package(&places) {
+        if man_pages::is_installed_by_package(&places) {
             out.print_line("next: apt purge netpipe");
         } else if let Ok(program) = std::env::current_exe() {
             out.print_line(&format!("next: rm {0} {0}-member", program.display()));
@@ -252,17 +252,20 @@ impl SetupCommand {
 
     fn print_file_change(&self, out: &Output, step: &SetupFileStep) {
         let word = match (step.change, self.dry_run) {
-            (SetupFileChange::Written, true) => "to write",
-            (SetupFileChange::Written, false) => "written",
-            (SetupFileChange::Removed, true) => "to remove",
-            (SetupFileChange::Removed, false) => "removed",
-            (SetupFileChange::Unchanged, _) => "unchanged",
-            (SetupFileChange::Kept, _) => "kept",
+            (SetupFileChangeKind::Written, true) => "to write",
+            (SetupFileChangeKind::Written, false) => "written",
+            (SetupFileChangeKind::Removed, true) => "to remove",
+            (SetupFileChangeKind::Removed, false) => "removed",
+            (SetupFileChangeKind::Unchanged, _) => "unchanged",
+            (SetupFileChangeKind::Kept, _) => "kept",
         };
         let path = step.path.display();
         out.print_line(&format!("{word}: {path}"));
         let is_unit = step.path.iter().any(|part| part == "systemd");
-        if step.change == SetupFileChange::Kept && is_unit && !self.undo && !step.path.is_symlink()
+        if step.change == SetupFileChangeKind::Kept
+            && is_unit
+            && !self.undo
+            && !step.path.is_symlink()
         {
             out.print_warning(&format!(
                 "`{path}` was edited, so it was not updated: move the changes into `systemctl \
@@ -274,7 +277,7 @@ impl SetupCommand {
 
 /// The manual pages and completions that a host is to have.
 pub(super) fn render_man_and_completions(places: &SetupPaths) -> Result<ManPagesAndCompletions> {
-    if manual::is_installed_by_package(places) {
+    if man_pages::is_installed_by_package(places) {
         return Ok(ManPagesAndCompletions::default());
     }
     let script = |(shell, path)| Ok((path, super::completions::generate_script(shell)?));
@@ -303,25 +306,27 @@ pub(super) fn sync_man_and_completions(
 
 /// The settings for a member with these options of `netpipe kv serve`.
 #[cfg(feature = "cluster")]
-fn parse_member_settings(words: &[String]) -> Result<KvServeSettings> {
-    use netpipe_context::settings_file::{is_path_option, parse_member_option};
+fn parse_kv_serve_settings(words: &[String]) -> Result<KvServeSettings> {
+    use netpipe_context::settings_file::{is_path_option, parse_kv_serve_option};
 
-    let given = netpipe_kv::member::parse_serve_flags(words)?.into_iter();
+    let given = netpipe_kv::member::parse_args_to_raw_flags(words)?.into_iter();
     let full = given.map(|(key, value)| match std::path::absolute(&value) {
-        Ok(path) if is_path_option(key) => parse_member_option(key, &path.to_string_lossy().into()),
-        _ => parse_member_option(key, &value.into()),
+        Ok(path) if is_path_option(key) => {
+            parse_kv_serve_option(key, &path.to_string_lossy().into())
+        }
+        _ => parse_kv_serve_option(key, &value.into()),
     });
     full.collect()
 }
 
 #[cfg(not(feature = "cluster"))]
-fn parse_member_settings(_words: &[String]) -> Result<KvServeSettings> {
+fn parse_kv_serve_settings(_words: &[String]) -> Result<KvServeSettings> {
     Err(Error::usage("this netpipe was built without members"))
 }
 
 /// Refuses to name a runtime in Docker's settings that is not there.
 fn require_runc_wrapper() -> Result<()> {
-    let runtime = DockerRuntimeEntry::next_to_program(&runtime::current_exe_path()?);
+    let runtime = DockerRuntimeEntry::next_to_program(&runc_wrapper::current_exe_path()?);
     if runtime.path().exists() {
         return Ok(());
     }
@@ -352,13 +357,13 @@ fn print_next_steps(out: &Output, steps: &[SetupFileStep]) {
         let step = steps.iter().find(|step| step.path.ends_with(end));
         step.map(|step| step.change)
     };
-    if change("cdi/netpipe.json") == Some(SetupFileChange::Removed) {
+    if change("cdi/netpipe.json") == Some(SetupFileChangeKind::Removed) {
         out.print_line(
             "containers with `--device netpipe/net=…` can no longer start (`unresolvable CDI \
              devices`): recreate them without that option, or run `netpipe setup` again",
         );
     }
-    if change("docker/daemon.json") == Some(SetupFileChange::Written) {
+    if change("docker/daemon.json") == Some(SetupFileChangeKind::Written) {
         out.print_line("next: systemctl reload docker");
     }
 }

@@ -3,15 +3,15 @@
 use clap::Args;
 
 use super::RunCommand;
-use super::view::define_json_view;
+use super::output_view::define_json_view;
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, StatusColour};
-use netpipe_context::{Context, StoreAccess};
-use netpipe_registry::hooks::{HookRequest, HookTarget, ShapeHook};
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_registry::compose_hooks::{HookRequest, HookTarget, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target, TargetArg, TrafficShape, comma_list_or_dash};
-use netpipe_topology::hooks::HookOutcome;
+use netpipe_topology::hooks::AttachOrShapeOutcome;
 
 /// Limit bandwidth, or add delay or packet loss, on a container's interface
 ///
@@ -63,7 +63,7 @@ pub struct ShapeCommand {
 }
 
 define_json_view! {
-    View of record: AttachmentRecord {
+    ShapingView of record: AttachmentRecord {
         host: &'a str = &record.owner.host,
         target: String = record.owner.target.to_string(),
         ifname: &'a str = record.owner.ifname.as_str(),
@@ -72,8 +72,8 @@ define_json_view! {
 }
 
 impl RunCommand for ShapeCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(self.dry_run || !self.clear && self.shape.is_empty())
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(self.dry_run || !self.clear && self.shape.is_empty())
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -84,7 +84,7 @@ impl RunCommand for ShapeCommand {
         match (&target, &self.ifname) {
             (Some(target), ifname) if changes => {
                 let shape = (!self.clear).then(|| wanted.validated()).transpose()?;
-                let only = || shape::require_single_interface(ctx, target);
+                let only = || shape::require_only_ifname_of_target(ctx, target);
                 let ifname = ifname.clone().map_or_else(only, Ok)?;
                 self.apply_shaping(ctx, out, target, &ifname, shape)
             }
@@ -134,7 +134,7 @@ impl ShapeCommand {
 }
 
 fn print_outcome(done: &shape::ShapingOutcome, out: &Output) {
-    let view = View::from(&done.record);
+    let view = ShapingView::from(&done.record);
     let verb = match (done.changed, view.shape) {
         (false, _) => "unchanged",
         (true, Some(_)) => "shaped",
@@ -152,9 +152,9 @@ fn print_outcome(done: &shape::ShapingOutcome, out: &Output) {
     out.print_json(&shown);
 }
 
-pub fn print_hook_outcomes(effects: &[HookOutcome], out: &Output) {
+pub fn print_compose_hook_outcomes(effects: &[AttachOrShapeOutcome], out: &Output) {
     for effect in effects {
-        if let HookOutcome::Shaped(outcome) = effect {
+        if let AttachOrShapeOutcome::Shaped(outcome) = effect {
             print_outcome(outcome, out);
         }
     }
@@ -167,7 +167,7 @@ fn print_interface_shaping(
     ifname: &IfName,
 ) -> Result<()> {
     let (record, drift) = shape::read_shaping_with_drift(ctx, target, ifname)?;
-    let view = View::from(&record);
+    let view = ShapingView::from(&record);
     let shape = comma_list_or_dash(view.shape);
     out.print_line(&format!("{} {}: {shape}", view.target, view.ifname));
     if let Some(drift) = &drift {
@@ -181,10 +181,14 @@ fn print_interface_shaping(
 
 fn print_shaping_table(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
     let all = shape::list_shaped_interfaces(ctx, target)?;
-    let row = |view: &View<'_>| {
+    let row = |view: &ShapingView<'_>| {
         let shape = comma_list_or_dash(view.shape);
         vec![view.target.clone(), view.ifname.to_owned(), shape]
     };
-    out.print_json_or_table("TARGET IFNAME SHAPE", all.iter().map(View::from), row);
+    out.print_json_or_table(
+        "TARGET IFNAME SHAPE",
+        all.iter().map(ShapingView::from),
+        row,
+    );
     Ok(())
 }

@@ -2,18 +2,20 @@
 
 use clap::Args;
 
-use super::view::{NetworkAndServiceInfo, format_backend_state, host_shim_name};
+use super::output_view::{DefaultAccessListsAndServices, format_backend_state, host_shim_name};
 use super::{RunCommand, ip};
 use netpipe_attach::check::{self, AttachmentDrift, DriftChecker};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::output::{Output, StatusColour};
-use netpipe_context::targets::listed::retain_records_matching_name;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::targets::listed_names::retain_records_matching_name;
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::list::attach_point_name;
 use netpipe_registry::lease::INFINITE_LEASE_SECS;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::IMAGE_LABEL_NARROWS_HINT;
-use netpipe_spec::{ListedName, Target, TargetOrName, comma_list_or_dash, escape_truncated};
+use netpipe_spec::{
+    AttachmentLookupName, Target, TargetOrName, comma_list_or_dash, escape_truncated,
+};
 
 /// Show the details of a container's attachments, and any differences from the records
 ///
@@ -28,10 +30,13 @@ pub struct ShowCommand {
     /// The container or other target, as in `netpipe attach`, or another name that `netpipe ls` prints
     target: TargetOrName,
     /// Show only this interface, or those with this link, network or address
-    ifname: Option<ListedName>,
+    ifname: Option<AttachmentLookupName>,
 }
 
-fn attachment_to_json(one: &AttachmentDrift, around: &NetworkAndServiceInfo) -> serde_json::Value {
+fn attachment_to_json(
+    one: &AttachmentDrift,
+    around: &DefaultAccessListsAndServices,
+) -> serde_json::Value {
     let mut view = around.attachment_to_json(&one.record);
     let drift: Vec<_> = one.drift.iter().map(ToString::to_string).collect();
     view["drift"] = drift.into();
@@ -39,7 +44,7 @@ fn attachment_to_json(one: &AttachmentDrift, around: &NetworkAndServiceInfo) -> 
 }
 
 impl RunCommand for ShowCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let all = match &self.target {
@@ -49,7 +54,7 @@ impl RunCommand for ShowCommand {
             }
         };
 
-        let around = NetworkAndServiceInfo::read(ctx, all.iter().map(|one| &one.record))?;
+        let around = DefaultAccessListsAndServices::read(ctx, all.iter().map(|one| &one.record))?;
         out.print_json(&Vec::from_iter(
             all.iter().map(|one| attachment_to_json(one, &around)),
         ));
@@ -127,7 +132,10 @@ impl ShowCommand {
 }
 
 /// The attachments that have a name. For an address that something else has, the error names the owner.
-fn find_attachments_by_name(ctx: &Context, name: &ListedName) -> Result<Vec<AttachmentRecord>> {
+fn find_attachments_by_name(
+    ctx: &Context,
+    name: &AttachmentLookupName,
+) -> Result<Vec<AttachmentRecord>> {
     let mut found = ctx.find_local_attachments(name)?;
     found.extend(ctx.find_remote_attachments(name)?);
 
@@ -201,7 +209,7 @@ fn print_host_link_fields(record: &AttachmentRecord, field: &dyn Fn(&str, String
 
 fn print_attachment(
     one: &AttachmentDrift,
-    around: &NetworkAndServiceInfo,
+    around: &DefaultAccessListsAndServices,
     host: &str,
     out: &Output,
 ) {

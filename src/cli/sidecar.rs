@@ -11,39 +11,39 @@ use super::{Cli, Command, RunCommand as _, args_with_implied_subcommand};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
-use netpipe_containers::endpoint;
-use netpipe_context::{Context, HostOptions, StoreAccess};
-use netpipe_registry::hooks::{HookRequest, HookTarget};
+use netpipe_containers::engine_socket;
+use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
+use netpipe_registry::compose_hooks::{HookRequest, HookTarget};
 use netpipe_spec::{AttachLinkArgs, OvsdbRemote, TargetArg};
-use netpipe_sys::host_mounts;
+use netpipe_sys::host_mount_namespace;
 use netpipe_sys::signal::Interrupt;
 use netpipe_topology::hooks::{HookSession, HostObjectRequest};
 
 /// The sidecar's files set this to `hook`, `main` or `command`. Those of 0.5.0 do not, so their hooks stay plain
 /// commands. [`enter_host_mount_namespace`] reads it before any thread starts.
 static SIDECAR_ROLE: LazyLock<Option<OsString>> =
-    LazyLock::new(|| host_mounts::read_and_unset_env_var("NETPIPE_SIDECAR"));
+    LazyLock::new(|| host_mount_namespace::read_and_unset_env_var("NETPIPE_SIDECAR"));
 
-fn has_role(role: &str) -> bool {
+fn env_role_equals(role: &str) -> bool {
     SIDECAR_ROLE.as_ref().is_some_and(|value| value == role)
 }
 
 pub fn is_compose_hook() -> bool {
-    has_role("hook")
+    env_role_equals("hook")
 }
 
-pub fn is_main_process() -> bool {
-    has_role("main")
+pub fn is_sidecar_entrypoint() -> bool {
+    env_role_equals("main")
 }
 
 /// In a sidecar, switches to the host's files, which include tenants' routers, containers' resolv.conf and the store's
 /// certificates. Options that name a volume of the sidecar get that volume's path on the host.
-pub fn enter_host_mount_namespace(options: &mut HostOptions) -> Result<()> {
+pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()> {
     if SIDECAR_ROLE.is_none() {
         return Ok(());
     }
 
-    let engine = endpoint::find(options.engine.as_deref()).ok();
+    let engine = engine_socket::find(options.engine.as_deref()).ok();
     let state_dir = options.state_dir_or_default();
     let remote = &mut options.remote;
     let credentials = [
@@ -62,7 +62,7 @@ pub fn enter_host_mount_namespace(options: &mut HostOptions) -> Result<()> {
         .map(|path| &**path)
         .chain(&engine)
         .chain([&state_dir]);
-    let moved = host_mounts::enter_host_mount_namespace(
+    let moved = host_mount_namespace::enter_host_mount_namespace(
         Path::new("/etc/netpipe"),
         files.cloned().collect(),
     )
@@ -93,7 +93,7 @@ pub fn enter_host_mount_namespace(options: &mut HostOptions) -> Result<()> {
 
 /// The sidecar's own command: waits for the last hook, and then removes what no hook has requested.
 pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &Output) -> Result<()> {
-    let ctx = global.build_context(StoreAccess::RESTORE, Interrupt::install_handlers()?)?;
+    let ctx = global.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let Some(session) = HookSession::find_for_own_container(&ctx)? else {
         return Ok(());
     };
@@ -103,7 +103,7 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &Output) -> Result
 
     // The settings may have changed during the wait.
     run_and_print_warnings(
-        global.build_context(StoreAccess::RESTORE, ctx.interrupt)?,
+        global.build_context(StoreAccessMode::RESTORE, ctx.interrupt)?,
         out,
         |ctx| {
             let report = session.finish_run_and_prune(ctx)?;
@@ -120,17 +120,17 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &Output) -> Result
 }
 
 /// The context in which a hook's targets are first the services of its project.
-pub fn with_services_if_hook(global: &GlobalOptions, ctx: Context) -> Result<Context> {
+pub fn compose_context_if_hook(global: &GlobalOptions, ctx: Context) -> Result<Context> {
     if is_compose_hook()
         && let Some(session) = HookSession::find_for_own_container(&ctx)?
     {
-        let reader = global.build_context(StoreAccess::Report, ctx.interrupt.clone())?;
-        return with_project_services(&session, &reader, &ctx);
+        let reader = global.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
+        return context_with_compose_services(&session, &reader, &ctx);
     }
     Ok(ctx)
 }
 
-fn with_project_services(
+fn context_with_compose_services(
     session: &HookSession,
     reader: &Context,
     ctx: &Context,
@@ -157,13 +157,13 @@ pub fn run_compose_hook(
     let is_read_only = command.store_access().is_read_only();
     let restoring = global.build_context(
         if is_read_only {
-            StoreAccess::Report
+            StoreAccessMode::Report
         } else {
-            StoreAccess::RESTORE
+            StoreAccessMode::RESTORE
         },
         interrupt,
     )?;
-    let restoring = with_project_services(&session, &restoring, &restoring)?;
+    let restoring = context_with_compose_services(&session, &restoring, &restoring)?;
     let objects = command.requested_objects(&restoring);
     let request = if is_read_only {
         None
@@ -177,7 +177,7 @@ pub fn run_compose_hook(
     let ctx = if is_recorded == Some(true) {
         restoring
     } else {
-        with_project_services(&session, &restoring, &ctx)?
+        context_with_compose_services(&session, &restoring, &ctx)?
     };
 
     run_and_print_warnings(ctx, out, |ctx| match (command, request, objects) {
@@ -187,7 +187,7 @@ pub fn run_compose_hook(
             out,
         ),
         (Command::Shape(_), Some(request), _) => {
-            super::shape::print_hook_outcomes(
+            super::shape::print_compose_hook_outcomes(
                 &session.apply_and_record_link_hook(ctx, request)?,
                 out,
             );
@@ -239,7 +239,7 @@ fn build_hook_request(
             let grammar = AttachLinkArgs::augment_args(clap::Command::new("attach"));
             let words = matches_to_canonical_args(
                 &grammar,
-                &parse_subcommand(args_with_implied_subcommand())?.1,
+                &parse_innermost_subcommand(args_with_implied_subcommand())?.1,
             );
             attach
                 .build_hook_request(ctx, words, resolve_target)
@@ -247,7 +247,7 @@ fn build_hook_request(
         }
         (Command::Shape(shape), _) => shape.build_hook_request(resolve_target),
         (_, Some(objects)) => {
-            let (grammar, matches) = parse_subcommand(args_with_implied_subcommand())?;
+            let (grammar, matches) = parse_innermost_subcommand(args_with_implied_subcommand())?;
             Ok(Some(HookRequest::Host {
                 words: matches_to_canonical_args(&grammar, &matches),
                 objects: objects.list_objects(),
@@ -258,7 +258,9 @@ fn build_hook_request(
 }
 
 /// The grammar and the arguments of the innermost subcommand.
-fn parse_subcommand(words: impl Iterator<Item = OsString>) -> Result<(clap::Command, ArgMatches)> {
+fn parse_innermost_subcommand(
+    words: impl Iterator<Item = OsString>,
+) -> Result<(clap::Command, ArgMatches)> {
     let mut grammar = Cli::command();
     let mut matches = grammar
         .try_get_matches_from_mut(words)
@@ -302,11 +304,12 @@ fn matches_to_canonical_args(grammar: &clap::Command, matches: &ArgMatches) -> V
 mod tests {
     use clap::Args as _;
 
-    use super::{AttachLinkArgs, matches_to_canonical_args, parse_subcommand};
+    use super::{AttachLinkArgs, matches_to_canonical_args, parse_innermost_subcommand};
 
     #[test]
     fn a_hook_is_recorded_in_one_spelling_without_global_options() {
-        let parse = |line: &str| parse_subcommand(line.split(' ').map(Into::into)).unwrap();
+        let parse =
+            |line: &str| parse_innermost_subcommand(line.split(' ').map(Into::into)).unwrap();
 
         let (_, matches) = parse(
             "netpipe attach --wait -i lan web --kv-user a:secret br0 auto,fd00::5/64 --reserved",

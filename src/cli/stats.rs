@@ -10,7 +10,7 @@ use super::RunCommand;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, StatusColour};
 use netpipe_console::seconds_parser;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::stats::{
     self, ContainerStats, HostStats, InterfaceStats, StatsSampler, TrafficStats,
 };
@@ -41,7 +41,7 @@ pub struct StatsCommand {
 }
 
 impl RunCommand for StatsCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         // clap does not tell which word stood behind the option.
@@ -85,7 +85,7 @@ impl RunCommand for StatsCommand {
 
 fn print_stats(stats: &stats::StatsReport, is_single: bool, out: &Output) {
     if let Some(host) = &stats.host {
-        print_host(host, out);
+        print_host_stats(host, out);
         let rows = stats.images.iter().map(|image| {
             let name = image.names.first().unwrap_or(&image.id);
             vec![
@@ -136,7 +136,7 @@ fn print_table_if_nonempty(
     }
 }
 
-fn print_host(host: &HostStats, out: &Output) {
+fn print_host_stats(host: &HostStats, out: &Output) {
     let memory = &host.memory;
     let used = memory.total_bytes.saturating_sub(memory.available_bytes);
     let [one, five, fifteen] = host.load;

@@ -7,7 +7,7 @@ use clap::Args;
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::{Output, StatusColour, split_column_names};
-use netpipe_context::StoreAccess;
+use netpipe_context::StoreAccessMode;
 use netpipe_host::setup::SetupPaths;
 use netpipe_observe::fabric;
 use netpipe_observe::finding::Finding;
@@ -47,10 +47,10 @@ pub struct StatusCommand {}
 impl StatusCommand {
     pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         capability::require_root()?;
-        netpipe_registry::found::enable_decode_cache();
+        netpipe_registry::attachment_list::enable_decode_cache();
         let mut settings = global.load_settings()?;
         fabric::shorten_timeout_if_no_quorum(&mut settings);
-        let mut ctx = settings.build_context(StoreAccess::Report, Interrupt::default())?;
+        let mut ctx = settings.build_context(StoreAccessMode::Report, Interrupt::default())?;
         let health =
             HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())?;
         // Cron would mail this line.

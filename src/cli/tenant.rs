@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::view::{AttachmentView, define_json_view};
+use super::output_view::{AttachmentView, define_json_view};
 use super::{RunCommand, network};
-use netpipe_attach::stray;
+use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_console::output::{Output, split_column_names};
-use netpipe_context::{Context, StoreAccess};
-use netpipe_engines::docker::kept;
-use netpipe_observe::elsewhere::{self, RemoteHostAttachments};
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_engines::docker::mirrored_network;
+use netpipe_observe::remote_attachments::{self, RemoteHostAttachments};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, PortMapping, TenantExit, TenantName, comma_list_or_dash};
 use netpipe_tenants::ipam::tenant;
@@ -119,8 +119,8 @@ impl TenantAcrossHosts {
         let mut all: BTreeMap<_, _> = tenants.into_iter().map(whole).collect();
         let is_chosen =
             |it: &AttachmentRecord| it.tenant.as_ref().is_some_and(|it| all.contains_key(it));
-        let hosts = elsewhere::list_by_host(ctx, is_chosen)?;
-        elsewhere::warn_of_missing_agents(ctx, &hosts);
+        let hosts = remote_attachments::list_by_host(ctx, is_chosen)?;
+        remote_attachments::warn_of_missing_agents(ctx, &hosts);
         for host in hosts {
             for (name, part) in host.split_by_tenant() {
                 all.entry(name).and_modify(|it| it.others.push(part));
@@ -137,7 +137,7 @@ impl TenantAcrossHosts {
 }
 
 define_json_view! {
-    View of whole: TenantAcrossHosts where
+    TenantView of whole: TenantAcrossHosts where
         tenant = &whole.here;
     {
         name: &'a TenantName = &tenant.name,
@@ -149,16 +149,16 @@ define_json_view! {
         max_connections: u32 = tenant.max_connections,
         #[serde(skip_serializing_if = "Option::is_none")]
         exit: Option<&'a TenantExit> = tenant.exit.as_ref(),
-        networks: Vec<network::View<'a>> = tenant.networks.iter().map(network::View::from).collect(),
+        networks: Vec<network::NetworkView<'a>> = tenant.networks.iter().map(network::NetworkView::from).collect(),
         attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
         ports: Vec<&'a PortMapping> = tenant.attachments.iter().flat_map(|one| &one.publish).collect(),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        other_hosts: Vec<HostView<'a>> = whole.others.iter().map(HostView::from).collect(),
+        other_hosts: Vec<RemoteHostView<'a>> = whole.others.iter().map(RemoteHostView::from).collect(),
     }
 }
 
 define_json_view! {
-    HostView of other: RemoteHostAttachments {
+    RemoteHostView of other: RemoteHostAttachments {
         host: &'a str = &other.name,
         agent: bool = other.has_agent,
         attachments: Vec<AttachmentView<'a>> = other.attachments.iter().map(AttachmentView::from).collect(),
@@ -213,15 +213,15 @@ fn print_tenant_table(all: &[TenantAcrossHosts], out: &Output) {
 }
 
 impl RunCommand for TenantCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(!matches!(self, Self::Set(_) | Self::Del(_)))
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(!matches!(self, Self::Set(_) | Self::Del(_)))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::List => {
                 let all = TenantAcrossHosts::read(ctx, tenant::list(ctx)?)?;
-                out.print_json(&Vec::from_iter(all.iter().map(View::from)));
+                out.print_json(&Vec::from_iter(all.iter().map(TenantView::from)));
                 print_tenant_table(&all, out);
             }
             Self::Show(TenantNameArg { tenant }) => {
@@ -232,11 +232,11 @@ impl RunCommand for TenantCommand {
             }
             Self::Set(set) => set.run(ctx, out)?,
             Self::Del(TenantNameArg { tenant }) => {
-                stray::reject_strays_in_networks(ctx, |_, spec| {
+                stray_links::reject_strays_in_networks(ctx, |_, spec| {
                     spec.tenant.as_ref() == Some(&tenant)
                 })?;
                 let networks: Vec<NetworkName> = tenant::delete(ctx, &tenant)?;
-                kept::sync_changed_networks(ctx, &networks);
+                mirrored_network::sync_changed_networks(ctx, &networks);
                 let removed = !networks.is_empty();
                 let line = match removed {
                     true => format!(
@@ -256,7 +256,7 @@ impl RunCommand for TenantCommand {
 }
 
 fn print_tenant_details(whole: &TenantAcrossHosts, out: &Output) {
-    out.print_json(&View::from(whole));
+    out.print_json(&TenantView::from(whole));
     print_tenant_table(std::slice::from_ref(whole), out);
     out.print_line("");
     let rows = whole.here.networks.iter().map(|(name, spec)| {
@@ -268,7 +268,7 @@ fn print_tenant_details(whole: &TenantAcrossHosts, out: &Output) {
             comma_list_or_dash(spec.vlan),
             comma_list_or_dash(&spec.subnets),
             comma_list_or_dash(&spec.gateways),
-            network::format_outbound_access(spec),
+            network::format_nat_or_exit(spec),
         ]
     });
     out.print_table(

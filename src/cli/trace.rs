@@ -7,10 +7,10 @@ use std::str::FromStr;
 use clap::Args;
 
 use super::RunCommand;
-use super::view::format_backend_state;
+use super::output_view::format_backend_state;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, StatusColour, split_column_names};
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::trace::{self, TraceEndpointArg};
 use netpipe_spec::escape_truncated;
 use netpipe_spec::options::parse_for_clap;
@@ -93,7 +93,7 @@ impl DestinationArg {
 }
 
 impl RunCommand for TraceCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let exists = |spot: &TraceEndpointArg| matches!(spot, TraceEndpointArg::Target(it) if ctx.resolve_target(it, None).is_ok());

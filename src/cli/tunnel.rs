@@ -6,19 +6,19 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::view::define_json_view;
-use super::{RunCommand, exact};
+use super::output_view::define_json_view;
+use super::{RunCommand, exact_output};
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::tunnel::{self, TunnelListEntry};
-use netpipe_registry::hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObject;
 use netpipe_spec::options::clap_parser_from;
 use netpipe_spec::{
-    Encap, IfName, Mac, Trunk, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec, VlanId,
-    comma_list_or_dash,
+    EncapParams, IfName, Mac, Trunk, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKind,
+    TunnelSpec, VlanId, comma_list_or_dash,
 };
-use netpipe_tenants::users::{SharedObject, claim_objects};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, claim_objects};
 use netpipe_topology::apply::ExactRequest;
 use netpipe_topology::hooks::HostObjectRequest;
 
@@ -60,8 +60,8 @@ pub struct TunnelNameArg {
 const TABLE_HEADER: &str = "TUNNEL KIND LOCAL REMOTE ID MTU BRIDGE STATE OWNER";
 
 impl RunCommand for TunnelCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(match self {
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(match self {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del { dry_run, .. } => *dry_run,
@@ -94,11 +94,15 @@ impl RunCommand for TunnelCommand {
             }
             Self::List => {
                 let all = tunnel::list(ctx)?;
-                out.print_json_or_table(TABLE_HEADER, all.iter().map(View::from), format_table_row);
+                out.print_json_or_table(
+                    TABLE_HEADER,
+                    all.iter().map(TunnelView::from),
+                    format_table_row,
+                );
             }
             Self::Show(TunnelNameArg { name }) => {
                 let listed = tunnel::require_list_entry(ctx, &name)?;
-                let view = View::from(&listed);
+                let view = TunnelView::from(&listed);
                 out.print_json(&view);
                 view.print_details(out);
             }
@@ -144,9 +148,9 @@ pub struct TunnelAddArgs {
     /// The name of the tunnel's interface on this host
     name: IfName,
     #[command(flatten)]
-    ends: TunnelOptions,
+    ends: TunnelEncapOptions,
     #[command(flatten)]
-    link: TunnelLinkOptions,
+    link: TunnelBridgeAndIpOptions,
     /// Change an existing tunnel to match this command, and remove the settings that the command
     /// omits
     #[arg(long)]
@@ -170,12 +174,12 @@ impl TunnelAddArgs {
             let name = spec.name.clone();
             let object = ExactRequest::for_tunnel(ctx, spec)?;
             if dry_run {
-                return exact::print_dry_run(ctx, &object, out);
+                return exact_output::print_dry_run(ctx, &object, out);
             }
             let result = object.apply(ctx)?;
-            let view = json!(View::from(&tunnel::require_list_entry(ctx, &name)?));
+            let view = json!(TunnelView::from(&tunnel::require_list_entry(ctx, &name)?));
             let what = format!("tunnel {name}, MTU {}", view["mtu"]);
-            exact::print_result(&result, view, &what, out);
+            exact_output::print_bridge_or_tunnel_outcome(&result, view, &what, out);
             return Ok(());
         }
 
@@ -190,13 +194,13 @@ impl TunnelAddArgs {
         if existed {
             tunnel::exact::warn_of_kept_options(ctx, &added.record, &spec)?;
         }
-        claim_objects(ctx, &[SharedObject::Tunnel(spec.name.clone())])?;
+        claim_objects(ctx, &[NetworkBridgeOrTunnel::Tunnel(spec.name.clone())])?;
         let listed = TunnelListEntry {
             record: Some(added.record),
             found: None,
             port: None,
         };
-        let mut view = json!(View::from(&listed));
+        let mut view = json!(TunnelView::from(&listed));
         view["state"] = "active".into();
         let what = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
         out.print_change("made", added.made, view, &what);
@@ -272,11 +276,11 @@ impl TunnelPeerCommand {
 }
 
 define_json_view! {
-    View of listed: TunnelListEntry where
+    TunnelView of listed: TunnelListEntry where
         port = listed.port.as_ref(),
         record = listed.record.as_ref(),
         link = listed.found.as_ref().map(|found| &found.link),
-        encap = effective_encapsulation(listed),
+        encap = listed_tunnel_encapsulation(listed),
         gre = encap.kind.is_gre();
     {
         name: &'a str = listed.name(),
@@ -322,7 +326,7 @@ define_json_view! {
     }
 }
 
-fn effective_encapsulation(listed: &TunnelListEntry) -> &Encap {
+fn listed_tunnel_encapsulation(listed: &TunnelListEntry) -> &EncapParams {
     match (&listed.record, &listed.found, &listed.port) {
         (.., Some(port)) => &port.encap,
         (Some(record), ..) => &record.encap,
@@ -331,9 +335,9 @@ fn effective_encapsulation(listed: &TunnelListEntry) -> &Encap {
     }
 }
 
-const PLACEHOLDER_ENCAP: Encap = netpipe_sys::tunnel::empty_encap(TunnelKind::Gre);
+const PLACEHOLDER_ENCAP: EncapParams = netpipe_sys::tunnel::empty_encap(TunnelKind::Gre);
 
-impl View<'_> {
+impl TunnelView<'_> {
     fn print_details(&self, out: &Output) {
         let inherited = |number: u8, inherit: u8| match number == inherit {
             true => "inherit".to_owned(),
@@ -371,7 +375,7 @@ impl View<'_> {
     }
 }
 
-fn format_table_row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &TunnelView<'_>) -> Vec<String> {
     vec![
         view.name.to_owned(),
         view.kind.to_string(),

@@ -4,12 +4,12 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::RunCommand;
-use super::view::define_json_view;
+use super::output_view::define_json_view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::vlan::{self, VlanChangeRequest, VlanListEntry, VlanOp};
-use netpipe_registry::hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObject;
 use netpipe_spec::{IfName, VlanId, VlanSet, comma_list_or_dash};
 use netpipe_topology::hooks::HostObjectRequest;
 
@@ -37,7 +37,7 @@ pub enum VlanCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct VlanPortArgs {
+pub struct PortAndVlanIdsArgs {
     /// The name of the bridge
     bridge: IfName,
     /// The port, or the bridge's own name for the host itself
@@ -58,7 +58,7 @@ Examples:
   netpipe vlan add br0 br0 10")]
 pub struct VlanAddArgs {
     #[command(flatten)]
-    port: VlanPortArgs,
+    port: PortAndVlanIdsArgs,
     /// Put untagged frames from the port into this VLAN (PVID)
     #[arg(long)]
     pvid: bool,
@@ -70,14 +70,14 @@ pub struct VlanAddArgs {
 #[derive(Debug, Args)]
 pub struct VlanDelArgs {
     #[command(flatten)]
-    port: VlanPortArgs,
+    port: PortAndVlanIdsArgs,
     /// Remove the PVID too, on a bridge that netpipe did not create
     #[arg(long)]
     pvid: bool,
 }
 
 define_json_view! {
-    View of one: VlanListEntry where
+    PortVlansView of one: VlanListEntry where
         vlans = &one.member.vlans,
         owner = one.attachment.as_ref().map(|record| &record.owner);
     {
@@ -98,8 +98,8 @@ define_json_view! {
 const TABLE_HEADER: &str = "BRIDGE PORT VLANS PVID UNTAGGED TARGET IFNAME";
 
 impl RunCommand for VlanCommand {
-    fn store_access(&self) -> StoreAccess {
-        StoreAccess::from_read_only_flag(match self {
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(match self {
             Self::Add(add) => add.port.dry_run,
             Self::Del(del) => del.port.dry_run,
             Self::List { .. } => true,
@@ -129,7 +129,11 @@ impl RunCommand for VlanCommand {
             Self::Del(del) => change_port_vlans(ctx, out, VlanOp::Del, del.port, del.pvid, false),
             Self::List { bridge } => {
                 let all = vlan::list(ctx, bridge.as_ref())?;
-                out.print_json_or_table(TABLE_HEADER, all.iter().map(View::from), format_table_row);
+                out.print_json_or_table(
+                    TABLE_HEADER,
+                    all.iter().map(PortVlansView::from),
+                    format_table_row,
+                );
                 Ok(())
             }
         }
@@ -140,7 +144,7 @@ fn change_port_vlans(
     ctx: &Context,
     out: &Output,
     way: VlanOp,
-    port: VlanPortArgs,
+    port: PortAndVlanIdsArgs,
     pvid: bool,
     untagged: bool,
 ) -> Result<()> {
@@ -167,7 +171,7 @@ fn change_port_vlans(
     Ok(())
 }
 
-fn format_table_row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &PortVlansView<'_>) -> Vec<String> {
     let set = |vlans: &VlanSet| match vlans.is_empty() {
         true => "-".to_owned(),
         false => vlans.to_string(),

@@ -7,7 +7,7 @@ use clap::Args;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_console::seconds_parser;
-use netpipe_context::targets::wait;
+use netpipe_context::targets::interface_wait;
 use netpipe_spec::IfName;
 use netpipe_sys::signal::Interrupt;
 
@@ -38,7 +38,7 @@ impl WaitCommand {
             Some(name) => vec![name],
             None => vec![IfName::np_numbered(0), IfName::eth_numbered(1)],
         };
-        let ready = wait::wait_until_any_ready(&names, timeout, &interrupt)?;
+        let ready = interface_wait::wait_until_any_ready(&names, timeout, &interrupt)?;
         out.print_json(&serde_json::json!({ "ifname": ready, "ready": true }));
         Ok(())
     }

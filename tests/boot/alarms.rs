@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::command_output::RunOutput;
 use crate::fabric::RouterNetns;
 use crate::machine::Machine;
 use crate::readme::sh_blocks;
-use crate::run::RunOutput;
 use crate::tutorial::{TUTORIAL_PAGE, start_site};
 
 /// Lines for either host, of whose Compose services `$all` has all, and `$one` one. Each leaves the site whole.

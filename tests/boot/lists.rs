@@ -8,10 +8,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::process::Command;
 
+use crate::command_output::RunOutput;
 use crate::machine::Machine;
 use crate::namespaces::Namespaces;
 use crate::poll::until_within;
-use crate::run::RunOutput;
 use matrix::{DualStackIps, MatrixContainer, MatrixFabric, NETWORKS};
 
 struct Machines<'m> {

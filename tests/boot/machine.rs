@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use crate::checkout::{self, require_env_var};
+use crate::command_output::RunOutput;
 use crate::poll::until_within;
-use crate::run::RunOutput;
 
 /// The machine's address on the LAN, static or leased.
 pub const LAN_ADDRESS: &str = "192.0.2.10";

@@ -35,4 +35,4 @@ mod tutorial;
 mod uninstall;
 mod units;
 
-use netpipe_test_support::{checkout, namespaces, poll, run};
+use netpipe_test_support::{checkout, command_output, namespaces, poll};

@@ -2,7 +2,9 @@
 
 use std::slice::from_ref;
 
-use netpipe::sys::firewall::{FirewallBackend, IpFamily, IptablesChain, list_own_bridge_rules};
+use netpipe::sys::firewall::{
+    FirewallBackend, IpFamily, IptablesChain, list_own_bridge_accept_rules,
+};
 
 use crate::host::{
     add_docker_chains, add_rule, bridge_rule, dump_rules, is_rule_present, needed_rules,
@@ -79,11 +81,11 @@ fn a_saved_and_restored_table_keeps_the_mark() {
         let path = file.path().display();
         sh(&format!("iptables-nft-save -f {path}"));
         sh(&format!("iptables-nft-restore {path}"));
-        assert_eq!(list_own_bridge_rules(None).unwrap(), from_ref(&ours));
+        assert_eq!(list_own_bridge_accept_rules(None).unwrap(), from_ref(&ours));
         // `--noflush` doubles the rule; all copies are netpipe's.
         sh(&format!("iptables-nft-restore --noflush {path}"));
         remove_rule(&ours).unwrap();
-        assert!(list_own_bridge_rules(None).unwrap().is_empty());
+        assert!(list_own_bridge_accept_rules(None).unwrap().is_empty());
         assert!(!dump_rules().contains("br0"));
         assert!(before.contains("DOCKER-USER"));
     });
@@ -160,7 +162,10 @@ fn names_at_the_edge_of_what_the_kernel_takes() {
                 name,
             );
             add_rule(&ours).unwrap();
-            assert_eq!(list_own_bridge_rules(Some(name)).unwrap(), from_ref(&ours));
+            assert_eq!(
+                list_own_bridge_accept_rules(Some(name)).unwrap(),
+                from_ref(&ours)
+            );
             assert!(!sh("ip6tables-nft -S").contains("incompatible"));
             remove_rule(&ours).unwrap();
         }

@@ -10,10 +10,10 @@ use netpipe::error::Result;
 use netpipe::sys::firewall::{
     self, BridgeAcceptRule, FirewallBackend, IpFamily, IptablesChain, IptablesTable, RuleBridgeName,
 };
-use netpipe::sys::link::BridgeNfCall;
+use netpipe::sys::link::BridgeNfCallFlags;
 use nix::sched::{CloneFlags, setns, unshare};
 
-use crate::settings;
+use crate::sysctls;
 
 /// Runs a test as root of a new network namespace, on a thread of its own: the thread's
 /// end is the namespace's.
@@ -21,7 +21,7 @@ pub fn run_in_new_netns(test: impl FnOnce() + Send) {
     thread::scope(|scope| {
         let host = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).expect("these tests need root");
-            settings::reset_to_defaults();
+            sysctls::reset_to_defaults();
             sh("ip link set lo up");
             test();
         });
@@ -81,7 +81,7 @@ fn behind(link: &str) -> File {
     let namespace = thread::scope(|scope| {
         let made = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            settings::reset_to_defaults();
+            sysctls::reset_to_defaults();
             open_current_netns()
         });
         made.join().unwrap()
@@ -237,7 +237,7 @@ pub fn bridge_rule(
 
 /// What a bridge needs that asks for nothing itself.
 pub fn needed_rules(bridge: &str) -> Result<Vec<BridgeAcceptRule>> {
-    firewall::missing_bridge_rules(bridge, BridgeNfCall::default())
+    firewall::missing_bridge_accept_rules(bridge, BridgeNfCallFlags::default())
 }
 
 pub fn add_rule(rule: &BridgeAcceptRule) -> Result<()> {
@@ -250,5 +250,5 @@ pub fn remove_rule(rule: &BridgeAcceptRule) -> Result<()> {
 
 /// Whether the rule is there, with netpipe's mark.
 pub fn is_rule_present(rule: &BridgeAcceptRule) -> Result<bool> {
-    Ok(firewall::list_own_bridge_rules(None)?.contains(rule))
+    Ok(firewall::list_own_bridge_accept_rules(None)?.contains(rule))
 }

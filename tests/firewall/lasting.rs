@@ -437,7 +437,7 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
                 )
                 && !flow.is_source_translated
         };
-        assert_eq!(conntrack::delete_stale_flows(is_stale), Ok(1));
+        assert_eq!(conntrack::delete_matching_tcp_udp_flows(is_stale), Ok(1));
         arrives_at(&new);
 
         // Open connections are tracked for days, however slowly this test runs.
@@ -450,7 +450,7 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
         });
         let is_hidden =
             |flow: &ConntrackFlow| flow.is_source_translated && flow.destination.port() == 81;
-        assert_eq!(conntrack::delete_stale_flows(is_hidden), Ok(2));
-        assert_eq!(conntrack::delete_stale_flows(is_hidden), Ok(0));
+        assert_eq!(conntrack::delete_matching_tcp_udp_flows(is_hidden), Ok(2));
+        assert_eq!(conntrack::delete_matching_tcp_udp_flows(is_hidden), Ok(0));
     });
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::slice::from_ref;
 
 use netpipe::sys::firewall::{
-    FirewallBackend, ForwardFilterState, IpFamily, IptablesChain, list_own_bridge_rules,
+    FirewallBackend, ForwardFilterState, IpFamily, IptablesChain, list_own_bridge_accept_rules,
 };
 
 use crate::host::{
@@ -29,7 +29,7 @@ fn adds_once_at_the_end_and_removes_exactly_that() {
             assert!(is_rule_present(rule).unwrap());
         }
         assert!(needed_rules("br0").unwrap().is_empty());
-        assert_eq!(list_own_bridge_rules(None).unwrap(), wanted);
+        assert_eq!(list_own_bridge_accept_rules(None).unwrap(), wanted);
         for program in ["iptables-legacy", "ip6tables-legacy"] {
             let chain = sh(&format!("{program} -w 10 -S FORWARD"));
             let ours = "-A FORWARD -i br0 -o br0 -m comment --comment \"netpipe:br0\" -j ACCEPT";
@@ -55,7 +55,10 @@ fn names_that_the_listing_quotes() {
             );
             add_rule(&ours).unwrap();
             add_rule(&ours).unwrap();
-            assert_eq!(list_own_bridge_rules(Some(name)).unwrap(), from_ref(&ours));
+            assert_eq!(
+                list_own_bridge_accept_rules(Some(name)).unwrap(),
+                from_ref(&ours)
+            );
             remove_rule(&ours).unwrap();
             assert_eq!(saved(), before);
         }
@@ -96,7 +99,7 @@ fn looking_does_not_create_the_tables() {
         };
         assert_eq!(names(), "");
         needed_rules("br0").unwrap();
-        list_own_bridge_rules(None).unwrap();
+        list_own_bridge_accept_rules(None).unwrap();
         ForwardFilterState::read().unwrap();
         remove_rule(&bridge_rule(
             IpFamily::V4,

@@ -17,4 +17,4 @@ mod probe;
 mod state;
 mod traffic;
 
-use netpipe_test_support::settings;
+use netpipe_test_support::sysctls;

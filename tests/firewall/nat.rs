@@ -1,9 +1,9 @@
 //! The rules that let subnets behind NAT pass a FORWARD chain whose policy drops.
 
 use netpipe::sys::firewall::{
-    FirewallBackend, MatchDirection, NatSubnetMatch, add_accept_rules, list_own_bridge_rules,
-    list_own_nat_rules, list_own_route_rules, missing_nat_accept_rules, remove_accept_rules,
-    rules_not_yet_installed,
+    FirewallBackend, LinkAndSubnetMatch, MatchDirection, add_accept_rules,
+    list_own_bridge_accept_rules, list_own_nat_subnet_accept_rules, list_own_route_accept_rules,
+    missing_nat_subnet_accept_rules, remove_accept_rules, rules_not_yet_installed,
 };
 
 use crate::host::{
@@ -11,9 +11,9 @@ use crate::host::{
     run_shell_script, sh,
 };
 
-fn flows() -> Vec<NatSubnetMatch> {
+fn flows() -> Vec<LinkAndSubnetMatch> {
     let both = |(link, subnet): (&str, &str)| {
-        MatchDirection::BOTH.map(|direction| NatSubnetMatch {
+        MatchDirection::BOTH.map(|direction| LinkAndSubnetMatch {
             link: link.to_owned(),
             subnet: subnet.parse().unwrap(),
             direction,
@@ -33,7 +33,7 @@ fn round(backend: FirewallBackend) {
         create_routed_netns("out0", 2),
     );
     let reach = |expected| assert_pings(&near, &["10.2.0.2", "fd02::2"], expected);
-    let missing = || missing_nat_accept_rules(&flows()).unwrap();
+    let missing = || missing_nat_subnet_accept_rules(&flows()).unwrap();
     assert_eq!(missing(), []);
     add_docker_chains(backend);
     reach(false);
@@ -54,12 +54,12 @@ fn round(backend: FirewallBackend) {
         ));
     }
     assert_eq!(
-        (missing(), &list_own_nat_rules().unwrap()),
+        (missing(), &list_own_nat_subnet_accept_rules().unwrap()),
         (vec![], &rules)
     );
     assert!(
-        list_own_bridge_rules(None).unwrap().is_empty()
-            && list_own_route_rules(None).unwrap().is_empty()
+        list_own_bridge_accept_rules(None).unwrap().is_empty()
+            && list_own_route_accept_rules(None).unwrap().is_empty()
     );
 
     // A later drop for other links is not in the way; one for these must come first.
@@ -77,16 +77,16 @@ fn round(backend: FirewallBackend) {
     );
     add_accept_rules(&misplaced).unwrap();
     assert_eq!(
-        (missing(), &list_own_nat_rules().unwrap()),
+        (missing(), &list_own_nat_subnet_accept_rules().unwrap()),
         (vec![], &rules)
     );
     reach(false);
     remove_accept_rules(&rules).unwrap();
-    assert_eq!(list_own_nat_rules().unwrap(), []);
+    assert_eq!(list_own_nat_subnet_accept_rules().unwrap(), []);
 
     let mut bad = flows();
     bad[0].link = "-j".into();
-    assert!(missing_nat_accept_rules(&bad).is_err());
+    assert!(missing_nat_subnet_accept_rules(&bad).is_err());
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use netpipe::sys::firewall::{
-    FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_rules,
+    FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_accept_rules,
     remove_accept_rules,
 };
 
@@ -28,8 +28,8 @@ fn removing_leaves_the_rules_as_they_were() {
         assert_eq!(rules.len(), 4);
         add_accept_rules(&[rules.clone(), rules.clone()].concat()).unwrap();
         assert_ne!(dump_rules(), before);
-        assert_eq!(list_own_bridge_rules(Some("br1")).unwrap().len(), 2);
-        assert_eq!(list_own_bridge_rules(None).unwrap().len(), 4);
+        assert_eq!(list_own_bridge_accept_rules(Some("br1")).unwrap().len(), 2);
+        assert_eq!(list_own_bridge_accept_rules(None).unwrap().len(), 4);
         remove_accept_rules(&rules).unwrap();
         assert_eq!(dump_rules(), before);
     });
@@ -116,11 +116,11 @@ fn rules_that_only_look_like_netpipes_stay() {
                 "{program} -w 10 -I FORWARD -i br0 -o br0 -j ACCEPT"
             ));
             let before = sh(&format!("{program} -w 10 -S"));
-            assert!(list_own_bridge_rules(None).unwrap().is_empty());
+            assert!(list_own_bridge_accept_rules(None).unwrap().is_empty());
             remove_rule(&ours).unwrap();
             assert!(needed_rules("br0").unwrap().contains(&ours));
             add_rule(&ours).unwrap();
-            assert_eq!(list_own_bridge_rules(None).unwrap(), from_ref(&ours));
+            assert_eq!(list_own_bridge_accept_rules(None).unwrap(), from_ref(&ours));
             remove_rule(&ours).unwrap();
             assert_eq!(sh(&format!("{program} -w 10 -S")), before);
         }

@@ -3,13 +3,15 @@
 use netpipe::sys::firewall::{
     FirewallBlocker, FirewallSimulator, FlowProtocol, IpFamily, SimulatedFlow,
 };
-use netpipe::sys::link::BridgeNfCall;
+use netpipe::sys::link::BridgeNfCallFlags;
 
 use crate::host::{Container, run_in_new_netns, run_shell_script, set_bridge_netfilter, sh};
 
 fn obstacles(flow: &SimulatedFlow) -> Vec<FirewallBlocker> {
     let mut probe = FirewallSimulator::open().unwrap();
-    probe.find_blockers(flow, BridgeNfCall::default()).unwrap()
+    probe
+        .find_blockers(flow, BridgeNfCallFlags::default())
+        .unwrap()
 }
 
 const CLEAR: &str = "nft flush ruleset; iptables-legacy -w 10 -F; iptables-legacy -w 10 -X; \

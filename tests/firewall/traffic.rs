@@ -1,7 +1,7 @@
 //! Two containers on one bridge, real packets.
 
 use netpipe::sys::firewall::{
-    FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_rules,
+    FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_accept_rules,
     remove_accept_rules,
 };
 
@@ -89,7 +89,7 @@ fn what_an_administrator_drops_stays_dropped(backend: FirewallBackend) {
     sh(&format!("{v6} -w 10 -A FORWARD -s fd09::/64 -j REJECT"));
     assert_eq!(needed_rules("br0").unwrap().len(), 2);
     settle();
-    assert_eq!(list_own_bridge_rules(None).unwrap().len(), 2);
+    assert_eq!(list_own_bridge_accept_rules(None).unwrap().len(), 2);
     reach(false);
 }
 
@@ -121,7 +121,7 @@ fn a_rule_of_an_earlier_netpipe_gives_way_to_a_drop() {
             }
         }
         settle();
-        let rules = list_own_bridge_rules(None).unwrap();
+        let rules = list_own_bridge_accept_rules(None).unwrap();
         assert_eq!(rules.len(), 4);
         assert!(
             rules
@@ -129,6 +129,6 @@ fn a_rule_of_an_earlier_netpipe_gives_way_to_a_drop() {
                 .all(|rule| rule.chain == IptablesChain::Forward)
         );
         remove_accept_rules(&rules).unwrap();
-        assert!(list_own_bridge_rules(None).unwrap().is_empty());
+        assert!(list_own_bridge_accept_rules(None).unwrap().is_empty());
     });
 }

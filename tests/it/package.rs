@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::checkout;
-use crate::support::{Host, RunOutput, root};
+use crate::support::{Host, RunOutput, rootfs};
 
 const DEVICES: &str = "etc/cdi/netpipe.json";
 const SETTINGS: &str = "etc/netpipe/netpipe.toml";
@@ -29,7 +29,7 @@ impl System {
     fn new() -> Self {
         checkout::require_env_var("NETPIPE_TEST_GIT"); // A package is made from a git checkout.
         let host = Host::new();
-        let root = root::create(&host, &host.directory().join("system"));
+        let root = rootfs::create(&host, &host.directory().join("system"));
         host.sh(&format!(
             "set -e; cd {root}; mkdir -p var/lib/dpkg/info var/lib/dpkg/updates usr/bin; \
              touch var/lib/dpkg/status; mount --bind /proc proc",

@@ -10,7 +10,7 @@ use netpipe::sys::signal::Interrupt;
 use serde_json::json;
 
 use crate::support::Host;
-use crate::support::canned_engine::start;
+use crate::support::mock_engine::start;
 
 #[test]
 fn a_list_keeps_the_states_that_only_podman_has() {

@@ -2,7 +2,7 @@
 
 use netpipe::exec::Executor;
 use netpipe::plan::Step;
-use netpipe::plan::step::HostVethPair;
+use netpipe::plan::step::HostToTargetVeth;
 use netpipe::spec::Mac;
 use netpipe::sys::netlink::NetlinkSocket;
 use netpipe::sys::netns::{Netns, create};
@@ -17,7 +17,7 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
     host.sh("ip link add br0 index 77 type bridge");
     let target = Netns::from_fd(create().unwrap(), "target").unwrap();
     let pair = |n: u8, master, bridge: &str| {
-        Step::AddVeth(HostVethPair {
+        Step::AddVeth(HostToTargetVeth {
             up: true,
             host_ifname: format!("port{n}").parse().unwrap(),
             host_mac: Mac([2, 0, 0, 0, 0, n]),

@@ -19,36 +19,36 @@
 )]
 #![allow(clippy::new_without_default, reason = "a new host is no plain value")]
 
-mod call;
-pub mod canned_engine;
 pub mod checkout;
+mod command;
+pub mod command_output;
 mod etcd;
+pub mod fixtures;
 mod host;
+pub mod kernel_tables;
 pub mod lock;
+pub mod mock_engine;
 pub mod namespaces;
 pub mod netlink;
 pub mod ovs;
 pub mod poll;
 mod process;
-pub mod root;
+pub mod rootfs;
 pub mod routers;
-pub mod run;
-pub mod scene;
 pub mod server;
-pub mod settings;
 mod skip;
 mod snapshot;
-pub mod stream;
-pub mod tables;
+pub mod sysctls;
+pub mod tcp_transfer;
 pub mod wan;
 
-pub use call::{IntoArgs, TestCommand};
+pub use command::{IntoArgs, TestCommand};
+pub use command_output::RunOutput;
 pub use etcd::{ByteCountingProxy, TestEtcd};
 pub use host::{Container, Host};
 pub use namespaces::Namespaces;
 pub use ovs::TestOvs;
 pub use process::ChildGuard;
-pub use run::RunOutput;
 pub use skip::{has_feature, needs, needs_no};
 pub use snapshot::{Snapshot, dump_store};
 

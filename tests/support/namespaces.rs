@@ -7,7 +7,7 @@ use std::thread;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 
-use super::settings::{self, SysctlReader};
+use super::sysctls::{self, SysctlReader};
 
 /// A network namespace, and perhaps a mount namespace, that work can be done in.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ impl Namespaces {
         run_on_new_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
                 .expect("these tests need root");
-            settings::reset_to_defaults();
+            sysctls::reset_to_defaults();
             let none: Option<&str> = None;
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
             mount(Some("run"), "/run", Some("tmpfs"), MsFlags::empty(), none).unwrap();
@@ -41,7 +41,7 @@ impl Namespaces {
     pub fn new_container() -> Self {
         run_on_new_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            settings::reset_to_defaults();
+            sysctls::reset_to_defaults();
             Self {
                 net: open_current_namespace("net"),
                 mnt: None,

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
-use crate::call::clean_environment;
 use crate::checkout::{self, require_env_var};
+use crate::command::clean_environment;
 use crate::poll::RECONNECT_TIMEOUT;
 use crate::{ChildGuard, IntoArgs, Namespaces};
 pub use ServerProgram::{Etcd34, Etcd35, Netpipe, NetpipeAsEtcd};

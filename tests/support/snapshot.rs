@@ -7,7 +7,7 @@ use std::path::Path;
 
 use netpipe_store::{Kv, LocalKv};
 
-use super::tables::KernelTableDump;
+use super::kernel_tables::KernelTableDump;
 use super::{Namespaces, TestCommand};
 
 /// One moment: lines by what they are of, such as `blue routes`.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::work::SettingsFingerprint;
 use netpipe_context::agent::{self, DnsControlRequest};
-use netpipe_context::{HostOptions, HostSettings};
+use netpipe_context::{HostGlobalOptions, HostSettings};
 use netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks;
 use netpipe_host::setup::{SetupPaths, systemd, units};
 use netpipe_sys::mounts::is_same_file;
@@ -40,7 +40,7 @@ pub struct DnsLaunchConfig {
 }
 
 impl DnsLaunchConfig {
-    pub fn new(options: &HostOptions, settings: &HostSettings) -> Self {
+    pub fn new(options: &HostGlobalOptions, settings: &HostSettings) -> Self {
         let word = |(key, value): (_, Option<serde_json::Value>)| {
             let value = value.filter(|_| !["engine", "ovs-db", "kv-user"].contains(&key))?;
             let all = value.as_array().cloned().unwrap_or_else(|| vec![value]);
@@ -85,7 +85,7 @@ pub enum DnsMode {
 /// Starts or retires the server in the background. The channel ends when that is done.
 pub(crate) fn start_or_stop_server(
     mode: DnsMode,
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     settings: &HostSettings,
     interrupt: Interrupt,
 ) -> mpsc::Receiver<()> {
@@ -102,7 +102,7 @@ pub(crate) fn start_or_stop_server(
 }
 
 /// In a container, the server cannot outlast the agent, so the engines' servers must take over.
-pub fn stop_server_if_in_container(state_dir: &Path) {
+pub fn stop_server_if_agent_in_container(state_dir: &Path) {
     if !is_same_file("/".as_ref(), "/proc/1/root".as_ref()) && Path::new("/proc/1/root").exists() {
         stop_dns_and_unblock_fallbacks(state_dir);
     }
@@ -110,7 +110,7 @@ pub fn stop_server_if_in_container(state_dir: &Path) {
 
 /// Has a DNS server run with this agent's program and settings. One that has them already is not disturbed.
 fn ensure_server_running(
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     settings: &HostSettings,
     json_log: JsonLogWriter,
     interrupt: Interrupt,
@@ -133,7 +133,7 @@ fn ensure_server_running(
     }
     let user = options.remote.kv_user.clone();
     let spawn = move || {
-        let mut command = process::self_command(process::ParentDeathPolicy::None)?;
+        let mut command = process::build_own_binary_command(process::ParentDeathPolicy::None)?;
         command
             .arg("dns-server")
             .args(&own.options)
@@ -155,7 +155,7 @@ fn ensure_server_running(
         while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
             let pid = agent::dns_server_pid(&state_dir).map_or_else(&spawn, Ok);
             let began = std::time::Instant::now();
-            match pid.and_then(supervise_until_exit) {
+            match pid.and_then(wait_for_exit_or_kill_if_hung) {
                 Ok(()) => tracing::info!("the DNS server has stopped, and is being restarted"),
                 Err(error) => tracing::warn!(%error, "cannot start the DNS server"),
             }
@@ -183,7 +183,7 @@ fn query_launch_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
     agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
 }
 
-fn supervise_until_exit(pid: u32) -> io::Result<()> {
+fn wait_for_exit_or_kill_if_hung(pid: u32) -> io::Result<()> {
     watchdog::watch_process_and_kill_if_hung(pid, &watch::open_pidfd(pid)?);
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
     Ok(())

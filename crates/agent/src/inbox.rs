@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::queue::{EVENT_COALESCE_DELAY, RankedKey, WorkPriority};
-use crate::run::WorkQueueMessage;
+use crate::event_loop::WorkQueueMessage;
+use crate::queue::{EVENT_COALESCE_DELAY, RankedWorkKey, WorkPriority};
 use netpipe_base::{Result, lock_ignoring_poison};
-use netpipe_context::records::question::HostQueryKind;
+use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_engines::docker::DockerCleanupTask;
 use netpipe_reconcile::{ObjectId, ObjectKind, WatchKey};
 use netpipe_registry::record::AttachmentId;
@@ -90,7 +90,7 @@ pub enum WorkKey {
     Answer(HostQueryKind),
 }
 
-impl RankedKey for WorkKey {
+impl RankedWorkKey for WorkKey {
     fn rank(&self) -> Option<u8> {
         match self {
             Self::Object(id) => Some(id.kind as u8),

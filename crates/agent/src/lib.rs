@@ -1,22 +1,22 @@
 //! The agent keeps the host as its records say, and serves metrics, discovery and Docker's calls. It must not know
 //! how a thing is compared or repaired: `netpipe_reconcile` does that.
 //!
-//! It is level-triggered: `sources` only put keys into one `queue`, and the `work` behind a key
+//! It is level-triggered: `event_sources` only put keys into one `queue`, and the `work` behind a key
 //! compares the current record with the current host. Everything else works without the agent.
 
+mod container_health;
 mod discovery;
 pub mod dns;
-mod follower;
-mod health;
+mod dns_name_claims;
+mod event_loop;
+mod event_sources;
+mod host_probes;
 mod inbox;
-pub mod metrics;
-mod name_claims;
-mod probes;
 #[cfg(feature = "cluster")]
-pub mod proxy;
+pub mod kv_proxy;
+mod mesh_sync;
+pub mod metrics;
 mod queue;
-mod run;
-mod sources;
 mod status;
 mod work;
 
@@ -30,10 +30,10 @@ use sd_notify::NotifyState;
 use discovery::DiscoveryServer;
 use inbox::{REMOVED_CONTAINER_GRACE, WorkInbox, WorkKey};
 use netpipe_base::{Error, Result};
-use netpipe_containers::endpoint;
+use netpipe_containers::engine_socket;
 use netpipe_context::agent::{self, AgentEvent};
 use netpipe_context::records::STORE_TIMEOUT_AT_BOOT;
-use netpipe_context::{HostOptions, HostSettings, StoreAccess};
+use netpipe_context::{HostGlobalOptions, HostSettings, StoreAccessMode};
 use netpipe_engines::docker::{DockerCleanupTask, server};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watchdog};
@@ -43,7 +43,7 @@ use work::AgentContext;
 /// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
 /// `log` gets each event.
 pub fn run_agent(
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     mut settings: HostSettings,
     docker_plugin: Option<&Path>,
     interrupt: &Interrupt,
@@ -52,7 +52,7 @@ pub fn run_agent(
 ) -> Result<()> {
     let pulse = watchdog::start_if_systemd_enabled();
     settings
-        .build_context(StoreAccess::Read, Interrupt::default())?
+        .build_context(StoreAccessMode::Read, Interrupt::default())?
         .require_supported_kernel()?;
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
     let (inbox, reporter) = (
@@ -60,7 +60,8 @@ pub fn run_agent(
         Arc::new(AgentReporter::new(log)),
     );
     let (retries, warnings) = (inbox.clone(), reporter.clone());
-    let _ports = netpipe_tenants::ports::bound::PortBinder::enable_for_process();
+    let _ports =
+        netpipe_tenants::ports::reservation_sockets::PortReservationGuard::enable_for_process();
     let plugin = server::start(
         options,
         &settings,
@@ -81,23 +82,30 @@ pub fn run_agent(
     process::mark_long_running();
     let has_dns = dns::start_or_stop_server(dns, options, &settings, interrupt.clone());
     #[cfg(feature = "cluster")]
-    netpipe_fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
+    netpipe_fabric::controller_process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
-    let ctx = settings.build_context(StoreAccess::Claim, Interrupt::default())?;
-    let (routers, saver) = follower::start(&ctx, &settings, &cache, &inbox).unzip();
+    let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
+    let (routers, saver) = mesh_sync::start(&ctx, &settings, &cache, &inbox).unzip();
     let discovery = DiscoveryServer::start(&ctx, &cache, &inbox)?;
     discovery.register_with_docker_driver(docker);
     if let Some(routers) = routers {
-        probes::start(&ctx, &cache, routers, &discovery, reporter.clone())?;
+        host_probes::start(&ctx, &cache, routers, &discovery, reporter.clone())?;
     }
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();
-    let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_default_socket(url));
-    let engines = endpoint::sockets_to_watch(engine)?;
-    let watches = sources::kernel::spawn_watcher(inbox.clone())?;
+    let engine =
+        engine.filter(|url| options.engine.is_some() || !engine_socket::is_default_socket_url(url));
+    let engines = engine_socket::sockets_to_watch(engine)?;
+    let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
     let _socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
     let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
-    sources::store::subscribe_to_cache(&cache, ctx.host, engines.clone(), to_inbox, to_reporter);
+    event_sources::store::subscribe_to_cache(
+        &cache,
+        ctx.host,
+        engines.clone(),
+        to_inbox,
+        to_reporter,
+    );
     spawn_stop_on_signal(interrupt.clone(), inbox.clone());
     let work = Arc::new(AgentContext {
         started: Instant::now(),
@@ -125,8 +133,8 @@ pub fn run_agent(
     let _ = sd_notify::notify(false, &[NotifyState::Ready]);
     let end = runtime.block_on(async {
         tokio::select! {
-            end = run::run_until_stopped(messages, &work) => end,
-            () = wait_for_stuck_shutdown(&work) => Ok(()),
+            end = event_loop::run_until_stopped(messages, &work) => end,
+            () = wait_until_stop_blocks_on_store(&work) => Ok(()),
         }
     });
     // The latest changes may be unsaved, and the next start may have no store to tell them.
@@ -136,19 +144,19 @@ pub fn run_agent(
 }
 
 fn start_engine_watchers(work: &Arc<AgentContext>) -> Result<()> {
-    let follower = health::start_tracker(work.clone())?;
+    let follower = container_health::start_tracker(work.clone())?;
     for socket in &work.engines {
         let (docker, follower) = (work.docker.clone(), follower.clone());
         let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());
         let state_dir = work.settings.state_dir.clone();
-        sources::engine::spawn_watcher(
+        event_sources::engine::spawn_watcher(
             socket.clone(),
             docker,
             inbox,
             reporter,
             move |socket, event| {
                 follower.handle_engine_event(socket, event);
-                name_claims::claim_compose_names(&state_dir, socket, event);
+                dns_name_claims::claim_compose_names(&state_dir, socket, event);
             },
         );
     }
@@ -169,7 +177,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// Returns when the agent was told to stop, and its work waits for an unreachable store. That would hold up a
 /// shutdown or the change to another store, and the next start settles what is cut off.
-async fn wait_for_stuck_shutdown(work: &AgentContext) {
+async fn wait_until_stop_blocks_on_store(work: &AgentContext) {
     work.inbox.stopped.notified().await;
     loop {
         tokio::time::sleep(SHUTDOWN_GRACE).await;

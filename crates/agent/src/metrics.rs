@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
 
 use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison};
-use netpipe_context::{HostSettings, StoreAccess};
+use netpipe_context::{HostSettings, StoreAccessMode};
 use netpipe_dns::quota::PerClientQuota;
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::metrics;
@@ -111,7 +111,7 @@ async fn handle_http_request(
             let turn = turns.acquire_owned().await;
             let work = tokio::task::spawn_blocking(move || {
                 let _turn = turn;
-                let ctx = settings.build_context(StoreAccess::Read, Interrupt::default())?;
+                let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
                 ctx.records.wait_for_cache_sync();
                 let text = metrics::render_all(&ctx, &files, cadvisor);
                 for warning in ctx.take_warnings() {

@@ -44,7 +44,7 @@ const CONTESTED_BACKOFF_RANGE: (Duration, Duration) =
 /// change all the time, in a container too. An engine's event ends that, because a container is waiting.
 const IDLE_RUN_THROTTLE: (u32, Duration) = (5, Duration::from_secs(1));
 
-pub trait RankedKey: Ord + Clone {
+pub trait RankedWorkKey: Ord + Clone {
     const MAX_CONCURRENT_RUNS: usize = DEFAULT_MAX_CONCURRENT_RUNS;
 
     /// Keys that are due together run in the order of their ranks. A key without a rank changes no
@@ -218,7 +218,7 @@ pub enum NextWork<K> {
     Wait(Option<Instant>),
 }
 
-impl<K: RankedKey> WorkQueue<K> {
+impl<K: RankedWorkKey> WorkQueue<K> {
     pub fn new() -> Self {
         let (entries, slow_end) = (BTreeMap::new(), None);
         Self { entries, slow_end }

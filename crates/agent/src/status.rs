@@ -12,7 +12,7 @@ use std::{fs, thread};
 use crate::inbox::WorkKey;
 use crate::queue::WorkHealthChange;
 use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison, unix_now_secs};
-use netpipe_containers::awake;
+use netpipe_containers::engine_status;
 use netpipe_context::agent::{
     self, AgentEvent, AgentEventKind, AgentProblem, AgentStatus, DnsControlRequest,
 };
@@ -183,7 +183,7 @@ impl AgentReporter {
         drop(state);
         status
             .connected
-            .retain(|socket| awake::is_engine_running(socket));
+            .retain(|socket| engine_status::is_engine_running(socket));
         let line = serde_json::to_string(status).unwrap_or_default() + "\n";
         let sent = stream.set_write_timeout(Some(ACCEPT_RETRY_DELAY));
         let sent = sent.and_then(|()| stream.write_all(line.as_bytes()));

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 
 use crate::change::repair::NetAdminRepairMode;
 use crate::change::{recover, repair};
-use crate::dhcp::hold;
+use crate::dhcp::renewer_process;
 use crate::inspect::drift::Drift;
 use crate::inspect::host_view::HostLinkSnapshot;
 use crate::inspect::{list_sysctl_keys_of_records, self_managed};
-use crate::{inherited, network_change};
+use crate::{inherited_settings, network_change};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::hints::spelling;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::renamed;
-use netpipe_context::targets::site::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_exec::dns::guard::DnsGuardState;
-use netpipe_host::dns::guard;
-use netpipe_registry::found::AttachmentList;
+use netpipe_exec::dns::docker_dns_guard::DockerDnsRejectTableState;
+use netpipe_host::dns::bypass_guard;
+use netpipe_registry::attachment_list::AttachmentList;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_resolve::processes::NetnsProcesses;
+use netpipe_resolve::net_admin::NetnsProcessSelector;
 use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{IfName, NetworkName, Target, escape_truncated};
 use netpipe_tenants::ComparisonDepth;
@@ -39,8 +39,8 @@ fn netns_identity(record: &AttachmentRecord) -> impl PartialEq {
 
 struct TargetSnapshot {
     inside: NetnsSnapshot,
-    guard: DnsGuardState,
-    processes: Option<NetnsProcesses>,
+    guard: DockerDnsRejectTableState,
+    processes: Option<NetnsProcessSelector>,
     records: Vec<AttachmentRecord>,
 }
 
@@ -53,8 +53,8 @@ fn read_target_snapshot(
 ) -> Result<TargetSnapshotResult> {
     let (inside, _) = NetnsSnapshot::read(&place.netns, |_| list_sysctl_keys_of_records(&records))?;
     let guard = match records.iter().any(|record| record.router_port.is_some()) {
-        true => DnsGuardState::read(&place.netns)?,
-        false => DnsGuardState::default(),
+        true => DockerDnsRejectTableState::read(&place.netns)?,
+        false => DockerDnsRejectTableState::default(),
     };
     Ok(Ok(TargetSnapshot {
         inside,
@@ -131,7 +131,9 @@ impl<'a> DriftChecker<'a> {
             Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
             Err(error) => vec![Drift::Unseen(error.to_string())],
             // A missing lease holder matters only if link and lease are intact.
-            Ok(drift) if drift.is_empty() && hold::is_renewer_missing(self.ctx, record) => {
+            Ok(drift)
+                if drift.is_empty() && renewer_process::is_renewer_missing(self.ctx, record) =>
+            {
                 vec![Drift::NoHolder]
             }
             Ok(drift) => drift,
@@ -169,7 +171,7 @@ impl<'a> DriftChecker<'a> {
                 )?
             }
         };
-        let mut found = self_managed::find_drift_in_managed_parts(
+        let mut found = self_managed::find_drift_unless_self_managed(
             self.ctx,
             processes.as_ref(),
             record,
@@ -178,7 +180,7 @@ impl<'a> DriftChecker<'a> {
             inside,
         )?;
         if found.is_empty() {
-            let difference = guard::find_drift(self.ctx, record, guard)?;
+            let difference = bypass_guard::find_drift(self.ctx, record, guard)?;
             found.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
         }
         found.extend(self.compare_with_network(record)?);
@@ -189,16 +191,17 @@ impl<'a> DriftChecker<'a> {
         let Some(name) = record.network.clone() else {
             return Ok(None);
         };
-        let read = || inherited::read_network(self.ctx, record);
+        let read = || inherited_settings::read_network(self.ctx, record);
         let Some(network) = self.networks.entry(name).or_insert_with(read) else {
             return Ok(None);
         };
 
-        if inherited::is_on_old_bridge_or_vlan(self.ctx, record, network)? {
+        if inherited_settings::is_on_old_bridge_or_vlan(self.ctx, record, network)? {
             return Ok(Some(Drift::LeftBehind));
         }
-        let updated = inherited::plan_record_update(self.ctx, record, network)?;
-        Ok(updated.map(|it| Drift::NetworkChanged(inherited::describe_update(record, &it))))
+        let updated = inherited_settings::plan_record_update(self.ctx, record, network)?;
+        Ok(updated
+            .map(|it| Drift::NetworkChanged(inherited_settings::describe_update(record, &it))))
     }
 
     fn resolve_and_read_target(
@@ -342,12 +345,14 @@ pub fn repair_attachment_and_renewer(
         && record.container.is_some()
         && let Some(mut now) = ctx.registry()?.attachment(&record.owner)?
     {
-        crate::change::resolver::add_nameserver(ctx, &mut now);
+        crate::change::resolv_conf::add_nameserver(ctx, &mut now);
     }
-    hold::restart_if_needed(ctx, &record.owner, rebuild)?;
+    renewer_process::restart_if_needed(ctx, &record.owner, rebuild)?;
 
     let repaired = ctx.registry()?.attachment(&record.owner)?;
-    repaired.map_or(Ok(()), |it| network_change::repair_member(ctx, &it))
+    repaired.map_or(Ok(()), |it| {
+        network_change::sync_member_with_network(ctx, &it)
+    })
 }
 
 fn lock_and_repair(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {

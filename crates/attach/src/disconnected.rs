@@ -13,7 +13,7 @@ use netpipe_context::{Context, agent};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, Target};
-use netpipe_sys::elsewhere;
+use netpipe_sys::other_netns;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DisconnectedTarget {
@@ -33,7 +33,7 @@ impl DisconnectedTarget {
 }
 
 fn state_dir_path(ctx: &Context) -> PathBuf {
-    agent::runtime_dir_path(&ctx.state_dir, "disconnected")
+    agent::per_boot_state_dir_path(&ctx.state_dir, "disconnected")
 }
 
 /// Call this before the attachment is removed, so that no crash loses the note.
@@ -97,7 +97,7 @@ pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<DisconnectedTarget>>
         let is_connected = links
             .iter()
             .any(|it| it.network.as_ref() == Some(&note.network));
-        if !is_connected && elsewhere::find_path_by_cookie(note.netns_cookie, since).is_some() {
+        if !is_connected && other_netns::find_path_by_cookie(note.netns_cookie, since).is_some() {
             all.push(note);
         }
     }

@@ -5,7 +5,7 @@ use crate::link::nic;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state;
-use netpipe_host::address::occupied;
+use netpipe_host::address::unrecorded_use;
 use netpipe_registry::pool::AddressPool;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, IfName, NetworkName, NetworkSpec};
@@ -27,7 +27,7 @@ pub fn find_default_route_interface(ctx: &Context) -> Result<Option<IfName>> {
 
 /// Fails if the request's link is missing and would not be made.
 pub fn check_link_available(ctx: &Context, request: &AttachRequest) -> Result<()> {
-    nic::resolve_attach_point(ctx, &mut ctx.open_host_netlink()?, request, None).map(drop)
+    nic::resolve_request_attach_point(ctx, &mut ctx.open_host_netlink()?, request, None).map(drop)
 }
 
 /// The network of a request's addresses, on the request's link. One that is not registered has no
@@ -51,13 +51,13 @@ pub fn find_network_for_request(
 }
 
 /// Fails with a conflict if a subnet has no free address.
-pub fn require_free_address(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     let registry = ctx.registry()?;
     let link = spec.bridge.as_ref();
     let beside = link.map(|link| registry.link_address_spaces(link, spec.vlan));
     let mut beside = beside.transpose()?.unwrap_or_default();
     beside.retain(|space| space != name);
-    let used = occupied::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
+    let used = unrecorded_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
     let pool = AddressPool {
         beside: &beside,
         ..AddressPool::new(name, spec, used)
@@ -66,22 +66,22 @@ pub fn require_free_address(ctx: &Context, name: &NetworkName, spec: &NetworkSpe
 }
 
 /// The same for a new attachment, which takes the addresses of containers that are gone.
-pub fn require_free_or_reclaimable_ip(
+pub fn require_pool_free_or_reclaimable(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<()> {
     let is_full = |error: &Error| error.kind() == ErrorKind::Conflict;
-    let room = require_free_address(ctx, name, spec);
+    let room = require_pool_not_full(ctx, name, spec);
     if !room.as_ref().is_err_and(is_full) {
         return room;
     }
     let is_gone = |record: &AttachmentRecord| {
         record.network.as_ref() == Some(name)
-            && target_state::is_reclaimable_by_engine_call(ctx, record).unwrap_or(false)
+            && target_state::may_engine_reclaim_addresses(ctx, record).unwrap_or(false)
     };
     let has_gone = ctx.registry()?.attachments()?.records.iter().any(is_gone);
-    match has_gone || netpipe_tenants::services::admit::has_unused_services(ctx, name)? {
+    match has_gone || netpipe_tenants::services::allocate::has_unused_services(ctx, name)? {
         true => Ok(()),
         false => room,
     }

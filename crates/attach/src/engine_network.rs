@@ -7,16 +7,16 @@ use crate::detach::{self, InterfaceSelector};
 use crate::inspect::drift::Drift;
 use crate::{check, inspect};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_containers::created::SHORT_ID_LEN;
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_containers::runc_init::SHORT_ID_LEN;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::combine_errors;
-use netpipe_context::{Context, DriverCall, RequestOrigin};
+use netpipe_context::{Context, NetworkDriverCall, RequestOrigin};
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::keys;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{
-    AttachmentId, AttachmentRecord, EngineNetwork, EngineNetworkName, decode,
+    AttachmentId, AttachmentRecord, EngineNetworkMembership, EngineNetworkName, decode,
 };
 use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{AddressSpec, AttachRequest, IfName, StaticAddress, Target};
@@ -85,7 +85,7 @@ pub fn add_addresses_and_routes(
 }
 
 /// The recorded namespace of an engine's container, whatever its name is.
-pub fn find_recorded_sandbox(
+pub fn find_recorded_container_netns(
     ctx: &Context,
     container: &str,
     ifname: &IfName,
@@ -277,7 +277,7 @@ fn attach_with_previous_addresses(
     has_leases: bool,
 ) -> Result<AttachOutcome> {
     let mut request = request.clone();
-    let network = |own: &EngineNetwork| own.name.clone();
+    let network = |own: &EngineNetworkMembership| own.name.clone();
     let called = ctx.origin.engine_network().map(network);
     let is_same =
         before.link == request.link.name && before.engine_network.as_ref().map(network) == called;
@@ -337,7 +337,7 @@ fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         .driver_call()
         .filter(|call| call.target != *target)
     {
-        Some(call) => ctx.for_origin(RequestOrigin::Driver(DriverCall {
+        Some(call) => ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
             target: target.clone(),
             sandbox: record.sandbox.clone(),
             ..call.clone()
@@ -397,7 +397,7 @@ pub fn verify_container_connected(
 pub fn disconnect_stale_containers(
     ctx: &Context,
     network: &EngineNetworkName,
-    is_valid: impl Fn(&EngineNetwork, &IfName) -> bool,
+    is_valid: impl Fn(&EngineNetworkMembership, &IfName) -> bool,
 ) -> Result<()> {
     let records = ctx.registry()?.attachments()?.records;
     let mut errors = Vec::new();
@@ -409,7 +409,7 @@ pub fn disconnect_stale_containers(
         if own.name != *network || is_valid(own, ifname) {
             continue;
         }
-        let ctx = &ctx.for_origin(RequestOrigin::Driver(DriverCall {
+        let ctx = &ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
             target: target.clone(),
             sandbox: Some(sandbox.clone()),
             network: own.clone(),

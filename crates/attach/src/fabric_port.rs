@@ -3,10 +3,10 @@
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_exec::dns::port;
+use netpipe_exec::dns::port_redirect;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::{FabricPortClaims, ServiceId};
-use netpipe_spec::{PortMapping, Protocol};
+use netpipe_spec::{PortMapping, PortProtocol};
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeComponent, ConvergeScope, converge, lookup, mesh};
 
@@ -88,18 +88,28 @@ fn reject_reserved_ports(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
     if !ports.iter().any(|one| one.fabric) {
         return Ok(());
     }
-    let dns = |protocol| (protocol, port::NETPIPE_DNS_PORT, "netpipe's DNS server");
-    let mut own = Vec::from(Protocol::ALL.map(dns));
+    let dns = |protocol| {
+        (
+            protocol,
+            port_redirect::NETPIPE_DNS_PORT,
+            "netpipe's DNS server",
+        )
+    };
+    let mut own = Vec::from(PortProtocol::ALL.map(dns));
     if let Some(membership) = &ctx.membership {
         let fabric = &membership.fabric;
-        own.push((Protocol::Tcp, fabric.control_port, "the fabric's managers"));
+        own.push((
+            PortProtocol::Tcp,
+            fabric.control_port,
+            "the fabric's managers",
+        ));
         if membership.etcd.is_none() {
             let store = [fabric.client_port(), fabric.peer_port()];
-            own.extend(store.map(|port| (Protocol::Tcp, port, "the fabric's store")));
+            own.extend(store.map(|port| (PortProtocol::Tcp, port, "the fabric's store")));
         }
         let hosts = mesh::read_hosts(ctx)?.0.into_values();
         let tunnels = hosts.filter_map(|(_, vtep)| vtep.port).chain(fabric.port);
-        own.extend(tunnels.map(|port| (Protocol::Udp, port, "the fabric's tunnels")));
+        own.extend(tunnels.map(|port| (PortProtocol::Udp, port, "the fabric's tunnels")));
     }
     for (protocol, port, holder) in own {
         let has_it = |one: &PortMapping| {
@@ -114,7 +124,7 @@ fn reject_reserved_ports(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
 }
 
 /// Has the record of the ports follow an attachment that was changed in place. The caller converges it afterwards.
-pub(super) fn update_claims(
+pub(super) fn update_port_claims(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -127,18 +137,18 @@ pub(super) fn update_claims(
     if had.difference(&has).is_empty() {
         return Ok(());
     }
-    release_unused_claims(ctx)
+    release_unused_port_claims(ctx)
 }
 
 /// Takes back the claims of attachments that have failed. The caller converges them afterwards.
-pub(super) fn roll_back_claims(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
+pub(super) fn roll_back_port_claims(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
     if !records.iter().any(|record| record.has_fabric_ports()) {
         return Ok(());
     }
-    release_unused_claims(ctx).and_then(|()| port_claims::restore_missing_claims(ctx))
+    release_unused_port_claims(ctx).and_then(|()| port_claims::restore_missing_claims(ctx))
 }
 
-fn release_unused_claims(ctx: &Context) -> Result<()> {
+fn release_unused_port_claims(ctx: &Context) -> Result<()> {
     if !port_claims::delete_unused_claims(ctx)?.is_empty() {
         converge(ctx, ConvergeScope::Services)?;
     }
@@ -156,7 +166,7 @@ pub fn remove_unused_ports(ctx: &Context) -> Result<FabricPortClaims> {
 }
 
 /// Claims the ports of local backends that the store has lost.
-pub fn republish_claims(ctx: &Context) -> Result<()> {
+pub fn restore_lost_port_claims(ctx: &Context) -> Result<()> {
     let lost = FabricPortClaims::from_backends(&port_claims::find_backends_missing_claims(ctx)?);
     let claimed = port_claims::restore_missing_claims(ctx);
     converge_affected_tenants(ctx, &lost).and(claimed)

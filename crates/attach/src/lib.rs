@@ -2,35 +2,35 @@
 //!
 //! Each layer uses only those below it:
 //!
-//! - for engines: `at_start` (the hook), `engine_network` with `engine_host` and `engine_nat` (the
+//! - for engines: `start_hook` (the hook), `engine_network` with `engine_host` and `cni_ipmasq` (the
 //!   plugins), and `multihomed` for both
-//! - the commands: `attach`, `detach`, `check`, `shape`, `network_change`; `stray` finds links without a record
+//! - the commands: `attach`, `detach`, `check`, `shape`, `network_change`; `stray_links` finds links without a record
 //! - `change`: create, update, repair, remove or recover one attachment in a locked target
-//! - `inspect` compares a record with the kernel, and `inherited` with its network; `dhcp` gets and renews leases
-//! - `access`, `services` and `publish` change a part of the record in place, through `amend`
+//! - `inspect` compares a record with the kernel, and `inherited_settings` with its network; `dhcp` gets and renews leases
+//! - `access`, `services` and `publish` change a part of the record in place, through `record_update`
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
 pub mod access;
-pub mod amend;
-pub mod at_start;
 pub mod attach;
 pub mod change;
 pub mod check;
+pub mod cni_ipmasq;
 pub mod detach;
 pub mod dhcp;
 pub mod disconnected;
 pub mod engine_host;
-pub mod engine_nat;
 pub mod engine_network;
 pub mod evict;
 pub mod fabric_port;
-mod inherited;
+mod inherited_settings;
 pub mod inspect;
 pub mod link;
 pub mod network_change;
 pub mod publish;
+pub mod record_update;
 pub mod services;
 pub mod shape;
-pub mod stray;
+pub mod start_hook;
+pub mod stray_links;
 
 pub use netpipe_tenants::multihomed;

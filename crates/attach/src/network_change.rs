@@ -7,20 +7,20 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
-use crate::attach::member::check_subnet_overlaps;
+use crate::attach::host_target::check_subnet_overlaps;
 use crate::change::update::lock_and_update_attachment;
-use crate::inherited::{self, AutoAddressOptions, describe_update, plan_record_update};
+use crate::inherited_settings::{self, AutoAddressOptions, describe_update, plan_record_update};
 use crate::inspect::self_managed::is_self_managed;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_host::address::neighbours;
+use netpipe_host::address::neighbour_probe;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{AccessLists, NetworkName, TenantExit, escape_truncated, join_with_commas};
-use netpipe_tenants::ipam::{change, defaults, members};
+use netpipe_tenants::ipam::{member_settings, network_defaults, network_update};
 
 /// Replaces a network that is still as the caller saw it, and changes its members in place: all or nothing. The
 /// caller itself moves the members in `moving` to the network's new bridge or VLAN, and holds no lock.
@@ -34,8 +34,8 @@ pub fn update_network_and_members(
     let former = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Network(name)])?;
-    let update = |ctx: &Context| update_or_restore_members(ctx, name, &former);
-    change::replace_network(ctx, name, before, after, moving, &update)?;
+    let update = |ctx: &Context| update_members_reusing_old_ips(ctx, name, &former);
+    network_update::replace_network(ctx, name, before, after, moving, &update)?;
     netpipe_host::setup::sync_devices_or_warn(ctx);
 
     if before.spec.is_managed() && !after.spec.is_managed() {
@@ -44,15 +44,15 @@ pub fn update_network_and_members(
         ));
     }
     if before.spec.subnets != after.spec.subnets
-        || change::affects_members(&before.spec, &after.spec)
+        || network_update::affects_members(&before.spec, &after.spec)
     {
         warn_of_outdated_members(ctx, name, before);
     }
     Ok(())
 }
 
-/// Like [`defaults::set_access_lists_exit_and_ipv6`], and with `ipv6` the members get their addresses.
-pub fn set_network_defaults(
+/// Like [`network_defaults::set_access_lists_exit_and_ipv6`], and with `ipv6` the members get their addresses.
+pub fn set_access_lists_exit_and_ipv6(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
@@ -67,8 +67,9 @@ pub fn set_network_defaults(
             Ok(())
         }
     };
-    let has_changed =
-        defaults::set_access_lists_exit_and_ipv6(ctx, name, before, lists, exit, ipv6, &update)?;
+    let has_changed = network_defaults::set_access_lists_exit_and_ipv6(
+        ctx, name, before, lists, exit, ipv6, &update,
+    )?;
     if ipv6 && has_changed {
         warn_of_outdated_members(ctx, name, before);
     }
@@ -107,11 +108,11 @@ fn is_member_update_unfinished(member: &AttachmentRecord) -> bool {
 
 /// Makes this host's members match the stored network.
 pub fn update_members(ctx: &Context, name: &NetworkName) -> Result<()> {
-    update_or_restore_members(ctx, name, &[])
+    update_members_reusing_old_ips(ctx, name, &[])
 }
 
 /// A member that regains an address family gets its address in `former` back.
-fn update_or_restore_members(
+fn update_members_reusing_old_ips(
     ctx: &Context,
     name: &NetworkName,
     former: &[AttachmentRecord],
@@ -145,7 +146,7 @@ fn update_member(
 ) -> Result<()> {
     let updated = plan_record_update(ctx, member, network)?;
     if let Some(updated) = &updated {
-        reject_route_conflicts(ctx, member, updated)?;
+        reject_already_routed_subnets(ctx, member, updated)?;
     }
     if !is_member_update_unfinished(member) && updated.is_none() {
         return Ok(());
@@ -155,7 +156,7 @@ fn update_member(
     loop {
         let mut chosen = Vec::new();
         let edited = lock_and_update_attachment(ctx, &member.owner, |record| {
-            inherited::merge_network_into_record(ctx, record, &choice)?;
+            inherited_settings::merge_network_into_record(ctx, record, &choice)?;
             chosen.clone_from(&record.addresses);
             Ok(())
         });
@@ -169,7 +170,7 @@ fn update_member(
             && is_any_ip_taken_by_other(ctx, member, &chosen)?
         {
             choice.lost += 1;
-        } else if !neighbours::send_probes(ctx)? {
+        } else if !neighbour_probe::send_probes(ctx)? {
             return Err(error);
         }
     }
@@ -192,7 +193,7 @@ fn is_any_ip_taken_by_other(
 }
 
 /// Refuses a new or larger subnet that the target already routes elsewhere, as a new attachment would.
-fn reject_route_conflicts(
+fn reject_already_routed_subnets(
     ctx: &Context,
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
@@ -226,13 +227,13 @@ fn reject_route_conflicts(
 }
 
 /// Makes one attachment match its network.
-pub(crate) fn repair_member(ctx: &Context, member: &AttachmentRecord) -> Result<()> {
-    let network = inherited::read_network(ctx, member);
+pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord) -> Result<()> {
+    let network = inherited_settings::read_network(ctx, member);
     let Some((name, network)) = member.network.as_ref().zip(network) else {
         return Ok(());
     };
 
-    if inherited::is_on_old_bridge_or_vlan(ctx, member, &network)? {
+    if inherited_settings::is_on_old_bridge_or_vlan(ctx, member, &network)? {
         let AttachmentId { target, ifname, .. } = &member.owner;
         return Err(Error::failed(format!("network `{name}` has left `{}`", member.link)).with_hint(format!(
             "apply the topology again, or run: netpipe attach {target} net:{name} -i {ifname} --exact"
@@ -265,9 +266,10 @@ fn try_warn_of_outdated_members(
     let mut missing_family = BTreeSet::new();
     let mut new_resolver = BTreeSet::new();
     let old_settings = (&before.spec).into();
-    for member in change::list_affected_members(ctx, name, before, &network.spec)? {
+    for member in network_update::list_affected_members(ctx, name, before, &network.spec)? {
         if member.container.is_some()
-            && members::find_moved_gateway(&member, &old_settings, &network.spec).is_some()
+            && member_settings::find_obsolete_gateway(&member, &old_settings, &network.spec)
+                .is_some()
         {
             new_resolver.insert(member.owner.target.to_string());
         }
@@ -286,7 +288,7 @@ fn try_warn_of_outdated_members(
             {
                 other_prefix.insert(member.owner.target.to_string());
             }
-            if member.auto && !members::has_same_ip_family(addresses, subnet.ip()) {
+            if member.auto && !member_settings::includes_ip_family_of(addresses, subnet.ip()) {
                 missing_family.insert(member.owner.target.to_string());
             }
         }

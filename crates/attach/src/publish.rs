@@ -5,21 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 
-use crate::amend;
 use crate::fabric_port::{self, may_share_host_port};
+use crate::record_update;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::undo::run_steps_or_roll_back;
-use netpipe_host::firewall;
+use netpipe_host::firewall_check;
 use netpipe_plan::Step;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{FabricPortClaims, ServiceId};
 use netpipe_spec::{
-    BridgeFlag, IfName, LinkKind, NetworkSpec, PortMapping, Protocol, Target, TenantName,
+    BridgeFlag, IfName, LinkKind, NetworkSpec, PortMapping, PortProtocol, Target, TenantName,
     escape_truncated,
 };
 use netpipe_sys::lock::FileLock;
-use netpipe_sys::{listeners, way};
+use netpipe_sys::{listeners, route_get};
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, host_member};
 
@@ -107,7 +107,7 @@ pub fn select_ports_for_network(
 }
 
 /// Checks an attachment's ports, and lets it reach them itself.
-pub fn prepare_record_for_ports(
+pub fn check_ports_and_set_hairpin_flag(
     record: &mut AttachmentRecord,
     network: Option<&NetworkSpec>,
 ) -> Result<()> {
@@ -128,7 +128,7 @@ pub fn prepare_record_for_ports(
 fn find_port_owner<'r>(
     ports: &[PortMapping],
     all: impl IntoIterator<Item = &'r AttachmentRecord>,
-) -> Option<(&'r AttachmentRecord, u16, Protocol)> {
+) -> Option<(&'r AttachmentRecord, u16, PortProtocol)> {
     find_conflicting_owner(ports, None, all)
 }
 
@@ -137,7 +137,7 @@ pub(super) fn find_conflicting_owner<'r>(
     ports: &[PortMapping],
     service: Option<&ServiceId>,
     all: impl IntoIterator<Item = &'r AttachmentRecord>,
-) -> Option<(&'r AttachmentRecord, u16, Protocol)> {
+) -> Option<(&'r AttachmentRecord, u16, PortProtocol)> {
     all.into_iter().find_map(|record| {
         let its = record.published_ports_service_id();
         let may_clash = |one: &&PortMapping| {
@@ -158,7 +158,7 @@ pub(super) fn find_conflicting_owner<'r>(
     })
 }
 
-fn port_in_use_error(port: u16, protocol: Protocol, holder: &str) -> Error {
+fn port_in_use_error(port: u16, protocol: PortProtocol, holder: &str) -> Error {
     Error::conflict(format!("port {port}/{protocol} is taken by {holder}"))
         .with_hint("publish another port of the host")
 }
@@ -189,7 +189,7 @@ fn check_new_ports_free(
         .iter()
         .filter(|one| one.owner != *owner && !one.detaching);
     check_attachment_conflicts(ctx, &new, service, others)?;
-    check_host_can_bind(
+    check_host_ip_and_port_available(
         ctx,
         &fabric_port::check_remote_conflicts(ctx, &new, service)?,
     )
@@ -229,7 +229,7 @@ fn allows_nonlocal_bind(ip: std::net::IpAddr) -> bool {
 }
 
 /// Refuses ports that a socket of the host has, and addresses that the host lacks.
-pub fn check_host_can_bind(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
+pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
     let is_bound = ctx
         .origin
         .driver_call()
@@ -240,7 +240,7 @@ pub fn check_host_can_bind(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
             .address
             .filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
         if let Some(ip) = named
-            && !way::find_route(&mut host, ip, None).is_ok_and(|way| way.is_own)
+            && !route_get::find_route(&mut host, ip, None).is_ok_and(|way| way.is_own)
             && !allows_nonlocal_bind(ip)
         {
             return Err(Error::usage(format!(
@@ -259,7 +259,7 @@ pub fn check_host_can_bind(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
             ))
             .with_hint("specify another address of the host, or none"));
         }
-        let transport = netpipe_tenants::ports::wanted::protocol_to_transport(one.protocol);
+        let transport = netpipe_tenants::ports::desired::to_l4_protocol(one.protocol);
         if (one.fabric || !is_bound)
             && let Some((port, holder)) =
                 listeners::find_port_owner(transport, one.address, one.host_ports())
@@ -295,10 +295,10 @@ pub(super) fn lock_and_check_ports(
     let had = known.map_or(&[][..], |one| &one.publish);
     check_new_ports_free(ctx, &record.owner, service.as_ref(), &record.publish, had)?;
     if let Some(name) = &record.network {
-        firewall::warn_of_blocking_rules(ctx, |survey| {
-            netpipe_tenants::firewall::check_published_ports(
+        firewall_check::warn_of_blocking_rules(ctx, |survey| {
+            netpipe_tenants::firewall_check::check_published_ports(
                 survey,
-                &netpipe_tenants::firewall::read_managed_network(ctx, name)?,
+                &netpipe_tenants::firewall_check::read_managed_network(ctx, name)?,
                 record,
             )
         });
@@ -349,7 +349,7 @@ pub fn find_service_for_ports(
 pub struct HostPortAllocator {
     published: Vec<AttachmentRecord>,
     everywhere: FabricPortClaims,
-    sockets: BTreeMap<Protocol, BTreeSet<u16>>,
+    sockets: BTreeMap<PortProtocol, BTreeSet<u16>>,
     /// The position in [`AUTO_PORT_RANGE`] of the next port to try.
     next: usize,
 }
@@ -357,8 +357,9 @@ pub struct HostPortAllocator {
 impl HostPortAllocator {
     pub fn load(ctx: &Context) -> Result<Self> {
         // A random start keeps callers apart that have not written their choices yet.
-        let random =
-            netpipe_spec::creation_group_for_mark(&netpipe_spec::StoreId::random().to_string());
+        let random = netpipe_spec::link_creation_group_for_owner_mark(
+            &netpipe_spec::StoreId::random().to_string(),
+        );
         Ok(Self {
             published: ctx.registry()?.attachments_publishing_ports()?,
             everywhere: port_claims::read(ctx)?,
@@ -373,7 +374,7 @@ impl HostPortAllocator {
         wanted: PortMapping,
         own: &[PortMapping],
     ) -> Result<PortMapping> {
-        let transport = netpipe_tenants::ports::wanted::protocol_to_transport(wanted.protocol);
+        let transport = netpipe_tenants::ports::desired::to_l4_protocol(wanted.protocol);
         let sockets = self.sockets.entry(wanted.protocol);
         let sockets = sockets.or_insert_with(|| listeners::list_bound_ports(transport));
         for host in AUTO_PORT_RANGE
@@ -415,11 +416,11 @@ pub fn set_ports(
         after.publish = ports;
         let registry = ctx.registry()?;
         let network = before.network.as_ref().map(|name| registry.network(name));
-        prepare_record_for_ports(after, network.transpose()?.flatten().as_ref())?;
+        check_ports_and_set_hairpin_flag(after, network.transpose()?.flatten().as_ref())?;
         lock_and_check_ports(ctx, after, Some(before))
     };
     let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
-        fabric_port::update_claims(ctx, before, after)?;
+        fabric_port::update_port_claims(ctx, before, after)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;
         let gets_flag = after.bridge_flags.len() > before.bridge_flags.len();
         let port = after.host_ifname.iter().filter(|_| gets_flag);
@@ -428,7 +429,7 @@ pub fn set_ports(
         );
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     };
-    amend::write_and_apply(ctx, &record.owner, "its ports", change, follow)
+    record_update::write_and_apply(ctx, &record.owner, "its ports", change, follow)
 }
 
 /// Withdraws the ports, lists and names of attachments whose records were removed or put back. A signal does not stop it.
@@ -436,7 +437,7 @@ pub(super) fn withdraw_published_ports(ctx: &Context, records: &[&AttachmentReco
     if records
         .iter()
         .copied()
-        .any(netpipe_tenants::ports::wanted::needs_nft_entries)
+        .any(netpipe_tenants::ports::desired::has_tenant_or_published_ports)
     {
         netpipe_tenants::converge(
             &ctx.to_uninterruptible(),
@@ -452,7 +453,7 @@ pub(super) fn roll_back_published_ports(
     records: &[&AttachmentRecord],
     error: Error,
 ) -> Error {
-    let released = fabric_port::roll_back_claims(&ctx.to_uninterruptible(), records);
+    let released = fabric_port::roll_back_port_claims(&ctx.to_uninterruptible(), records);
     match withdraw_published_ports(ctx, records).and(released) {
         Ok(()) => error,
         Err(why) => error.with_hint(format!(

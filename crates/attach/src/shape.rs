@@ -5,13 +5,13 @@ use crate::inspect::drift::Drift;
 use crate::{check, inspect};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::{steps_to_commands, with_error_context};
-use netpipe_context::targets::site::{OpenPeer, OpenTarget};
+use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
+use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
 use netpipe_context::targets::target_state;
-use netpipe_context::undo::commit_or_roll_back;
-use netpipe_exec::fault;
-use netpipe_exec::shape::foreign_qdisc_error;
-use netpipe_plan::shape::{desired_qdiscs, find_qdisc_mismatch, set_qdiscs_step};
+use netpipe_context::undo::keep_or_roll_back_steps;
+use netpipe_exec::fault_injection;
+use netpipe_exec::shaping::foreign_qdisc_error;
+use netpipe_plan::shaping::{desired_qdiscs, find_qdisc_mismatch, set_qdiscs_step};
 use netpipe_plan::{Step, veth_step};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
@@ -45,7 +45,11 @@ impl AttachmentEnd {
     }
 }
 
-fn find_attachment_end(ctx: &Context, target: &Target, ifname: &IfName) -> Result<AttachmentEnd> {
+fn find_attachment_or_veth_peer(
+    ctx: &Context,
+    target: &Target,
+    ifname: &IfName,
+) -> Result<AttachmentEnd> {
     let registry = ctx.registry()?;
     let name = ctx.recorded_target_name(target)?;
     if let Some(record) = registry.attachment(&ctx.attachment_id(&name, ifname))? {
@@ -91,7 +95,7 @@ pub fn set_or_clear_shaping(
     shape: Option<TrafficShape>,
 ) -> Result<ShapingOutcome> {
     with_error_context(&format_error_context(target, ifname), || {
-        let seen = find_attachment_end(ctx, target, ifname)?;
+        let seen = find_attachment_or_veth_peer(ctx, target, ifname)?;
         // Keep the same end, even if the record has changed by the time it is locked.
         let locked = target_state::query_and_lock(ctx, &seen.record)?;
         let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
@@ -118,11 +122,14 @@ pub fn dry_run_shaping(
     shape: Option<TrafficShape>,
 ) -> Result<Vec<String>> {
     with_error_context(&format_error_context(target, ifname), || {
-        let end = find_attachment_end(ctx, target, ifname)?;
+        let end = find_attachment_or_veth_peer(ctx, target, ifname)?;
         let target_state = target_state::query_for_record(ctx, &end.record)?;
         let place = target_state.into_resolved_or_error(&end.record.owner.target)?;
         let (_, change) = plan_change(ctx, &place, end, shape)?;
-        Ok(steps_to_commands(&change.steps, &place.nsenter_command()))
+        Ok(steps_to_shell_commands(
+            &change.steps,
+            &place.nsenter_command(),
+        ))
     })
 }
 
@@ -155,7 +162,7 @@ fn plan_change<'p>(
     shape: Option<TrafficShape>,
 ) -> Result<(OpenTarget<'p>, PlannedChange)> {
     let mut site = OpenTarget::open_for_record(ctx, place, &end.record)?;
-    site.far = OpenPeer::open_for_record(ctx, &end.record)?;
+    site.far = OpenVethPeerTarget::open_for_record(ctx, &end.record)?;
     let after = end.with_shape(shape);
     let view = after.to_record()?;
     let wanted = desired_qdiscs(&view)?;
@@ -196,8 +203,9 @@ fn apply_change(
         registry.update_attachment(&end.record, &after.record)?;
     }
     let mut executor = site.executor(ctx);
-    let outcome = fault::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
-    commit_or_roll_back(executor, outcome, || match recorded {
+    let outcome =
+        fault_injection::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
+    keep_or_roll_back_steps(executor, outcome, || match recorded {
         true => registry.update_attachment(&after.record, &end.record),
         false => Ok(()),
     })?;
@@ -207,7 +215,7 @@ fn apply_change(
 }
 
 /// The interface of a target that has one attachment.
-pub fn require_single_interface(ctx: &Context, target: &Target) -> Result<IfName> {
+pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<IfName> {
     let (found, name) = (
         check::load_records(ctx, Some(target))?,
         ctx.recorded_target_name(target)?,
@@ -265,7 +273,7 @@ pub fn read_shaping_with_drift(
     target: &Target,
     ifname: &IfName,
 ) -> Result<(AttachmentRecord, Option<String>)> {
-    let view = find_attachment_end(ctx, target, ifname)?.to_record()?;
+    let view = find_attachment_or_veth_peer(ctx, target, ifname)?.to_record()?;
     let found = match target_state::query_for_record(ctx, &view) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
         Err(error) => Err(error.to_string()),

@@ -53,10 +53,10 @@ fn remove_abandoned_temp_file(path: &Path) -> Option<()> {
     path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
     let file = File::open(path).ok().filter(|it| it.try_lock().is_ok())?;
     // The writer may just have committed the file, and the name be that of the next writer.
-    is_file_at_path(&file, path).then(|| drop(fs::remove_file(path)))
+    is_same_inode_as_path(&file, path).then(|| drop(fs::remove_file(path)))
 }
 
-fn is_file_at_path(file: &File, path: &Path) -> bool {
+fn is_same_inode_as_path(file: &File, path: &Path) -> bool {
     matches!((file.metadata(), path.symlink_metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino())
 }
 
@@ -82,7 +82,7 @@ impl AtomicFile {
             // Until the file is locked, another writer may take it for abandoned.
             let lock = none_if_not_found(File::open(&path))?;
             let is_busy = |it: &File| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock));
-            if !lock.as_ref().is_none_or(is_busy) && is_file_at_path(&file, &path) {
+            if !lock.as_ref().is_none_or(is_busy) && is_same_inode_as_path(&file, &path) {
                 break (file, TempFileGuard { path, _lock: lock });
             }
         };
@@ -150,14 +150,14 @@ pub fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Reads to the end of the input, or until it has `limit` bytes.
-pub fn read_up_to(input: impl Read, limit: u64) -> io::Result<Vec<u8>> {
+pub fn read_with_byte_limit(input: impl Read, limit: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(limit).read_to_end(&mut bytes).map(|_| bytes)
 }
 
 /// The first `limit` bytes of a file.
 pub fn read_first_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8>> {
-    read_up_to(File::open(path)?, limit)
+    read_with_byte_limit(File::open(path)?, limit)
 }
 
 /// The result of an operation on a file that may be missing.

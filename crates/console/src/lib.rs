@@ -1,9 +1,9 @@
 //! The global options, the output and the log, which all subcommands share. It must not know any subcommand.
 
-pub mod layout;
 mod log_target;
+pub mod logging;
 pub mod output;
-pub mod telemetry;
+pub mod table_layout;
 
 use std::ops::{Deref, RangeInclusive};
 
@@ -11,7 +11,7 @@ use clap::{ArgAction, Args};
 
 use crate::output::Output;
 use netpipe_base::Result;
-use netpipe_context::{Context, HostOptions};
+use netpipe_context::{Context, HostGlobalOptions};
 
 /// Options of every subcommand.
 #[derive(Debug, Clone, Args)]
@@ -24,13 +24,13 @@ pub struct GlobalOptions {
     #[arg(short, long, global = true, action = ArgAction::Count)]
     pub verbose: u8,
     #[command(flatten)]
-    pub host: HostOptions,
+    pub host: HostGlobalOptions,
 }
 
 impl Deref for GlobalOptions {
-    type Target = HostOptions;
+    type Target = HostGlobalOptions;
 
-    fn deref(&self) -> &HostOptions {
+    fn deref(&self) -> &HostGlobalOptions {
         &self.host
     }
 }

@@ -11,32 +11,86 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::output::prefix_journal_priority;
 
-/// The start of a module's path, and that of its target. The first row that fits counts.
-const MODULE_LOG_TARGETS: [(&str, &str); 14] = [
+/// The start of a module's path, and that of its target. The longest match counts. A module that logs needs a row
+/// when it is renamed or moved.
+#[rustfmt::skip]
+const MODULE_LOG_TARGETS: &[(&str, &str)] = &[
+    ("netpipe_", "netpipe::"),
+    ("netpipe_agent::event_sources", "netpipe::agent::sources"),
+    ("netpipe_agent::event_sources::ovsdb", "netpipe::agent::sources::switch"),
+    ("netpipe_agent::kv_proxy", "netpipe::agent::proxy"),
+    ("netpipe_agent::work::dhcp_renewal", "netpipe::agent::work::leases"),
+    ("netpipe_agent::work::heartbeat", "netpipe::agent::work::presence"),
+    ("netpipe_agent::work::store_outage", "netpipe::agent::work::store"),
     ("netpipe_attach", "netpipe::ops::attachment"),
+    ("netpipe_attach::dhcp::decline", "netpipe::ops::attachment::dhcp::taken"),
+    ("netpipe_attach::start_hook", "netpipe::ops::attachment::at_start"),
     ("netpipe_containers", "netpipe::resolve"),
     ("netpipe_context", "netpipe::ops"),
-    ("netpipe_dns::server", "netpipe::agent::dns"),
+    ("netpipe_context::records::journal_catch_up", "netpipe::ops::records::catch_up"),
+    ("netpipe_context::records::local_copy", "netpipe::ops::records::copy"),
+    ("netpipe_context::records::loss_detection", "netpipe::ops::records::loss"),
+    ("netpipe_context::records::shared_store", "netpipe::ops::records::shared"),
+    ("netpipe_context::targets::interface_wait", "netpipe::ops::targets::wait"),
     ("netpipe_dns", "netpipe::ops::dns"),
-    ("netpipe_host::address", "netpipe::ops::address"),
+    ("netpipe_dns::persistent_line_set", "netpipe::ops::dns::saved_lines"),
+    ("netpipe_dns::server", "netpipe::agent::dns"),
+    ("netpipe_dns::server::container_listeners", "netpipe::agent::dns::containers"),
+    ("netpipe_dns::server::host_listeners", "netpipe::agent::dns::listen"),
+    ("netpipe_dns::server::resolved_ips_writer", "netpipe::agent::dns::learner"),
+    ("netpipe_dns::server::router_listeners", "netpipe::agent::dns::routers"),
+    ("netpipe_exec::executor", "netpipe::exec::apply"),
+    ("netpipe_exec::link_steps", "netpipe::exec::steps"),
+    ("netpipe_exec::vlan_notrack", "netpipe::exec::vlan_tracking"),
+    ("netpipe_fabric::acting_manager", "netpipe::fabric::manage"),
+    ("netpipe_fabric::ca_rotation", "netpipe::fabric::rotate"),
+    ("netpipe_fabric::controller::member_supervisor", "netpipe::fabric::controller::member"),
+    ("netpipe_fabric::controller_process", "netpipe::fabric::process"),
+    ("netpipe_fabric::locate_store", "netpipe::fabric::seek"),
+    ("netpipe_fabric::manager_candidates", "netpipe::fabric::reachable"),
+    ("netpipe_fabric::membership_check", "netpipe::fabric::standing"),
+    ("netpipe_fabric::request_handler", "netpipe::fabric::answer"),
     ("netpipe_host", "netpipe::ops::host"),
+    ("netpipe_host::address", "netpipe::ops::address"),
+    ("netpipe_host::address::neighbour_probe", "netpipe::ops::address::neighbours"),
+    ("netpipe_host::bridge::bridge_record", "netpipe::ops::host::bridge::owner"),
     ("netpipe_install", "netpipe"),
     ("netpipe_kv", "netpipe::cli::kv"),
     ("netpipe_member", "netpipe_member"),
+    ("netpipe_member::fallback_endpoints", "netpipe_member::host"),
+    ("netpipe_member::log::preallocation", "netpipe_member::log::upkeep"),
+    ("netpipe_member::node::auto_compaction", "netpipe_member::node::compact"),
+    ("netpipe_member::node::corruption_check", "netpipe_member::node::compare"),
+    ("netpipe_member::node::membership", "netpipe_member::node::members"),
+    ("netpipe_member::node::peer_requests", "netpipe_member::node::asked"),
+    ("netpipe_member::node::quota_compaction", "netpipe_member::node::room"),
+    ("netpipe_member::peer::client", "netpipe_member::peer::link"),
+    ("netpipe_member::proxy::registration", "netpipe_member::proxy::resolver"),
+    ("netpipe_member::proxy::upstream_watches", "netpipe_member::proxy::feeds"),
+    ("netpipe_member::state_machine", "netpipe_member::machine"),
+    ("netpipe_member::state_machine::checksummed_file", "netpipe_member::machine::checksummed"),
+    ("netpipe_member::tls::handshake_log", "netpipe_member::tls::refused"),
     ("netpipe_store", "netpipe_store"),
-    (
-        "netpipe_tenants::connections",
-        "netpipe::observe::service::report",
-    ),
+    ("netpipe_store::cache::watch_loop", "netpipe_store::cache::follow"),
     ("netpipe_tenants", "netpipe::ops::router"),
-    ("netpipe_", "netpipe::"),
+    ("netpipe_tenants::access::full_sync", "netpipe::ops::router::access::whole"),
+    ("netpipe_tenants::connections", "netpipe::observe::service::report"),
+    ("netpipe_tenants::flow_cleanup_journal", "netpipe::ops::router::flow_notes"),
+    ("netpipe_tenants::services::full_sync", "netpipe::ops::router::services::whole"),
+    ("netpipe_tenants::services::incremental_sync", "netpipe::ops::router::services::delta"),
+    ("netpipe_topology::apply::attachment_apply", "netpipe::topology::apply::run"),
+    ("netpipe_topology::hooks::attach_hook", "netpipe::topology::hooks::links"),
 ];
 
 fn module_to_log_target(module: &str) -> String {
-    let mut rows = MODULE_LOG_TARGETS.iter();
-    let found =
-        rows.find_map(|(start, target)| Some([target, module.strip_prefix(start)?].concat()));
-    found.unwrap_or_else(|| module.to_owned())
+    let longest_match = MODULE_LOG_TARGETS
+        .iter()
+        .filter(|(prefix, _)| module.starts_with(prefix))
+        .max_by_key(|(prefix, _)| prefix.len());
+    match longest_match {
+        Some((prefix, target)) => module.replacen(prefix, target, 1),
+        None => module.to_owned(),
+    }
 }
 
 /// The filter for `TARGET=LEVEL,…`.
@@ -91,15 +145,18 @@ mod tests {
     #[test]
     fn modules_log_under_the_targets_of_version_0_3() {
         for (module, target) in [
-            ("netpipe_exec::apply", "netpipe::exec::apply"),
+            ("netpipe_exec::executor", "netpipe::exec::apply"),
             ("netpipe_containers::api", "netpipe::resolve::api"),
             (
-                "netpipe_context::records::loss",
+                "netpipe_context::records::loss_detection",
                 "netpipe::ops::records::loss",
             ),
-            ("netpipe_dns::server::listen", "netpipe::agent::dns::listen"),
             (
-                "netpipe_host::bridge::owner",
+                "netpipe_dns::server::host_listeners",
+                "netpipe::agent::dns::listen",
+            ),
+            (
+                "netpipe_host::bridge::bridge_record",
                 "netpipe::ops::host::bridge::owner",
             ),
             ("netpipe_member::node", "netpipe_member::node"),

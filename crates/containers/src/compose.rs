@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::api::{
     EngineApiClient, EngineApiError, EngineApiResult, build_filters, format_timestamp,
 };
-use crate::created::is_full_container_id;
-use crate::docker::EngineClient;
+use crate::engine::EngineClient;
+use crate::runc_init::is_full_container_id;
 use netpipe_base::{Error, Result};
 use netpipe_spec::ComposeName;
 use netpipe_spec::Mac;
@@ -23,7 +23,7 @@ use netpipe_spec::labels::{
     COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL, compose_project_and_service, is_one_off,
 };
 use netpipe_spec::topology::find_mac_address;
-use netpipe_sys::host_mounts;
+use netpipe_sys::host_mount_namespace;
 use netpipe_sys::signal::Interrupt;
 
 /// Lists entries such as `web:service_started:false`, with commas between them.
@@ -74,7 +74,7 @@ pub enum HooksOutcome {
 /// Engines mount these files from a directory that is named after the container.
 fn find_own_container_id() -> Option<String> {
     let files = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"].map(Path::new);
-    let mut all = host_mounts::list_container_mounts().ok()?;
+    let mut all = host_mount_namespace::list_own_container_mounts().ok()?;
     all.retain(|mount| files.contains(&mount.point.as_path()));
 
     let parts = all.iter().flat_map(|mount| mount.root.iter().rev());

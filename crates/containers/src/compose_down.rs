@@ -9,7 +9,7 @@ use futures_util::TryStreamExt as _;
 
 use crate::api::{REQUEST_TIMEOUT, build_filters, format_timestamp, with_timeout};
 use crate::compose::ProjectContainer;
-use crate::docker::EngineClient;
+use crate::engine::EngineClient;
 use netpipe_base::Result;
 use netpipe_spec::ComposeName;
 use netpipe_spec::labels::COMPOSE_PROJECT_LABEL;

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use bollard::models::ContainerInspectResponse;
 
-use crate::connected::{self, ContainerEndpoint, parse_dns_servers};
-use crate::created::is_full_container_id;
 use crate::health::healthcheck_status;
 use crate::labels::EngineLabels;
+use crate::network_settings::{self, ContainerEndpoint, parse_dns_servers};
 use crate::ports::{self, DockerPortBinding};
+use crate::runc_init::is_full_container_id;
 use netpipe_spec::labels::is_one_off;
 use netpipe_spec::{BackendHealth, ComposeIdentity, Mac};
 
@@ -48,7 +48,7 @@ pub(super) fn strip_leading_slash(name: &str) -> String {
 }
 
 /// Whether a writable mount at this path is likely to hold data, and not settings or a socket.
-pub(super) fn is_data_mount_path(path: &Path) -> bool {
+pub(super) fn mount_path_likely_holds_data(path: &Path) -> bool {
     let others = [
         "/etc", "/run", "/var/run", "/var/log", "/tmp", "/dev", "/proc", "/sys",
     ];
@@ -85,7 +85,7 @@ impl Container {
     }
 
     /// A one-off job gets rights by its role, so it has none while the labels may be its image's.
-    pub fn compose_role(&self) -> Option<Box<ComposeIdentity>> {
+    pub fn compose_identity(&self) -> Option<Box<ComposeIdentity>> {
         let is_doubtful =
             is_one_off(&self.labels) && self.labels.image_needing_label_check().is_some();
         ComposeIdentity::parse(&self.labels, self.has_volume)
@@ -108,7 +108,7 @@ impl From<ContainerInspectResponse> for Container {
         let pid = state.pid.filter(|_| runs).unwrap_or_default();
         let config = found.config.unwrap_or_default();
         let options = found.host_config.unwrap_or_default();
-        let (endpoints, addresses) = connected::parse_endpoints_and_addresses(
+        let (endpoints, addresses) = network_settings::parse_endpoints_and_addresses(
             found.network_settings.and_then(|all| all.networks),
         );
         // Docker's, and Podman's.
@@ -132,7 +132,7 @@ impl From<ContainerInspectResponse> for Container {
             ports,
             has_volume: mounts.any(|it| {
                 it.destination
-                    .is_some_and(|path| is_data_mount_path(path.as_ref()))
+                    .is_some_and(|path| mount_path_likely_holds_data(path.as_ref()))
             }),
             ..Self::new(id, &found.name.unwrap_or_default(), pid)
         }
@@ -144,14 +144,17 @@ mod tests {
     #[test]
     fn settings_and_sockets_are_no_data() {
         for path in ["/var/lib/postgresql/data", "/data", "/runtime"] {
-            assert!(super::is_data_mount_path(path.as_ref()), "{path}");
+            assert!(super::mount_path_likely_holds_data(path.as_ref()), "{path}");
         }
         for path in [
             "/etc/caddy/Caddyfile",
             "/var/run/docker.sock",
             "/app/config.yaml",
         ] {
-            assert!(!super::is_data_mount_path(path.as_ref()), "{path}");
+            assert!(
+                !super::mount_path_likely_holds_data(path.as_ref()),
+                "{path}"
+            );
         }
     }
 }

@@ -12,8 +12,8 @@ use futures_util::StreamExt;
 use crate::api::{
     EngineApiClient, EngineApiError, EngineApiResult, build_filters, format_timestamp,
 };
-use crate::awake;
 use crate::container::{Container, strip_leading_slash};
+use crate::engine_status;
 use crate::health::parse_health_status;
 use netpipe_base::{Result, ResultExt};
 use netpipe_spec::BackendHealth;
@@ -115,7 +115,7 @@ pub fn watch_events(socket: &Path, tell: &mut dyn FnMut(EngineEvent) -> bool) ->
         let directory = nearest_existing_parent_dir(socket);
         let watch = watch::open_directory_watch(&directory).or_file_error("watch", &directory)?;
         let mut left = MAX_CONNECT_ATTEMPTS;
-        while left > 0 && socket.exists() && !awake::is_only_systemd_listening(socket) {
+        while left > 0 && socket.exists() && !engine_status::is_only_systemd_listening(socket) {
             left -= 1;
             let mut was_connected = false;
             let mut forward = |event| {
@@ -176,7 +176,7 @@ async fn forward_event_stream(
     let options = event_options_since_now(&["container", "network"], &WATCHED_ACTIONS);
     let mut messages = api.stream_events(options).await?;
     let mut event = Some(EngineEvent::Connected);
-    let mut stops = pin!(awake::wait_for_docker_shutdown(socket));
+    let mut stops = pin!(engine_status::wait_for_docker_shutdown(socket));
     while event.is_none_or(&mut *tell) {
         event = tokio::select! {
             message = messages.next() => EngineEvent::from_message(message.ok_or(EngineApiError::Silent)??),

@@ -13,10 +13,10 @@ use crate::api::{
     EngineApiClient, EngineApiResult, REQUEST_TIMEOUT, build_filters, format_timestamp,
     with_timeout,
 };
-use crate::described;
-use crate::docker::EngineClient;
+use crate::discovery;
+use crate::engine::EngineClient;
 use netpipe_base::Result;
-use netpipe_registry::listing::ContainerDescription;
+use netpipe_registry::discovery_listing::ContainerDescription;
 use netpipe_spec::BackendHealth;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
@@ -24,11 +24,11 @@ use netpipe_sys::signal::Interrupt;
 /// A container's health check in an engine's files.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct HealthcheckConfig {
+pub(super) struct OnDiskHealthcheckConfig {
     test: Option<Vec<String>>,
 }
 
-impl HealthcheckConfig {
+impl OnDiskHealthcheckConfig {
     /// Its result at the container's start; none if it is turned off.
     pub(super) fn initial_health(&self) -> Option<BackendHealth> {
         is_healthcheck_enabled(self.test.as_deref()).then_some(BackendHealth::Starting)
@@ -100,7 +100,7 @@ impl SentSignals {
 
 /// An engine's answer about one container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ContainerStatus {
+pub struct ContainerHealthAndSignals {
     /// Docker has no state between running and stopped, so only `signals` tell that it stops the container.
     pub health: BackendHealth,
     /// The signals that end it, besides those of [`Self::TERMINATION_SIGNALS`].
@@ -114,7 +114,7 @@ pub struct ContainerStatus {
     pub description: Arc<ContainerDescription>,
 }
 
-impl ContainerStatus {
+impl ContainerHealthAndSignals {
     /// The signals that ask any program to end. Docker reports `docker stop --signal` like `docker kill`.
     pub const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
 
@@ -154,7 +154,7 @@ impl ContainerStatus {
                 .filter(|pid| *pid > 0)
                 .and_then(|pid| pid.try_into().ok()),
             is_podmans,
-            description: Arc::new(described::build_container_description(found)),
+            description: Arc::new(discovery::inspect_to_discovery_description(found)),
         }
     }
 }
@@ -185,11 +185,11 @@ async fn query_signals_since_start(
 
 impl EngineClient {
     /// The answer waits while the engine has locked the container, as during its start.
-    pub fn query_container_status(
+    pub fn query_health_and_signals(
         &mut self,
         id: &str,
         interrupt: &Interrupt,
-    ) -> Result<ContainerStatus> {
+    ) -> Result<ContainerHealthAndSignals> {
         let (found, signals, is_podmans) = self.run_request(id, interrupt, async |api| {
             let (found, is_podmans) = (api.inspect_container(id).await?, api.is_podman().await?);
             let signals = match is_podmans {
@@ -200,7 +200,8 @@ impl EngineClient {
             };
             Ok((found, signals, is_podmans))
         })?;
-        let mut vitals = ContainerStatus::from_inspect_response(&found, signals, is_podmans);
+        let mut vitals =
+            ContainerHealthAndSignals::from_inspect_response(&found, signals, is_podmans);
         if is_podmans
             && vitals.cookie.is_some()
             && !self.find_stopping_containers(&[id], interrupt)?.is_empty()

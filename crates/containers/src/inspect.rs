@@ -10,18 +10,18 @@ use bollard::models::ContainerInspectResponse;
 
 use crate::api::parse_skipping_invalid_fields;
 use crate::container::Container;
-use crate::docker;
+use crate::engine;
 use netpipe_base::Result;
 use netpipe_spec::escape_truncated;
-use netpipe_sys::connect::connect_with_deadline;
-use netpipe_sys::patience;
 use netpipe_sys::signal::Interrupt;
+use netpipe_sys::unix_socket::connect_with_deadline;
+use netpipe_sys::wait_notice;
 
 /// The most bytes of an answer that are read; a container's own is some 10 KiB.
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 
 /// The container of that name, id or id prefix, if the engine simply says which it is. None
-/// means nothing but that [`crate::docker`]'s client must be asked, which knows all answers.
+/// means nothing but that [`crate::engine`]'s client must be asked, which knows all answers.
 /// While the engine thinks about it, `meanwhile` is called.
 pub(super) fn try_fast_inspect(
     socket: &Path,
@@ -41,7 +41,7 @@ pub(super) fn try_fast_inspect(
         Ok(stream) => stream,
         // Its queue was full all the while.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            return Err(docker::engine_timeout_error(socket));
+            return Err(engine::engine_timeout_error(socket));
         }
         Err(_) => return Ok(None),
     };
@@ -59,12 +59,12 @@ fn read_inspect_response(
     let mut answer = Vec::with_capacity(16 << 10);
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        let quiet = left.min(patience::NOTICE_DELAY);
+        let quiet = left.min(wait_notice::NOTICE_DELAY);
         if !interrupt.wait_readable(&stream, quiet)? {
             let engine = escape_truncated(&socket.to_string_lossy());
-            patience::print(&format!("waiting for the container engine at {engine}"));
+            wait_notice::print(&format!("waiting for the container engine at {engine}"));
             if !interrupt.wait_readable(&stream, left.saturating_sub(quiet))? {
-                return Err(docker::engine_timeout_error(socket));
+                return Err(engine::engine_timeout_error(socket));
             }
         }
         match (&mut stream)

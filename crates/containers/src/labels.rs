@@ -5,12 +5,13 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use crate::created::is_full_container_id;
+use crate::runc_init::is_full_container_id;
 use netpipe_base::{Error, Result};
 use netpipe_spec::labels::{
     COMPOSE_HASH_LABEL, COMPOSE_HOOK_LABEL, COMPOSE_ONE_OFF_LABEL, PUBLISH_LABEL, SERVICE_LABEL,
-    compose_project_and_service, declares_service_backend, has_image_prefix, is_access_list_label,
-    is_distrusted_from_image, is_netpipe_label, is_one_off, strip_image_labels,
+    compose_project_and_service, declares_service_backend, is_access_list_label,
+    is_distrusted_from_image, is_marked_as_image_label, is_netpipe_label, is_one_off,
+    strip_image_labels,
 };
 use netpipe_spec::{ContainerLabels, ServicesAndPorts};
 
@@ -107,11 +108,11 @@ impl EngineLabels {
 
     /// Makes a hook a one-off job of its service, as `docker compose run` does. Both sets of labels must be free of
     /// their images' labels. Nothing changes if `service` is not the container of the same Compose service.
-    pub fn inherit_compose_service_labels(&mut self, service: &Self) {
+    pub fn inherit_hook_service_labels(&mut self, service: &Self) {
         // A hook has no lists of its own, so this is a container of `docker run --volumes-from`.
         if self
             .keys()
-            .any(|name| is_access_list_label(name) && !has_image_prefix(name))
+            .any(|name| is_access_list_label(name) && !is_marked_as_image_label(name))
         {
             return;
         }
@@ -169,15 +170,15 @@ mod tests {
             "{SAMPLE_HOOK_LABELS} com.docker.compose.config-hash=1 netpipe.out=none netpipe.service=api netpipe.publish=80:80"
         );
         let mut hook = parse_labels(SAMPLE_HOOK_LABELS);
-        hook.inherit_compose_service_labels(&parse_labels(&service.replace("=app", "=db")));
+        hook.inherit_hook_service_labels(&parse_labels(&service.replace("=app", "=db")));
         assert_eq!(hook, parse_labels(SAMPLE_HOOK_LABELS));
 
         let listed = parse_labels(&format!("{SAMPLE_HOOK_LABELS} netpipe.out=53"));
         let mut job = listed.clone();
-        job.inherit_compose_service_labels(&parse_labels(&service));
+        job.inherit_hook_service_labels(&parse_labels(&service));
         assert_eq!(job, listed);
 
-        hook.inherit_compose_service_labels(&parse_labels(&service));
+        hook.inherit_hook_service_labels(&parse_labels(&service));
         let parsed = hook.parse();
         assert_eq!(parsed.lists.unwrap().outbound.unwrap().to_string(), "none");
         assert!(parsed.offer.unwrap().is_empty());

@@ -1,32 +1,32 @@
 //! The clients of Docker and Podman, and the readers of their files. It must not change the host's networking, or open
 //! the store.
 
-pub mod abilities;
 mod api;
-pub mod awake;
 pub mod compose;
 mod compose_down;
-pub mod condition;
-pub mod connected;
 mod container;
-pub mod created;
-mod described;
-pub mod docker;
-pub mod endpoint;
+mod discovery;
+pub mod engine;
+pub mod engine_info;
+pub mod engine_socket;
+pub mod engine_status;
+pub mod event_history;
 pub mod events;
 pub mod health;
-pub mod history;
 mod inspect;
 mod labels;
-pub mod listed;
+pub mod list;
+pub mod network_settings;
 pub mod networks;
 pub mod podman_database;
 pub mod ports;
+pub mod run_state;
+pub mod runc_init;
 pub mod starting;
 
-pub use abilities::EngineInfo;
 pub use container::Container;
-pub use docker::EngineClient;
+pub use engine::EngineClient;
+pub use engine_info::EngineInfo;
 pub use labels::EngineLabels;
-pub use listed::ListedContainer;
-pub use starting::{StartingContainer, read_starting_container_labels};
+pub use list::ListedContainer;
+pub use starting::{StartingContainer, read_labels_of_starting_containers};

@@ -12,8 +12,8 @@ use ipnetwork::IpNetwork;
 
 use crate::EngineClient;
 use crate::api::{EngineApiClient, EngineApiError, EngineApiResult, build_filters, with_timeout};
-use crate::connected::explicit_gateways;
-use crate::docker::SHORT_REQUEST_TIMEOUT;
+use crate::engine::SHORT_REQUEST_TIMEOUT;
+use crate::network_settings::user_specified_gateways;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_sys::signal::Interrupt;
@@ -156,7 +156,7 @@ impl EngineClient {
         let (all, major) = answer.ok()?;
         let found = all.into_iter().find(|one| one.id.as_deref() == Some(id))?;
         Some(DockerNetworkGateways {
-            listed: explicit_gateways(&found.ipam?.config?),
+            listed: user_specified_gateways(&found.ipam?.config?),
             may_be_made_up: major.is_none_or(|major| major >= 29),
         })
     }

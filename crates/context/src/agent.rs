@@ -198,7 +198,7 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
 }
 
 /// Whether an agent of version 0.4.0 or earlier runs, which is its own DNS server.
-pub fn has_builtin_dns(state_dir: &Path) -> bool {
+pub fn is_old_agent_serving_dns(state_dir: &Path) -> bool {
     let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
     let is_older = || is_held(AGENT_LOCK) && !is_held(NO_BUILTIN_DNS_LOCK);
     // The locks of a killed agent go one by one.
@@ -209,7 +209,7 @@ pub fn has_builtin_dns(state_dir: &Path) -> bool {
 }
 
 /// Whether an agent of version 0.2.0 or earlier runs, as it does in the middle of an upgrade.
-pub fn is_legacy_agent_running(state_dir: &Path) -> bool {
+pub fn is_agent_0_2_or_older_running(state_dir: &Path) -> bool {
     let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
     !is_held(NEWER_THAN_0_2_LOCK) && is_held(AGENT_LOCK)
 }
@@ -270,7 +270,7 @@ pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
 }
 
 /// A directory for notes that last until a reboot, and need no room on the disk.
-pub fn runtime_dir_path(state_dir: &Path, kind: &str) -> PathBuf {
+pub fn per_boot_state_dir_path(state_dir: &Path, kind: &str) -> PathBuf {
     let journal = journal::file_path(state_dir, "", netpipe_sys::netns::current_netns_cookie());
     let host = journal.file_name().unwrap_or_default().display();
     format!("/run/netpipe/{kind}-{host}").into()
@@ -307,7 +307,7 @@ pub fn call_dns_server_with_retries<T: DeserializeOwned>(
     request: &DnsControlRequest,
 ) -> Option<T> {
     let deadline =
-        Interrupt::default().retry_deadline(2 * DNS_CONTROL_TIMEOUT, Duration::from_millis(10));
+        Interrupt::default().retry_timer(2 * DNS_CONTROL_TIMEOUT, Duration::from_millis(10));
     loop {
         let answer =
             call_dns_server(state_dir, request).and_then(|it| serde_json::from_slice(&it).ok());

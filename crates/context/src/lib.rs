@@ -1,7 +1,9 @@
 //! The context of a request: the host's settings, its records, targets, locks, signals and warnings. It must not know
 //! any operation.
 
+pub mod address_probes;
 pub mod agent;
+pub mod command_line;
 pub mod hints;
 pub mod links;
 pub mod locks;
@@ -9,22 +11,20 @@ pub mod messages;
 mod options;
 pub mod origin;
 pub mod pause;
-pub mod probes;
 pub mod records;
 mod settings;
 pub mod settings_file;
-mod target;
+mod target_lookup;
 pub mod targets;
-pub mod typed;
+pub mod tenant_snat_range;
 pub mod undo;
-pub mod uplink_range;
 
-pub use options::{EMBEDDED_STORE_KEYWORD, HostOptions};
-pub use origin::{DriverCall, RequestOrigin};
-pub use records::StoreAccess;
-pub use records::remote::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
+pub use command_line::AttachCommandLine;
+pub use options::{EMBEDDED_STORE_KEYWORD, HostGlobalOptions};
+pub use origin::{NetworkDriverCall, RequestOrigin};
+pub use records::StoreAccessMode;
+pub use records::shared_config::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
 pub use settings::HostSettings;
-pub use typed::AttachCommandLine;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -33,6 +33,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use address_probes::ProbeResultsAndQueue;
 use locks::HeldTargetLocks;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_containers::Container;
@@ -40,11 +41,10 @@ use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::Registry;
 use netpipe_resolve::ovs;
 use netpipe_spec::{OvsdbRemote, StoreId};
-use netpipe_sys::elsewhere;
 use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::other_netns;
 use netpipe_sys::ovsdb::OvsdbClient;
 use netpipe_sys::signal::Interrupt;
-use probes::AddressProbes;
 use records::membership::FabricMembership;
 use records::{RecordStore, STORE_RESTART_TIMEOUT};
 
@@ -75,9 +75,9 @@ pub struct Context {
     pub interrupt: Interrupt,
     warnings: Rc<RefCell<Vec<String>>>,
     held: Rc<HeldTargetLocks>,
-    services: Rc<targets::services::ServiceContainers>,
+    services: Rc<targets::compose_services::ServiceContainers>,
     first_scan: Rc<OnceCell<Instant>>,
-    pub probes: Rc<AddressProbes>,
+    pub probes: Rc<ProbeResultsAndQueue>,
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
 }
 
@@ -182,7 +182,7 @@ impl Context {
         mut work: impl FnMut(&Self) -> Result<T>,
     ) -> Result<T> {
         let (mut outcome, mut again) = (work(self), self.clone());
-        let waits = self.records.purpose() == StoreAccess::RESTORE;
+        let waits = self.records.purpose() == StoreAccessMode::RESTORE;
         let is_back = || {
             waits
                 && self
@@ -196,7 +196,7 @@ impl Context {
             if !((is_stale || kind == Some(ErrorKind::Unreachable)) && is_back()) {
                 break;
             }
-            let purpose = StoreAccess::restore_with_timeout(records::ELECTION_TIMEOUT);
+            let purpose = StoreAccessMode::restore_with_timeout(records::ELECTION_TIMEOUT);
             again.records = Rc::new(RecordStore::open(self.records.config().clone(), purpose));
             outcome = work(&again);
             again.records.refresh_local_copy(&outcome);
@@ -212,7 +212,7 @@ impl Context {
 
     /// A file of the network namespace with this cookie. The answer may be as old as the first call.
     pub fn find_netns_path(&self, cookie: u64) -> Option<PathBuf> {
-        elsewhere::find_path_by_cookie(cookie, *self.first_scan.get_or_init(Instant::now))
+        other_netns::find_path_by_cookie(cookie, *self.first_scan.get_or_init(Instant::now))
     }
 
     /// The records, which may be stale: see [`RecordStore::registry`].
@@ -267,7 +267,7 @@ impl Context {
 
     /// Whether this host shows any sign of Open vSwitch.
     pub fn has_ovs(&self) -> bool {
-        ovs::is_db_present(self.ovs_db.as_ref())
+        ovs::is_db_given_or_present(self.ovs_db.as_ref())
     }
 
     pub fn connect_ovsdb(&self) -> Result<OvsdbClient> {

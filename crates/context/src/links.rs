@@ -25,7 +25,7 @@ pub fn list_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<InterfaceAddres
 }
 
 /// The indices of those links with one of these addresses by which the host is a member of a tenant's network.
-pub fn find_host_tenant_ifindexes(
+pub fn find_host_ifindexes_in_tenants(
     netlink: &mut NetlinkSocket,
     held: &[InterfaceAddress],
 ) -> Result<BTreeSet<u32>> {
@@ -53,7 +53,7 @@ pub fn filter_out_tenant_addresses(
     netlink: &mut NetlinkSocket,
     held: &mut Vec<InterfaceAddress>,
 ) -> Result<()> {
-    let members = find_host_tenant_ifindexes(netlink, held)?;
+    let members = find_host_ifindexes_in_tenants(netlink, held)?;
     held.retain(|it| !members.contains(&it.link));
     Ok(())
 }

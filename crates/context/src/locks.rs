@@ -21,7 +21,7 @@ impl Context {
     /// One that is requested out of order is only tried, so that two processes cannot deadlock.
     pub fn lock_target(&self, target: &Target) -> Result<TargetLock> {
         let name = target.to_string();
-        let bucket = lock::name_to_bucket(&name);
+        let bucket = lock::hash_name_to_lock_bucket(&name);
         if let Some(held) = self.held.get(bucket) {
             return Ok(held);
         }
@@ -43,7 +43,7 @@ impl Context {
         targets: impl IntoIterator<Item = &'t Target>,
     ) -> Result<Vec<TargetLock>> {
         let mut all: Vec<&Target> = targets.into_iter().collect();
-        all.sort_by_cached_key(|target| lock::name_to_bucket(&target.to_string()));
+        all.sort_by_cached_key(|target| lock::hash_name_to_lock_bucket(&target.to_string()));
         all.into_iter()
             .map(|target| self.lock_target(target))
             .collect()
@@ -58,14 +58,14 @@ impl Context {
     /// Whether this process holds the target's lock, which it may share with another target.
     pub fn holds_target_lock(&self, target: &Target) -> bool {
         self.held
-            .get(lock::name_to_bucket(&target.to_string()))
+            .get(lock::hash_name_to_lock_bucket(&target.to_string()))
             .is_some()
     }
 
     /// Locks a target unless another process holds its lock.
     pub fn try_lock_target(&self, target: &Target) -> Result<Option<TargetLock>> {
         let name = target.to_string();
-        let bucket = lock::name_to_bucket(&name);
+        let bucket = lock::hash_name_to_lock_bucket(&name);
         if let Some(held) = self.held.get(bucket) {
             return Ok(Some(held));
         }
@@ -111,7 +111,7 @@ impl Context {
             .iter()
             .map(|name| strip_vlan_suffix(name.as_str()).to_owned());
         let mut wanted: BTreeMap<u8, String> = guessed
-            .map(|root| (lock::name_to_bucket(&root), root))
+            .map(|root| (lock::hash_name_to_lock_bucket(&root), root))
             .collect();
         loop {
             let take =
@@ -122,7 +122,7 @@ impl Context {
             let (mut now, mut links) = (BTreeMap::new(), HostLinksByName::new());
             for &name in names {
                 let (root, link) = find_vlan_base_link(netlink, name)?;
-                now.insert(lock::name_to_bucket(&root), root);
+                now.insert(lock::hash_name_to_lock_bucket(&root), root);
                 links.insert(name.clone(), link);
             }
             if now.keys().eq(wanted.keys()) {

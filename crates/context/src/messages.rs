@@ -1,7 +1,7 @@
 //! Helpers for messages: error context, and steps as commands or in words.
 
 use netpipe_base::Result;
-use netpipe_plan::{HostNetworkStep, OvsStep, Step, TunnelStep, VlanStep};
+use netpipe_plan::{HostIpConfigStep, OvsStep, Step, TunnelStep, VlanStep};
 
 /// Runs `work`, and prefixes its error with `what`.
 pub fn with_error_context<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -9,7 +9,7 @@ pub fn with_error_context<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Re
 }
 
 /// The commands equivalent to the steps. `enter` is the prefix that runs one in the target.
-pub fn steps_to_commands(steps: &[Step], enter: &str) -> Vec<String> {
+pub fn steps_to_shell_commands(steps: &[Step], enter: &str) -> Vec<String> {
     steps
         .iter()
         .map(|step| step.to_shell_command(enter))
@@ -17,11 +17,11 @@ pub fn steps_to_commands(steps: &[Step], enter: &str) -> Vec<String> {
 }
 
 /// The commands equivalent to a plan; its error is prefixed with `what`.
-pub fn plan_to_commands(
+pub fn plan_to_shell_commands(
     what: &str,
     plan: impl FnOnce() -> Result<Vec<Step>>,
 ) -> Result<Vec<String>> {
-    with_error_context(what, || Ok(steps_to_commands(&plan()?, "")))
+    with_error_context(what, || Ok(steps_to_shell_commands(&plan()?, "")))
 }
 
 /// The difference between kernel and record that a step would repair.
@@ -36,7 +36,9 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
         Step::SetMtu { mtu, before, .. } => format!("its MTU is {before}, not {mtu}"),
         Step::SetUp { name, .. } => format!("`{name}` is down"),
         Step::AddAddress { ip, .. } => format!("address {ip} is missing"),
-        Step::Lan(HostNetworkStep::AddRoute { route, .. }) => format!("route `{route}` is missing"),
+        Step::Lan(HostIpConfigStep::AddRoute { route, .. }) => {
+            format!("route `{route}` is missing")
+        }
         Step::SetStp { name, .. } => format!("`{name}` runs no spanning tree"),
         Step::SetAlias { name, .. } => format!("`{name}` has lost its mark"),
         Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {

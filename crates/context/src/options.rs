@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::records::remote::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
+use crate::records::shared_config::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
 use netpipe_base::{Error, Result, ResultExt as _, file, strip_bom};
-use netpipe_containers::endpoint;
+use netpipe_containers::engine_socket;
 use netpipe_spec::define_options;
 use netpipe_spec::options::parse_option_value;
 use netpipe_spec::{OvsdbRemote, is_valid_name};
 use netpipe_store::KvUrl;
-use netpipe_store::access::{ClientTlsFiles, KvClientConfig, UserCredentials};
+use netpipe_store::client_config::{ClientTlsFiles, KvClientConfig, UserCredentials};
 
 /// The longest password file that is read, in bytes.
 const MAX_PASSWORD_FILE_BYTES: u64 = 4096;
@@ -40,7 +40,7 @@ fn parse_kv_option(text: &str) -> Result<KvOptionValue> {
 
 define_options! {
     #[derive(Default)]
-    pub struct HostOptions {
+    pub struct HostGlobalOptions {
         /// The directory for netpipe's records and locks [default: /var/lib/netpipe]
         #[arg(long, global = true, value_name = "DIR", env = "NETPIPE_STATE_DIR")]
         state_dir: Option<PathBuf>,
@@ -138,7 +138,7 @@ fn parse_timeout_seconds(text: &str) -> Result<u64> {
     }
 }
 
-impl HostOptions {
+impl HostGlobalOptions {
     pub fn state_dir_or_default(&self) -> PathBuf {
         self.state_dir
             .clone()
@@ -155,7 +155,7 @@ impl HostOptions {
     /// These options, with those of the settings where they have none.
     pub fn with_defaults_from(&self, below: &Self) -> Self {
         let engine = below.engine.clone();
-        let engine = engine.filter(|_| !endpoint::is_set_in_environment());
+        let engine = engine.filter(|_| !engine_socket::is_set_in_environment());
         Self {
             state_dir: first_some_cloned(&self.state_dir, &below.state_dir),
             engine: first_some_cloned(&self.engine, &engine),
@@ -394,12 +394,12 @@ mod tests {
     #[test]
     fn every_option_is_a_setting() {
         use clap::Args as _;
-        let command = super::HostOptions::augment_args(clap::Command::new("netpipe"));
+        let command = super::HostGlobalOptions::augment_args(clap::Command::new("netpipe"));
         let options: Vec<_> = command
             .get_arguments()
             .filter_map(|it| it.get_long())
             .collect();
-        let entries = super::HostOptions::default().name_value_pairs();
+        let entries = super::HostGlobalOptions::default().name_value_pairs();
         assert_eq!(options, Vec::from_iter(entries.iter().map(|(key, _)| *key)));
     }
 

@@ -3,10 +3,10 @@
 
 use std::rc::Rc;
 
-use crate::typed;
+use crate::command_line;
 use netpipe_base::{Error, Result};
 use netpipe_containers::StartingContainer;
-use netpipe_registry::record::{AttachmentRecord, EngineNetwork};
+use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership};
 use netpipe_spec::{Target, TopologyName, escape_truncated};
 
 #[derive(Clone, Default)]
@@ -15,7 +15,7 @@ pub enum RequestOrigin {
     #[default]
     Netpipe,
     /// The `attach` command, whose words hints can quote and correct.
-    Typed(typed::AttachCommandGetter),
+    Typed(command_line::AttachCommandGetter),
     /// The `check` command.
     Check,
     /// A named topology. Everything that the request creates is recorded as belonging to it.
@@ -23,17 +23,17 @@ pub enum RequestOrigin {
     /// An engine's hook, for a container that is starting.
     Hook(Rc<StartingContainer>),
     /// An engine's call to its network driver.
-    Driver(DriverCall),
+    Driver(NetworkDriverCall),
 }
 
 /// An engine's call to connect a container to one of its networks, or to disconnect it.
 #[derive(Debug, Clone)]
-pub struct DriverCall {
+pub struct NetworkDriverCall {
     /// The container's name.
     pub target: Target,
     /// Its network namespace; none if the engine itself moves and configures the link.
     pub sandbox: Option<Target>,
-    pub network: EngineNetwork,
+    pub network: EngineNetworkMembership,
     /// Whether the engine has bound the published ports itself, to keep them from other programs.
     pub binds_ports: bool,
 }
@@ -53,7 +53,7 @@ impl RequestOrigin {
         }
     }
 
-    pub fn driver_call(&self) -> Option<&DriverCall> {
+    pub fn driver_call(&self) -> Option<&NetworkDriverCall> {
         match self {
             Self::Driver(call) => Some(call),
             _ => None,
@@ -61,7 +61,7 @@ impl RequestOrigin {
     }
 
     /// The engine's network that the request's link belongs to.
-    pub fn engine_network(&self) -> Option<&EngineNetwork> {
+    pub fn engine_network(&self) -> Option<&EngineNetworkMembership> {
         self.driver_call().map(|call| &call.network)
     }
 

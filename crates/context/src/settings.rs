@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use crate::records::managers::ManagerEndpointSource;
 use crate::records::membership::{FabricFile, FabricMembership};
-use crate::records::remote::SharedStoreConfig;
-use crate::records::{self, RecordStore, StoreAccess, StoreConfig};
+use crate::records::shared_config::SharedStoreConfig;
+use crate::records::{self, RecordStore, StoreAccessMode, StoreConfig};
 use crate::settings_file::{self, SettingsFile};
-use crate::{Context, HostOptions};
+use crate::{Context, HostGlobalOptions};
 use netpipe_base::Result;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::keys;
@@ -33,7 +33,7 @@ pub struct HostSettings {
     pub cache: Option<RecordCache>,
 }
 
-impl HostOptions {
+impl HostGlobalOptions {
     /// The host's file of settings. It is about one state directory: another one is another registry,
     /// with the same host name but other links, and gets no settings.
     pub fn read_settings_file(&self) -> Result<SettingsFile> {
@@ -65,7 +65,7 @@ impl HostOptions {
             .to_settings_with_fabric()
     }
 
-    pub fn build_context(&self, purpose: StoreAccess, interrupt: Interrupt) -> Result<Context> {
+    pub fn build_context(&self, purpose: StoreAccessMode, interrupt: Interrupt) -> Result<Context> {
         self.load_settings()?.build_context(purpose, interrupt)
     }
 
@@ -131,10 +131,10 @@ impl HostSettings {
         if let Some(cache) = &self.cache {
             return Ok(cache.clone());
         }
-        let ctx = self.build_context(StoreAccess::Read, Interrupt::default())?;
+        let ctx = self.build_context(StoreAccessMode::Read, Interrupt::default())?;
         ctx.records.check_embedded_store_allowed()?;
         let host = ctx.host;
-        let (state_dir, mark) = (self.state_dir.clone(), keys::write_marker_key(&host));
+        let (state_dir, mark) = (self.state_dir.clone(), keys::host_last_write_key(&host));
         let location = match &self.remote {
             Some(remote) => remote.to_store_location(mark),
             None => StoreLocation::Host { state_dir, mark },
@@ -144,7 +144,7 @@ impl HostSettings {
     }
 
     /// The context for one request. It connects to the store on first use.
-    pub fn build_context(&self, purpose: StoreAccess, interrupt: Interrupt) -> Result<Context> {
+    pub fn build_context(&self, purpose: StoreAccessMode, interrupt: Interrupt) -> Result<Context> {
         let (host, saves_host_name) = match (&self.host_name, &self.remote) {
             (Some(given), _) => (given.clone(), false),
             // In a shared store, a host always uses its current name.

@@ -11,9 +11,9 @@ use nix::unistd::geteuid;
 use serde_json::Value;
 use toml_edit::{Document, Item, Key};
 
-use crate::options::HostOptions;
+use crate::options::HostGlobalOptions;
 use netpipe_base::{Error, Result, ResultExt as _, file};
-use netpipe_containers::endpoint;
+use netpipe_containers::engine_socket;
 use netpipe_spec::options::{JsonOptionValue, SettableOptions as _};
 use netpipe_spec::{escape_truncated, find_similar_name};
 use netpipe_store::server_flags::{FLAGS, FlagValueKind, find_flag};
@@ -41,7 +41,7 @@ pub struct SettingsFile {
     pub path: PathBuf,
     /// None if there is no file.
     pub text: Option<String>,
-    pub options: HostOptions,
+    pub options: HostGlobalOptions,
     pub member: Option<KvServeSettings>,
     /// Where each option was found, as `FILE:LINE` or `FILE`.
     pub places: BTreeMap<String, String>,
@@ -87,12 +87,12 @@ impl SettingsFile {
             ..Self::default()
         };
         let text = fs::read_to_string(devices).unwrap_or_default();
-        let words = parse_cdi_hook_command(&text)
+        let words = parse_hook_command_in_cdi_spec(&text)
             .map(|(_, words)| words)
             .unwrap_or_default();
         for pair in words.chunks_exact(2) {
             let (key, value) = (pair[0].trim_start_matches('-'), pair[1].as_str());
-            let is_default = key == "engine" && endpoint::is_default_socket(value);
+            let is_default = key == "engine" && engine_socket::is_default_socket_url(value);
             // A container may have the host's state directory at the default path.
             let is_elsewhere = key == "state-dir" && !Path::new(value).exists();
             if !is_default && !is_elsewhere && file.set_option(key, &value.into()).is_ok() {
@@ -139,7 +139,7 @@ impl SettingsFile {
             for (key, item) in table.iter() {
                 let option = file
                     .toml_item_to_json(key, item)
-                    .and_then(|it| parse_member_option(key, &it));
+                    .and_then(|it| parse_kv_serve_option(key, &it));
                 let at = line(table.key(key).and_then(Key::span));
                 member.extend([option.map_err(|error| refused(error, at))?]);
             }
@@ -184,7 +184,7 @@ impl SettingsFile {
     }
 
     fn set_option(&mut self, key: &str, value: &Value) -> Result<()> {
-        let command = HostOptions::augment_args(Command::new("netpipe"));
+        let command = HostGlobalOptions::augment_args(Command::new("netpipe"));
         let mut all = command.get_arguments();
         let Some(arg) = all.find(|arg| arg.get_long() == Some(key)) else {
             let known = command.get_arguments().filter_map(|arg| arg.get_long());
@@ -193,7 +193,7 @@ impl SettingsFile {
         self.options
             .set_option(arg, &mut JsonOptionValue { arg, key, value })?;
         match (key, value.as_str()) {
-            ("engine", Some(url)) => endpoint::find(Some(url)).map(drop),
+            ("engine", Some(url)) => engine_socket::find(Some(url)).map(drop),
             ("kv", _) => self.options.remote.member_urls().map(drop),
             ("kv-user", Some(user)) if user.contains(':') => Err(Error::usage(
                 "a password is not for this file, which everybody may read",
@@ -227,7 +227,7 @@ fn unknown_setting_error<'a>(key: &str, known: impl Iterator<Item = &'a str>) ->
 }
 
 /// An option of `netpipe kv serve` that may hold for every start of a member.
-pub fn parse_member_option(key: &str, value: &Value) -> Result<(&'static str, String)> {
+pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, String)> {
     let flag = find_flag(key)
         .ok_or_else(|| unknown_setting_error(key, FLAGS.iter().map(|flag| flag.display_name())))?;
     let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
@@ -248,7 +248,7 @@ pub fn parse_member_option(key: &str, value: &Value) -> Result<(&'static str, St
 }
 
 /// The program and the options that a file of devices calls.
-pub fn parse_cdi_hook_command(devices: &str) -> Option<(PathBuf, Vec<String>)> {
+pub fn parse_hook_command_in_cdi_spec(devices: &str) -> Option<(PathBuf, Vec<String>)> {
     let known: Value = serde_json::from_str(devices).ok()?;
     let hook = &known["devices"][0]["containerEdits"]["hooks"][0];
     let words = hook["args"].as_array()?.iter().skip(2);
@@ -274,7 +274,7 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
         let why = format!("`{name}` is refused, because everybody can write it");
         return Err(Error::usage(why).with_hint(format!("read it, and then: chmod go-w {name}")));
     }
-    let bytes = file::read_up_to(file, MAX_FILE_BYTES + 1).or_fail_with(cannot)?;
+    let bytes = file::read_with_byte_limit(file, MAX_FILE_BYTES + 1).or_fail_with(cannot)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
         let why = format!("`{name}` is longer than {} KiB", MAX_FILE_BYTES >> 10);
         return Err(Error::usage(why));

@@ -17,11 +17,11 @@ pub fn run_steps_or_roll_back(
 ) -> Result<()> {
     let mut executor = Executor::new(host, None, &ctx.interrupt);
     let outcome = executor.run_steps(steps);
-    commit_or_roll_back(executor, outcome, || Ok(()))
+    keep_or_roll_back_steps(executor, outcome, || Ok(()))
 }
 
 /// Commits an executor's work, or after a failure rolls it back and then calls `restore_record`.
-pub fn commit_or_roll_back(
+pub fn keep_or_roll_back_steps(
     mut executor: Executor<'_>,
     outcome: Result<()>,
     restore_record: impl FnOnce() -> Result<()>,
@@ -62,7 +62,7 @@ pub fn combine_errors(errors: Vec<Error>) -> Error {
 }
 
 /// The first failure of a teardown, if any.
-pub fn first_error(failed: FailedSteps) -> Result<()> {
+pub fn first_failed_step_error(failed: FailedSteps) -> Result<()> {
     let first = failed.into_iter().next();
     first.map_or(Ok(()), |(_, error)| Err(error))
 }

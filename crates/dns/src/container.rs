@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
-use crate::index::{MapEditKind, MultiMap};
-use crate::sandbox::{ForwardingSandbox, ManagedResolvConf};
-use crate::seat::SegmentId;
+use crate::multimap::{MapEditKind, MultiMap};
+use crate::netns_upstreams::{ManagedResolvConf, NetnsUpstreamServers};
+use crate::segment_id::SegmentId;
 use netpipe_base::lock_ignoring_poison;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_spec::{IfName, NetworkName, OutboundList, Target, TenantName};
@@ -71,7 +71,7 @@ impl Eq for ForeignSubnetCache {}
 /// Where the container's other names go.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ForwardingTarget {
-    To(ForwardingSandbox),
+    To(NetnsUpstreamServers),
     Listed(ManagedResolvConf),
 }
 
@@ -80,7 +80,7 @@ impl DnsAttachment {
         let (engines, dns) = (record.engine_network.as_ref(), record.dns.as_ref());
         let name = engines.and_then(|it| it.engine_and_name());
         let listed = || ManagedResolvConf::from_record(record).map(ForwardingTarget::Listed);
-        let forward = ForwardingSandbox::from_record(record)
+        let forward = NetnsUpstreamServers::from_record(record)
             .map(ForwardingTarget::To)
             .or_else(listed);
         Self {
@@ -118,7 +118,7 @@ impl DnsAttachment {
     /// `dns` is none if the container's settings are not known.
     pub(super) fn from_joined_endpoint(
         record: &AttachmentRecord,
-        sandbox: ForwardingSandbox,
+        sandbox: NetnsUpstreamServers,
         dns: Option<&ContainerDns>,
     ) -> Self {
         let compose = dns.and_then(|dns| dns.compose.as_ref());
@@ -138,10 +138,10 @@ impl DnsAttachment {
         self.tenant.is_none() && (self.has_leases || has_other_router)
     }
 
-    fn forwarding_sandbox(&self) -> Option<ForwardingSandbox> {
+    fn netns_upstreams(&self) -> Option<NetnsUpstreamServers> {
         match self.forward.as_ref()? {
             ForwardingTarget::To(sandbox) => Some(sandbox.clone()),
-            ForwardingTarget::Listed(started) => started.find_engine_dns_sandbox(),
+            ForwardingTarget::Listed(started) => started.find_engine_dns_upstream(),
         }
     }
 }
@@ -225,8 +225,8 @@ impl DnsContainer {
     }
 
     /// Where its own servers, or its engine's, are asked.
-    pub fn forwarding_sandbox(&self) -> Option<ForwardingSandbox> {
-        let sandbox = self.links.iter().find_map(|link| link.forwarding_sandbox());
+    pub fn netns_upstreams(&self) -> Option<NetnsUpstreamServers> {
+        let sandbox = self.links.iter().find_map(|link| link.netns_upstreams());
         sandbox.filter(|it| {
             !self.hides_engine || self.has_custom_dns_servers() && !it.uses_docker_dns()
         })
@@ -236,14 +236,14 @@ impl DnsContainer {
     /// driver nothing about other networks, so this looks for interfaces with only unknown IPv4 addresses.
     pub(super) fn read_foreign_docker_subnets(&self) -> Vec<IpNetwork> {
         self.read_foreign_subnets_in_netns(
-            self.forwarding_sandbox()
-                .filter(ForwardingSandbox::uses_docker_dns),
+            self.netns_upstreams()
+                .filter(NetnsUpstreamServers::uses_docker_dns),
         )
     }
 
     /// The same with any engine, and perhaps with the subnets of netpipe's networks.
     pub(super) fn read_connected_subnets(&self, with_own: bool) -> Vec<IpNetwork> {
-        let mut all = self.read_foreign_subnets_in_netns(self.forwarding_sandbox());
+        let mut all = self.read_foreign_subnets_in_netns(self.netns_upstreams());
         all.extend(
             self.links
                 .iter()
@@ -253,7 +253,10 @@ impl DnsContainer {
         all
     }
 
-    fn read_foreign_subnets_in_netns(&self, sandbox: Option<ForwardingSandbox>) -> Vec<IpNetwork> {
+    fn read_foreign_subnets_in_netns(
+        &self,
+        sandbox: Option<NetnsUpstreamServers>,
+    ) -> Vec<IpNetwork> {
         let held = |it: InterfaceAddress| {
             let [ip, mask] = [it.address?, it.netmask?].map(|it| Some(it.as_sockaddr_in()?.ip()));
             let own = IpNetwork::with_netmask(ip?.into(), mask?.into()).ok()?;
@@ -287,16 +290,16 @@ impl DnsContainer {
 
     /// Whether it was given servers (`--dns`), so that the host's are not for it.
     pub fn has_custom_dns_servers(&self) -> bool {
-        self.sandbox_with_custom_dns_servers().is_some()
+        self.custom_dns_upstreams().is_some()
     }
 
     /// Those servers, to be asked from its namespace without Docker's server in between.
-    pub fn sandbox_with_custom_dns_servers(&self) -> Option<ForwardingSandbox> {
+    pub fn custom_dns_upstreams(&self) -> Option<NetnsUpstreamServers> {
         let (sandbox, servers) = self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::To(sandbox)) => Some((sandbox, &link.servers)),
             _ => None,
         })?;
-        (!servers.is_empty()).then(|| ForwardingSandbox {
+        (!servers.is_empty()).then(|| NetnsUpstreamServers {
             servers: servers.clone(),
             ..sandbox.clone()
         })
@@ -304,17 +307,17 @@ impl DnsContainer {
 
     /// Its sandbox, if netpipe is to answer there in the place of Docker's server. With `is_needed`, which a
     /// list `out` causes, `netpipe.dns=false` does not count.
-    pub fn sandbox_if_replacing_docker_dns(&self, is_needed: bool) -> Option<ForwardingSandbox> {
+    pub fn docker_upstream_to_replace(&self, is_needed: bool) -> Option<NetnsUpstreamServers> {
         let wanted = self
             .links
             .iter()
             .filter(|link| link.replaces_docker || is_needed);
         wanted
-            .filter_map(|link| link.forwarding_sandbox())
-            .find(ForwardingSandbox::uses_docker_dns)
+            .filter_map(|link| link.netns_upstreams())
+            .find(NetnsUpstreamServers::uses_docker_dns)
     }
 
-    /// Its resolv.conf, if netpipe lists its server there. [`Self::sandbox_if_replacing_docker_dns`] depends on that file, which is written
+    /// Its resolv.conf, if netpipe lists its server there. [`Self::docker_upstream_to_replace`] depends on that file, which is written
     /// after the record.
     pub fn managed_resolv_conf(&self) -> Option<&ManagedResolvConf> {
         self.links.iter().find_map(|link| match &link.forward {

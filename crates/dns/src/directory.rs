@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::index::MapEditKind;
-use crate::names::NameTable;
-use crate::tasks::ExcludedBackendHosts;
+use crate::multimap::MapEditKind;
+use crate::name_table::NameTable;
+use crate::service_tasks::ExcludedBackendHosts;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
@@ -13,14 +13,14 @@ use netpipe_registry::service::{ServiceId, ServiceRecord};
 use netpipe_spec::{NetworkName, NetworkSpec, TenantName};
 
 #[derive(Debug, Default)]
-pub struct NameDirectory {
+pub struct NameTablesByTenant {
     /// The names of the networks without a tenant.
     pub plain: NameTable,
     tenants: BTreeMap<TenantName, NameTable>,
     pub withheld: ExcludedBackendHosts,
 }
 
-impl NameDirectory {
+impl NameTablesByTenant {
     /// Reads all networks, services and attachments of the store.
     pub fn read(ctx: &Context) -> Result<Self> {
         let (mut all, registry) = (Self::default(), ctx.registry()?);

@@ -4,66 +4,66 @@
 //! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
 //! Each tenant has names of its own, and all networks without a tenant have theirs together.
 
+mod bounded_map;
 mod container;
 mod directory;
-mod history;
-mod hosts;
-mod index;
-mod joined;
-mod liveness;
-pub mod lookups;
+mod endpoint_files;
+mod host_liveness;
+mod hosts_file;
+mod joined_endpoints;
+pub mod lookup_report;
 mod message;
-mod named;
-mod names;
-mod newest;
-mod owners;
-mod policy;
+mod multimap;
+mod name_owners;
+mod name_record;
+mod name_table;
+pub mod netns_upstreams;
+mod outbound_policy;
+mod persistent_line_set;
+mod query_history;
 pub mod quota;
-mod rationed;
-mod reserved;
-pub mod sandbox;
-mod sandboxes;
-mod saved_lines;
-mod seat;
+mod reserved_names;
+mod response;
+mod segment_id;
 pub mod server;
+mod service_tasks;
 mod services;
-mod tasks;
+mod throttled_cache;
 mod view;
-mod wire;
 
-pub use directory::NameDirectory;
-pub use liveness::HostLiveness;
-pub use named::NameRecord;
-pub use names::NameTable;
+pub use directory::NameTablesByTenant;
+pub use endpoint_files::DockerEndpointFiles;
+pub use host_liveness::HostLiveness;
+pub use name_record::NameRecord;
+pub use name_table::NameTable;
 pub use netpipe_host::dns::server::{
     choose_nameserver, is_netpipe_dns_at, list_listen_addresses, needs_netpipe_dns,
 };
-pub use sandboxes::DockerEndpointFiles;
 
 use std::net::IpAddr;
 
+use bounded_map::BoundedMap;
 use container::{AttachmentsByNetns, DnsContainer};
-use history::DnsQueryHistory;
-use hosts::HostsFileCache;
-use index::MapEditKind;
-use joined::{ContainerChangeNotice, JoinedDockerEndpoints};
-use message::{DnsMessage, DnsResponseStatus, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES};
-use names::ClientQuotaKey;
+use hosts_file::HostsFileCache;
+use joined_endpoints::{ContainerChangeNotice, JoinedDockerEndpoints};
+use message::{DnsMessage, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES, UpstreamResponseQuality};
+use multimap::MapEditKind;
+use name_table::ClientQuotaKey;
 use netpipe_host::dns::server::build_probe_query;
 use netpipe_host::dns::upstream::UpstreamDnsConfig;
 use netpipe_sys::netlink::attribute::ip_to_bytes;
 use netpipe_sys::procfile;
-use newest::BoundedMap;
-use policy::{NamePolicyVerdict, OutboundDnsPolicy};
-use rationed::ThrottledCache;
-use tasks::ExcludedBackendHosts;
-use view::ClientNameView;
-use wire::{
+use outbound_policy::{NamePolicyVerdict, OutboundDnsPolicy};
+use query_history::DnsQueryHistory;
+use response::{
     DnsClient, DnsQueryKind, LocalLookupOutcome, answer_from_local_names,
     build_blocked_name_response, build_hosts_file_response, build_servfail_response,
     classify_query, copy_as_type_a_query, extract_answer_addresses, is_netpipe_probe_query,
     lowercase_qname,
 };
+use service_tasks::ExcludedBackendHosts;
+use throttled_cache::ThrottledCache;
+use view::ClientNameView;
 
 /// Whether a socket of this host has port 53 at one of netpipe's addresses, or at all addresses.
 fn is_port_53_bound_on_host(server: IpAddr) -> bool {

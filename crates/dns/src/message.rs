@@ -40,7 +40,7 @@ pub(super) mod flag {
 }
 
 /// Response codes.
-pub(super) mod code {
+pub(super) mod rcode {
     pub const NOERROR: u16 = 0;
     pub const FORMERR: u16 = 1;
     pub const SERVFAIL: u16 = 2;
@@ -79,7 +79,7 @@ pub struct DnsMessage<'m> {
 
 /// What a server's answer is worth, from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DnsResponseStatus {
+pub enum UpstreamResponseQuality {
     /// The server does not understand the question, perhaps for its EDNS.
     Misread,
     /// The server cannot or will not say.
@@ -295,7 +295,7 @@ impl<'m> DnsMessage<'m> {
 
     /// Whether it says that the name exists, with or without records of the type.
     pub(super) fn is_noerror(&self) -> bool {
-        self.u16_at(2) & flag::RCODE_MASK == code::NOERROR
+        self.u16_at(2) & flag::RCODE_MASK == rcode::NOERROR
     }
 
     pub(super) fn has_edns(&self) -> bool {
@@ -318,9 +318,9 @@ impl<'m> DnsMessage<'m> {
     pub(super) fn malformed_query_rcode(&self) -> Option<u16> {
         let opt = self.opt_record_without_options();
         if !self.is_whole || self.opt_records().count() != usize::from(opt.is_some()) {
-            return Some(code::FORMERR);
+            return Some(rcode::FORMERR);
         }
-        opt.filter(|opt| opt[6] != 0).map(|_| code::BADVERS)
+        opt.filter(|opt| opt[6] != 0).map(|_| rcode::BADVERS)
     }
 
     fn copy_with_u16_at(&self, at: usize, word: u16) -> Vec<u8> {
@@ -380,12 +380,12 @@ impl<'m> DnsMessage<'m> {
     }
 
     /// What a server has sent, if it answers this query (RFC 5452 section 9.1).
-    pub fn validate_response(&self, received: &[u8]) -> Option<(DnsResponseStatus, Vec<u8>)> {
+    pub fn validate_response(&self, received: &[u8]) -> Option<(UpstreamResponseQuality, Vec<u8>)> {
         let flags = read_header_flags(received).filter(|flags| flags & flag::RESPONSE != 0)?;
         read_u16(received, 0).filter(|id| *id == self.id() && flags & flag::OPCODE_MASK == 0)?;
         let (code, truncated) = (flags & flag::RCODE_MASK, flags & flag::TRUNCATED);
         // Servers leave the question out when they say nothing about the name.
-        let says_nothing = truncated != 0 || !matches!(code, code::NOERROR | code::NXDOMAIN);
+        let says_nothing = truncated != 0 || !matches!(code, rcode::NOERROR | rcode::NXDOMAIN);
         let bytes = match read_u16(received, 4)? {
             0 if says_nothing => self.build_response(code, truncated, &[], &[]),
             _ => received.to_vec(),
@@ -399,20 +399,22 @@ impl<'m> DnsMessage<'m> {
             && (self.qtype(), self.qclass()) == (other.qtype(), other.qclass())
     }
 
-    pub fn classify_response(&self) -> DnsResponseStatus {
+    pub fn classify_response(&self) -> UpstreamResponseQuality {
         let has_in = |section| self.records.iter().any(|one| one.section == section);
         match self.u16_at(2) & flag::RCODE_MASK {
-            code::NOERROR | code::NXDOMAIN if self.has_flag(flag::TRUNCATED) || !self.is_whole => {
-                DnsResponseStatus::Truncated
+            rcode::NOERROR | rcode::NXDOMAIN
+                if self.has_flag(flag::TRUNCATED) || !self.is_whole =>
+            {
+                UpstreamResponseQuality::Truncated
             }
-            code::NOERROR if has_in(Section::Answer) => DnsResponseStatus::Found,
+            rcode::NOERROR if has_in(Section::Answer) => UpstreamResponseQuality::Found,
             // Without these it is the referral of a server that resolves nothing for this host.
-            code::NOERROR if self.has_flag(flag::AUTHORITATIVE | flag::RECURSION_AVAILABLE) => {
-                DnsResponseStatus::Absent
+            rcode::NOERROR if self.has_flag(flag::AUTHORITATIVE | flag::RECURSION_AVAILABLE) => {
+                UpstreamResponseQuality::Absent
             }
-            code::NXDOMAIN => DnsResponseStatus::Absent,
-            code::FORMERR | code::NOTIMP => DnsResponseStatus::Misread,
-            _ => DnsResponseStatus::Failed,
+            rcode::NXDOMAIN => UpstreamResponseQuality::Absent,
+            rcode::FORMERR | rcode::NOTIMP => UpstreamResponseQuality::Misread,
+            _ => UpstreamResponseQuality::Failed,
         }
     }
 
@@ -461,7 +463,7 @@ impl<'m> DnsMessage<'m> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::{
-        DnsMessage, DnsResponseStatus, HEADER_BYTES, code, encode_header, encode_name, flag,
+        DnsMessage, HEADER_BYTES, UpstreamResponseQuality, encode_header, encode_name, flag, rcode,
     };
     use simple_dns::{Packet, PacketFlag};
 
@@ -496,7 +498,7 @@ pub(super) mod tests {
             record(&[0xc0, 12], 5, b"\x04edge\xc0\x10"),
         ];
         let sent = DnsMessage::parse(&bytes).unwrap();
-        let response = sent.build_response(code::NOERROR, 0, &records, &[]);
+        let response = sent.build_response(rcode::NOERROR, 0, &records, &[]);
         let answers = DnsMessage::parse(&response)
             .unwrap()
             .answer_targets_and_rdata(1);
@@ -532,7 +534,7 @@ pub(super) mod tests {
     fn only_the_answer_to_the_question_is_accepted() {
         let bytes = build_query("example.test", 1, None);
         let sent = DnsMessage::parse(&bytes).unwrap();
-        let right = sent.build_response(code::NOERROR, 0, &sample_a_records(1), &[]);
+        let right = sent.build_response(rcode::NOERROR, 0, &sample_a_records(1), &[]);
         let changed = |at: usize, bits: u8| {
             let mut other = right.clone();
             other[at] ^= bits;
@@ -540,7 +542,7 @@ pub(super) mod tests {
         };
         assert_eq!(
             changed(HEADER_BYTES + 1, 0x20),
-            Some(DnsResponseStatus::Found),
+            Some(UpstreamResponseQuality::Found),
             "case"
         );
         let end = bytes.len();
@@ -553,18 +555,18 @@ pub(super) mod tests {
             |received: &[u8]| sent.validate_response(received).map(|(verdict, _)| verdict);
         assert_eq!(
             verdict(&right[..right.len() - 1]),
-            Some(DnsResponseStatus::Truncated)
+            Some(UpstreamResponseQuality::Truncated)
         );
         let bare = |code| verdict(&encode_header(7, flag::RESPONSE | code, [0; 4]));
-        assert_eq!(bare(code::REFUSED), Some(DnsResponseStatus::Failed));
-        assert_eq!(bare(code::FORMERR), Some(DnsResponseStatus::Misread));
-        assert_eq!(bare(code::NXDOMAIN), None);
-        let mut empty = sent.build_response(code::NOERROR, 0, &[], &[]);
-        assert_eq!(verdict(&empty), Some(DnsResponseStatus::Absent));
+        assert_eq!(bare(rcode::REFUSED), Some(UpstreamResponseQuality::Failed));
+        assert_eq!(bare(rcode::FORMERR), Some(UpstreamResponseQuality::Misread));
+        assert_eq!(bare(rcode::NXDOMAIN), None);
+        let mut empty = sent.build_response(rcode::NOERROR, 0, &[], &[]);
+        assert_eq!(verdict(&empty), Some(UpstreamResponseQuality::Absent));
         empty[3] = 0;
         assert_eq!(
             verdict(&empty),
-            Some(DnsResponseStatus::Failed),
+            Some(UpstreamResponseQuality::Failed),
             "a referral"
         );
     }
@@ -580,7 +582,7 @@ pub(super) mod tests {
         ] {
             let bytes = build_query("example.test", 1, size);
             let asked = DnsMessage::parse(&bytes).unwrap();
-            let whole = asked.build_response(code::NOERROR, 0, &sample_a_records(255), &[]);
+            let whole = asked.build_response(rcode::NOERROR, 0, &sample_a_records(255), &[]);
             let fitted = asked.adapt_response_to_query(&whole, by_tcp).unwrap();
             let told = Packet::parse(&fitted).unwrap();
             assert_eq!(told.answers.len(), count, "{size:?}");

@@ -57,7 +57,7 @@ fn max_response_size(query: &Packet<'_>, by_tcp: bool) -> usize {
 
 /// An answer has all addresses of the name in any spelling, or says that it lacks some.
 #[test]
-fn known_names() {
+fn known_name_gets_all_addresses_or_is_truncated() {
     let names = sample_name_table();
     netpipe_fuzz::fuzz_generated(200, &|draw| {
         let (name, count) = draw.pick_one(&SAMPLE_NAMES_AND_COUNTS);
@@ -108,7 +108,7 @@ fn generate_query_bytes(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
 
 /// Every query gets an answer or is passed on; a response gets none, or two servers would never stop.
 #[test]
-fn damaged_queries() {
+fn damaged_query_is_answered_or_forwarded() {
     let names = sample_name_table();
     netpipe_fuzz::fuzz_bytes(
         1500,
@@ -160,7 +160,7 @@ fn generate_upstream_response(query: &Packet<'_>, draw: &mut ValueGenerator<'_>)
 
 /// An answer that is passed on is whole, or is cut between records and says so.
 #[test]
-fn forwarded_answers() {
+fn forwarded_response_is_whole_or_marked_truncated() {
     netpipe_fuzz::fuzz_generated(200, &|draw| {
         let (query, by_tcp) = (generate_query("a.test", TYPE::A, draw), draw.gen_bool());
         let (sent, received) = (
@@ -183,7 +183,7 @@ fn forwarded_answers() {
 
 /// Only an answer to the question that was asked is passed on, in a size that the asker takes.
 #[test]
-fn damaged_answers() {
+fn only_a_response_matching_the_query_is_relayed() {
     let query = generate_query("a.test", TYPE::A, &mut ValueGenerator::default());
     let sent = query.build_bytes_vec().unwrap();
     let message = DnsMessage::parse(&sent).unwrap();
@@ -205,7 +205,7 @@ fn damaged_answers() {
 
 /// The limits are glibc's (resolv.conf(5)), and a server is the same once it is written plainly.
 #[test]
-fn resolv_conf() {
+fn parsed_resolv_conf_stays_within_glibc_limits() {
     let sample = "# a\nnameserver 10.0.0.1\nnameserver\tfe80::1%2 x\nnameserver 0x7f.1\n\
                   search a b\noptions timeout:3 attempts:4 use-vc\n";
     netpipe_fuzz::fuzz_text(500, &[sample], &|text| {

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::index::{MapEditKind, MultiMap};
-use crate::named::{InterfaceIdentity, NameRecord};
+use crate::multimap::{MapEditKind, MultiMap};
+use crate::name_record::{InterfaceHashesAndMetric, NameRecord};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::{ServiceId, ServiceRecord};
 
@@ -49,7 +49,7 @@ impl ServiceNameTable {
                     tenant: record.tenant.clone(),
                     alias_of: Some(record.owner.target.to_string()),
                     is_service: false,
-                    interface: InterfaceIdentity::default(),
+                    interface: InterfaceHashesAndMetric::default(),
                     seat: None,
                     written: None,
                 };

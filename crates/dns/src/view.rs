@@ -7,9 +7,9 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 
 use crate::container::{DnsAttachment, DnsContainer};
-use crate::names::hash_to_u64;
-use crate::owners::NameOwnerHistory;
-use crate::{ExcludedBackendHosts, HostLiveness, NameDirectory, NameRecord, NameTable};
+use crate::name_owners::NameOwnerHistory;
+use crate::name_table::hash_to_u64;
+use crate::{ExcludedBackendHosts, HostLiveness, NameRecord, NameTable, NameTablesByTenant};
 
 pub struct ClientNameView<'v> {
     /// In the order in which they are searched.
@@ -33,7 +33,7 @@ struct NetworkScope<'v> {
 }
 
 /// The addresses of a name.
-pub(super) struct NameMatch<'v> {
+pub(super) struct MatchingNameRecords<'v> {
     pub(super) all: Vec<&'v NameRecord>,
     /// Whether it is the bare name of containers in other networks, which must not hide one of the engine's names.
     pub(super) is_far: bool,
@@ -54,7 +54,7 @@ impl<'v> NetworkScope<'v> {
         }
     }
 
-    fn for_attachment(directory: &'v NameDirectory, link: &'v DnsAttachment) -> Option<Self> {
+    fn for_attachment(directory: &'v NameTablesByTenant, link: &'v DnsAttachment) -> Option<Self> {
         let names = directory.names_for_tenant(link.tenant.as_ref())?;
         let is_own = |server: &IpNetwork| link.addresses.iter().any(|it| server.contains(it.ip()));
         let mut servers = names.servers.iter();
@@ -95,7 +95,7 @@ impl<'v> ClientNameView<'v> {
         }
     }
 
-    pub fn for_container(directory: &'v NameDirectory, container: &'v DnsContainer) -> Self {
+    pub fn for_container(directory: &'v NameTablesByTenant, container: &'v DnsContainer) -> Self {
         let links = container.links.iter();
         let mut scopes: Vec<_> = links
             .filter_map(|link| NetworkScope::for_attachment(directory, link))
@@ -170,9 +170,9 @@ impl<'v> ClientNameView<'v> {
     }
 
     /// The first of the client's tenants that has the service answers.
-    pub(super) fn resolve_tasks_name(&self, name: &str) -> Option<NameMatch<'v>> {
+    pub(super) fn resolve_tasks_name(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let mut scopes = self.scopes.iter();
-        Some(NameMatch {
+        Some(MatchingNameRecords {
             all: scopes.find_map(|scope| self.withheld?.resolve_tasks_name(scope.names, name))?,
             is_far: false,
             is_dockers: false,
@@ -222,7 +222,7 @@ impl<'v> ClientNameView<'v> {
     /// Whether the client's engine has a server, or the client has servers of its own.
     pub(super) fn has_engine_or_custom_dns(&self) -> bool {
         self.container
-            .is_some_and(|it| it.forwarding_sandbox().is_some())
+            .is_some_and(|it| it.netns_upstreams().is_some())
     }
 
     /// Whether a container's name or alias has a dot, so that it may be a public domain too.
@@ -236,7 +236,7 @@ impl<'v> ClientNameView<'v> {
     }
 
     /// As in Docker, the first of the client's networks that has the name answers alone.
-    pub(super) fn find(&self, name: &str) -> Option<NameMatch<'v>> {
+    pub(super) fn find(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let near = self.scopes.iter().filter_map(|scope| {
             // A service is in all networks of its tenant, and comes before any answer of Docker's.
@@ -245,7 +245,7 @@ impl<'v> ClientNameView<'v> {
             let all = service.or_else(|| {
                 scope.filter_visible_records(scope.names.find_in_client_network(&name, scope.near))
             })?;
-            Some(NameMatch {
+            Some(MatchingNameRecords {
                 all,
                 is_far: false,
                 is_dockers,
@@ -262,7 +262,7 @@ impl<'v> ClientNameView<'v> {
                     || self
                         .container
                         .is_some_and(|it| !it.read_foreign_docker_subnets().is_empty()));
-            Some(NameMatch {
+            Some(MatchingNameRecords {
                 all,
                 is_far,
                 is_dockers: false,
@@ -273,7 +273,10 @@ impl<'v> ClientNameView<'v> {
     }
 
     /// The subnets of the client's other networks of Docker's. A container there may have the same name, and come first.
-    pub(super) fn competing_docker_subnets(&self, found: &NameMatch<'_>) -> Vec<IpNetwork> {
+    pub(super) fn competing_docker_subnets(
+        &self,
+        found: &MatchingNameRecords<'_>,
+    ) -> Vec<IpNetwork> {
         let container = self.container.filter(|_| found.is_dockers);
         container
             .map(DnsContainer::cached_foreign_subnets)
@@ -284,12 +287,12 @@ impl<'v> ClientNameView<'v> {
     /// network is another service.
     fn choose_best_live_match(
         &self,
-        candidates: impl Iterator<Item = NameMatch<'v>>,
-    ) -> Option<NameMatch<'v>> {
+        candidates: impl Iterator<Item = MatchingNameRecords<'v>>,
+    ) -> Option<MatchingNameRecords<'v>> {
         let now = Instant::now();
         let is_live =
             |one: &&NameRecord| self.liveness.is_none_or(|it| !it.is_dead(&one.host, now));
-        let may_be_unreachable = |found: &NameMatch<'_>| {
+        let may_be_unreachable = |found: &MatchingNameRecords<'_>| {
             found.is_far && found.all.iter().all(|one| one.tenant.is_none())
         };
         let mut best = candidates.min_by_key(may_be_unreachable)?;
@@ -346,7 +349,7 @@ mod tests {
 
     #[test]
     fn a_container_without_links_does_not_ask_the_host() {
-        let (directory, container) = (NameDirectory::default(), DnsContainer::default());
+        let (directory, container) = (NameTablesByTenant::default(), DnsContainer::default());
         assert!(!ClientNameView::for_container(&directory, &container).may_use_host_resolvers());
     }
 }

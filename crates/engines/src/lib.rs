@@ -1,14 +1,14 @@
 //! The protocols of container engines: each turns a call into a typed request, and returns the answer. It must not know
 //! the agent or the command line.
 
-mod asker;
 mod bridge;
-mod builtin;
+mod builtin_driver_options;
 mod cni;
 pub mod compose;
+mod discovery_client;
 pub mod docker;
-pub mod hook;
 mod netavark;
+pub mod oci_hook;
 mod options;
 
 use std::ffi::OsString;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, HostOptions};
+use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
-    AddressSpec, Alias, AttachLinkArgs, LinkArg, LinkConfig, NicMode, TunnelOptions,
+    AddressSpec, AttachLinkArgs, DnsAlias, LinkArg, LinkConfig, NicMode, TunnelEncapOptions,
     escape_truncated,
 };
 
@@ -25,13 +25,13 @@ pub(super) const CLI_ONLY_OPTIONS: [&str; 3] = ["dry-run", "wait", "hold"];
 
 /// A network of CNI or netavark. No agent serves it, so it has the global options too.
 #[derive(Debug)]
-pub(super) struct PluginNetworkOptions {
+pub(super) struct CniOrNetavarkOptions {
     pub link: Option<LinkArg>,
     pub attach: LinkConfig,
-    pub host: HostOptions,
+    pub host: HostGlobalOptions,
 }
 
-impl PluginNetworkOptions {
+impl CniOrNetavarkOptions {
     pub fn parse(all: BTreeMap<String, Value>) -> Result<Self> {
         let mut given = DriverOptions::new(all);
         let link = take_link_option(&mut given)?;
@@ -43,7 +43,7 @@ impl PluginNetworkOptions {
         // These change what a command prints, and mean nothing here.
         given.take_flag("json")?;
         given.take_flag("verbose")?;
-        if let Some(key) = given.first_present_key::<TunnelOptions>() {
+        if let Some(key) = given.first_present_key::<TunnelEncapOptions>() {
             let why = format!("`{key}` is for a tunnel, which this engine's networks do not have");
             let hint = "create it first, with the network's bridge: netpipe tunnel add";
             return Err(Error::usage(why).with_hint(hint));
@@ -134,7 +134,7 @@ pub(super) fn set_or_fail_if_present<T>(key: &str, option: &mut Option<T>, value
 
 /// Adds an engine's further names for a container. Engines take names that DNS cannot have, so these
 /// must not stop its start.
-pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<Alias>, names: &[String]) {
+pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<DnsAlias>, names: &[String]) {
     for name in names {
         match name.parse() {
             Ok(alias) if aliases.contains(&alias) => {}
@@ -151,11 +151,11 @@ pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<Alias>, names:
 mod tests {
     use serde_json::json;
 
-    use super::PluginNetworkOptions;
+    use super::CniOrNetavarkOptions;
 
-    fn parse_json_options(json: serde_json::Value) -> Result<PluginNetworkOptions, String> {
+    fn parse_json_options(json: serde_json::Value) -> Result<CniOrNetavarkOptions, String> {
         let all = serde_json::from_value(json).unwrap();
-        PluginNetworkOptions::parse(all)
+        CniOrNetavarkOptions::parse(all)
             .map_err(|error| format!("{error}; {}", error.hints().join("; ")))
     }
 
@@ -167,7 +167,7 @@ mod tests {
             "state-dir": "/x", "host-name": "h1", "verbose": true, "kv": "http://a:1,b:2",
             "kv-prefix": "/lab",
         });
-        let PluginNetworkOptions { link, attach, host } = parse_json_options(all).unwrap();
+        let CniOrNetavarkOptions { link, attach, host } = parse_json_options(all).unwrap();
         assert_eq!(link, "bridge:br0".parse().ok());
         assert_eq!((attach.vlan, attach.mtu), ("10".parse().ok(), None));
         assert!(attach.default_route && !attach.no_probe);

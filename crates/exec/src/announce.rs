@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use crate::Executor;
-use crate::refusal::add_link_vanished_hint;
+use crate::kernel_error::add_link_vanished_hint;
 use netpipe_base::{Result, ResultExt};
 use netpipe_plan::NetnsSide;
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::link::Link;
-use netpipe_sys::monitor::LinkMonitor;
+use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::{announce, link};
 
 /// Twice the longest forward delay a bridge can have (`BR_MAX_FORWARD_DELAY` in

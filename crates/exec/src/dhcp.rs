@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 
 use crate::Executor;
 use crate::announce::STP_FORWARDING_TIMEOUT;
+use crate::kernel_error::ignore_not_found;
 use crate::recorded_lease::lease_to_server_reply;
-use crate::refusal::ignore_not_found;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::dhcp_step::{
-    DhcpClientIdentity, DhcpStep, LeaseRequest, RaConfig, parse_colon_hex,
+    AcceptRaConfig, DhcpClientIdentity, DhcpStep, LeaseRequest, parse_colon_hex,
 };
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_spec::{IfName, Mac};
-use netpipe_sys::dhcp::{self, AcquiredLease, Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease};
+use netpipe_sys::dhcp::{self, Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::{self, Dhcp6Binding, Dhcp6ClientConfig};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::router::{self, SlaacAddress};
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{addr, dhcp_keep, neighbour, route, sysctl};
+use netpipe_sys::slaac::{self, SlaacAddress};
+use netpipe_sys::{addr, arp_probe, dhcp_renewal, route, sysctl};
 
 /// The least that is left of a lease that is kept: it must outlast the question and the probe.
 const MIN_LEASE_TIME_LEFT: Duration =
@@ -28,7 +28,7 @@ const MIN_LEASE_TIME_LEFT: Duration =
 
 /// The result of a question that may stay without an answer.
 #[derive(Debug)]
-pub enum NoResponseOutcome {
+pub enum UnansweredRequestOutcome {
     /// The recorded lease is among what was given.
     Kept(Box<AddressLease>),
     Without(Error),
@@ -67,16 +67,16 @@ impl Executor<'_> {
         }
     }
 
-    pub fn acquired_leases(&self) -> Vec<AcquiredLease> {
+    pub fn acquired_leases(&self) -> Vec<DhcpOrSlaacResult> {
         self.given.clone()
     }
 
-    pub fn take_unanswered_requests(&mut self) -> Vec<NoResponseOutcome> {
+    pub fn take_unanswered_requests(&mut self) -> Vec<UnansweredRequestOutcome> {
         std::mem::take(&mut self.unanswered)
     }
 
     /// Takes something for given that a server gave by itself.
-    pub fn add_acquired_lease(&mut self, given: AcquiredLease) {
+    pub fn add_acquired_lease(&mut self, given: DhcpOrSlaacResult) {
         self.given.push(given);
     }
 
@@ -107,19 +107,20 @@ impl Executor<'_> {
             LeaseKind::Dhcp6 => self.request_dhcp6_lease(question, end, kept.is_some()),
             LeaseKind::Slaac => self
                 .solicit_slaac_addresses(question, end)
-                .map(AcquiredLease::Routers)
+                .map(DhcpOrSlaacResult::Routers)
                 .map(Some),
         };
         match (given, kept) {
             (Ok(None), Some((lease, given))) => {
                 self.given.push(given);
                 self.unanswered
-                    .push(NoResponseOutcome::Kept(Box::new(lease)));
+                    .push(UnansweredRequestOutcome::Kept(Box::new(lease)));
             }
             (Err(error), _)
                 if question.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
             {
-                self.unanswered.push(NoResponseOutcome::Without(error));
+                self.unanswered
+                    .push(UnansweredRequestOutcome::Without(error));
             }
             (given, _) => {
                 self.given.extend(given?);
@@ -159,7 +160,7 @@ impl Executor<'_> {
         question: &LeaseRequest,
         end: Instant,
         is_brief: bool,
-    ) -> Result<Option<AcquiredLease>> {
+    ) -> Result<Option<DhcpOrSlaacResult>> {
         let (client, interrupt) = (&question.client, self.interrupt);
         let known = question.before.as_ref().and_then(lease_to_dhcp4_binding);
         let mut before = known.map(|held| held.address);
@@ -168,10 +169,11 @@ impl Executor<'_> {
         {
             // A client that has the address renews it; one that had it requests it (RFC 2131
             // section 4.3.2).
-            let renew =
-                |asking: &Dhcp4ClientConfig| dhcp_keep::renew_lease_now(asking, &held, interrupt);
+            let renew = |asking: &Dhcp4ClientConfig| {
+                dhcp_renewal::renew_lease_now(asking, &held, interrupt)
+            };
             if let Some(given) = self.run_in_client_netns(client, renew)? {
-                return Ok(Some(AcquiredLease::V4(given)));
+                return Ok(Some(DhcpOrSlaacResult::V4(given)));
             }
             before = None;
         }
@@ -180,7 +182,7 @@ impl Executor<'_> {
         let given = self.run_in_client_netns(client, |asking| {
             dhcp::request_lease(asking, before, duration_until(end), is_brief, interrupt)
         })?;
-        Ok(given.map(AcquiredLease::V4))
+        Ok(given.map(DhcpOrSlaacResult::V4))
     }
 
     /// Does something where the client sends.
@@ -219,7 +221,7 @@ impl Executor<'_> {
         }
         let interrupt = self.interrupt;
         let answers = self.run_in_client_netns(client, |asking| {
-            neighbour::probe_addresses_in_use(asking.probe_link(), &[ip], interrupt)
+            arp_probe::probe_addresses_in_use(asking.probe_source_interface(), &[ip], interrupt)
         })?;
         self.spent.extend(answers.spent);
         // The previous link has the same MAC, and still answers until its namespace is deleted.
@@ -238,8 +240,7 @@ impl Executor<'_> {
         refused: &Dhcp4Lease,
         pause: Duration,
     ) -> Result<()> {
-        let is_refused =
-            |given: &AcquiredLease| matches!(given, AcquiredLease::V4(given) if given == refused);
+        let is_refused = |given: &DhcpOrSlaacResult| matches!(given, DhcpOrSlaacResult::V4(given) if given == refused);
         self.given.retain(|given| !is_refused(given));
         self.run_in_client_netns(&question.client, |asking| {
             dhcp::send_decline(asking, refused)
@@ -259,16 +260,19 @@ impl Executor<'_> {
         question: &LeaseRequest,
         end: Instant,
         is_brief: bool,
-    ) -> Result<Option<AcquiredLease>> {
+    ) -> Result<Option<DhcpOrSlaacResult>> {
         let (client, interrupt) = (&question.client, self.interrupt);
         let link = self.require_ifindex(NetnsSide::Target, &client.dev)?;
         self.target_netns()?.run_inside(|| {
-            let source = router::wait_for_link_local_address(link, end, interrupt)?;
+            let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
             // A DHCPv6 server names neither the subnet of the link nor its routers.
-            router::solicit_routers_best_effort(link, source);
+            slaac::solicit_routers_best_effort(link, source);
             let asking = build_dhcp6_client_config(client, link, source);
             let left = duration_until(end).max(Duration::from_secs(1));
-            Ok(dhcp6::request_lease(&asking, left, is_brief, interrupt)?.map(AcquiredLease::V6))
+            Ok(
+                dhcp6::request_lease(&asking, left, is_brief, interrupt)?
+                    .map(DhcpOrSlaacResult::V6),
+            )
         })?
     }
 
@@ -280,8 +284,8 @@ impl Executor<'_> {
         let (dev, interrupt) = (&question.client.dev, self.interrupt);
         let link = self.require_ifindex(NetnsSide::Target, dev)?;
         let made = self.target_netns()?.run_inside(|| {
-            let source = router::wait_for_link_local_address(link, end, interrupt)?;
-            router::solicit_and_await_addresses(link, source, end, interrupt)
+            let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
+            slaac::solicit_and_await_addresses(link, source, end, interrupt)
         })??;
         if !made.is_empty() {
             return Ok(made);
@@ -295,8 +299,8 @@ impl Executor<'_> {
     }
 
     fn release_acquired_lease(&mut self, question: &LeaseRequest) -> Result<bool> {
-        let held = |given: &AcquiredLease| match (given, question.kind) {
-            (AcquiredLease::V4(given), LeaseKind::Dhcp) => {
+        let held = |given: &DhcpOrSlaacResult| match (given, question.kind) {
+            (DhcpOrSlaacResult::V4(given), LeaseKind::Dhcp) => {
                 let apart = u32::from(given.address) ^ u32::from(given.server);
                 let is_far = apart & u32::from(given.mask) != 0;
                 let router = given.routers.first().filter(|_| is_far);
@@ -305,7 +309,7 @@ impl Executor<'_> {
                     router.copied(),
                 ))
             }
-            (AcquiredLease::V6(given), LeaseKind::Dhcp6) => {
+            (DhcpOrSlaacResult::V6(given), LeaseKind::Dhcp6) => {
                 Some(LeaseToRelease::V6(Dhcp6Binding {
                     address: given.address,
                     server: given.server.clone(),
@@ -343,7 +347,7 @@ impl Executor<'_> {
             LeaseToRelease::V6(held) => {
                 let end = Instant::now() + Duration::from_secs(2);
                 let uninterrupted = Interrupt::default();
-                let source = router::wait_for_link_local_address(link, end, &uninterrupted)?;
+                let source = slaac::wait_for_link_local_address(link, end, &uninterrupted)?;
                 dhcp6::send_release(&build_dhcp6_client_config(client, link, source), held)
             }
         })??;
@@ -372,7 +376,7 @@ impl Executor<'_> {
         })
     }
 
-    fn enable_accept_ra(&mut self, following: &RaConfig) -> Result<bool> {
+    fn enable_accept_ra(&mut self, following: &AcceptRaConfig) -> Result<bool> {
         let dev = &following.dev;
         let settings = following.sysctl_values();
         self.target_netns()?.run_inside(|| {

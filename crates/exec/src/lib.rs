@@ -5,31 +5,31 @@
 
 pub mod dns;
 
-pub mod access;
+pub mod access_lists;
 mod announce;
-mod apply;
 pub mod connections;
 pub mod dhcp;
-mod exit;
-pub mod fault;
-mod lan;
+pub mod dry_run;
+mod executor;
+pub mod fault_injection;
+mod host_ip_config;
+mod kernel_error;
+mod link_steps;
 mod new_link;
 mod nic;
 pub mod overlay;
 mod ovs;
-mod phys;
-mod policy;
-pub mod pretend;
+mod physical_nic;
+mod placeholder_address;
+mod policy_routing;
 mod recorded_lease;
-mod refusal;
 mod router;
-pub mod shape;
+pub mod shaping;
 pub mod stale_flows;
-mod stand_in;
-mod steps;
+mod tenant_exit;
 mod tunnel;
 mod veth;
 mod vlan;
-pub mod vlan_tracking;
+pub mod vlan_notrack;
 
-pub use apply::{Executor, FailedSteps};
+pub use executor::{Executor, FailedSteps};

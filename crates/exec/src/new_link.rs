@@ -4,7 +4,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use crate::Executor;
-use crate::refusal::wrap_kernel_error;
+use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::ipoib_step::{IpoibChild, IpoibStep};
@@ -24,7 +24,7 @@ pub(super) fn retry_on_errno(
     errno: i32,
     mut work: impl FnMut() -> KernelResult<()>,
 ) -> KernelResult<()> {
-    let deadline = interrupt.retry_deadline(ERRNO_RETRY_TIMEOUT, ERRNO_RETRY_TIMEOUT / 500);
+    let deadline = interrupt.retry_timer(ERRNO_RETRY_TIMEOUT, ERRNO_RETRY_TIMEOUT / 500);
     loop {
         let done = work();
         let is_taken = done.as_ref().is_err_and(|error| error.errno == errno);

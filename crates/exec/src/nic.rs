@@ -1,9 +1,9 @@
 //! Changes on a NIC of the host and to links on it.
 
 use crate::Executor;
-use crate::refusal::wrap_kernel_error;
+use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result};
-use netpipe_plan::nic_step::{HostRouteToContainer, NicSubinterfaceStep};
+use netpipe_plan::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
 use netpipe_plan::{NetnsSide, teardown};
 use netpipe_spec::{IfName, Mac, VlanProtocol};
 use netpipe_sys::neigh;
@@ -45,14 +45,16 @@ impl Executor<'_> {
             }
             NicSubinterfaceStep::AddHostRoute(route) => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, &route.dev, |host, index| {
-                    add_host_route(host, index, route)
+                    add_route_to_container(host, index, route)
                 })?
             }
             NicSubinterfaceStep::DelHostRoute(route) => {
                 let deleted = match self.cached_ifindex(NetnsSide::Host, &route.dev)? {
                     // The route and its neighbour entry went with the link.
                     Err(error) if error.is_not_found() => Ok(false),
-                    index => index.and_then(|index| delete_host_route(self.host, index, route)),
+                    index => {
+                        index.and_then(|index| delete_route_to_container(self.host, index, route))
+                    }
                 };
                 return deleted.map_err(|error| nic_step_error(step, error));
             }
@@ -82,7 +84,7 @@ fn build_host_link_params<'a>(
 }
 
 /// Adds the route and its neighbour entry, both or neither.
-fn add_host_route(
+fn add_route_to_container(
     host: &mut NetlinkSocket,
     index: u32,
     wanted: &HostRouteToContainer,
@@ -97,7 +99,7 @@ fn add_host_route(
     added
 }
 
-fn delete_host_route(
+fn delete_route_to_container(
     host: &mut NetlinkSocket,
     index: u32,
     wanted: &HostRouteToContainer,

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use crate::refusal::{ignore_not_found, wrap_kernel_error};
+use crate::kernel_error::{ignore_not_found, wrap_kernel_error};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_plan::router::{OverlayTunnel, names};
+use netpipe_plan::router::{DesiredOverlayLink, names};
 use netpipe_resolve::router::{self, OpenRouter};
 use netpipe_spec::{HexBytes32, IfName};
 use netpipe_sys::events::MESH_SYNC_NETLINK_PORT_ID;
@@ -17,9 +17,9 @@ use netpipe_sys::wireguard::{self, KernelWireguardPeer};
 use netpipe_sys::{link, tunnel};
 
 /// Makes a tunnel in a namespace. The kernel keeps its socket where the request comes from.
-pub(super) fn create_tunnel(
+pub(super) fn create_tunnel_from_host_or_hub(
     host: &mut NetlinkSocket,
-    wanted: &OverlayTunnel,
+    wanted: &DesiredOverlayLink,
     netns: &Netns,
 ) -> Result<()> {
     let open = |name: &String| {
@@ -33,10 +33,10 @@ pub(super) fn create_tunnel(
 
 fn create_tunnel_link(
     below: &mut NetlinkSocket,
-    wanted: &OverlayTunnel,
+    wanted: &DesiredOverlayLink,
     netns: &Netns,
 ) -> KernelResult<()> {
-    let OverlayTunnel { name, mac, mtu, .. } = wanted;
+    let DesiredOverlayLink { name, mac, mtu, .. } = wanted;
     let Some(encap) = &wanted.encap else {
         return wireguard::add_link(below, name, *mtu, netns.as_fd());
     };
@@ -63,7 +63,7 @@ fn create_tunnel_link(
     link::set_netns(below, index, netns.as_fd(), name)
 }
 
-fn tunnel_creation_error(wanted: &OverlayTunnel, error: KernelError) -> Error {
+fn tunnel_creation_error(wanted: &DesiredOverlayLink, error: KernelError) -> Error {
     let (errno, encap) = (error.errno, wanted.encap.as_ref());
     let module = encap.map_or("wireguard", |it| it.kind.kernel_module(it.is_over_ipv6()));
     let failed = wrap_kernel_error(format!("cannot create the tunnel `{}`", wanted.name), error);
@@ -97,7 +97,7 @@ pub(super) fn configure_wireguard(
 /// Makes a tunnel between two namespaces that end at once, to see that the kernel can. For WireGuard it
 /// returns the public key to a private one, which the kernel computes.
 pub fn try_tunnel_in_scratch_netns(
-    wanted: &OverlayTunnel,
+    wanted: &DesiredOverlayLink,
     private_key: HexBytes32,
 ) -> Result<Option<HexBytes32>> {
     let new = || Netns::from_fd(netns::create()?, "a trial");

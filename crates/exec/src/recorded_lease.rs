@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::dhcp::{lease_to_dhcp4_binding, lease_to_dhcp6_binding};
 use netpipe_registry::lease::AddressLease;
-use netpipe_sys::dhcp::{AcquiredLease, Dhcp4Lease};
+use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::Dhcp6Lease;
 
 /// The answer that gave a lease, but due at any server at once: its holder goes on asking.
-pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<AcquiredLease> {
-    let given = lease_to_dhcp4_reply(lease).map(AcquiredLease::V4);
-    given.or_else(|| lease_to_dhcp6_reply(lease).map(AcquiredLease::V6))
+pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<DhcpOrSlaacResult> {
+    let given = lease_to_dhcp4_reply(lease).map(DhcpOrSlaacResult::V4);
+    given.or_else(|| lease_to_dhcp6_reply(lease).map(DhcpOrSlaacResult::V6))
 }
 
 fn ip_to_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {

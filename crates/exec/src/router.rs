@@ -3,26 +3,26 @@
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
 
-use crate::apply::add_firewall_rules;
-use crate::refusal::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
-use crate::stale_flows::FlowFilter;
-use crate::{Executor, access, exit, overlay};
+use crate::executor::add_firewall_rules;
+use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use crate::stale_flows::StaleFlowFilter;
+use crate::{Executor, access_lists, overlay, tenant_exit};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_plan::router::stale::StaleFirewallState;
-use netpipe_plan::router::{NetnsObject, names};
-use netpipe_plan::{NetnsSide, RouterStep, StepNetns};
+use netpipe_plan::router::stale::StaleFlowsAndSetElements;
+use netpipe_plan::router::{NetnsConfigObject, names};
+use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep};
 use netpipe_resolve::router::OpenRouter;
-use netpipe_spec::{IfName, creation_group_for_mark};
+use netpipe_spec::{IfName, link_creation_group_for_owner_mark};
 use netpipe_sys::firewall::{self, NftFamily, NftTable};
 use netpipe_sys::link::{self, NewVethParams};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{addr, ethtool, fdb, marked_route, neigh, static_route, sysctl};
+use netpipe_sys::{addr, ethtool, fdb, fwmark_route, neigh, static_route, sysctl};
 
 impl Executor<'_> {
     pub(super) fn apply_router_step(
         &mut self,
-        within: &StepNetns,
+        within: &HostOrRouterNetns,
         step: &RouterStep,
     ) -> Result<bool> {
         let here;
@@ -40,8 +40,8 @@ impl Executor<'_> {
         if matches!(step, RouterStep::AddPort { .. } | RouterStep::DelPort(_)) {
             self.indices.clear();
         }
-        let StepNetns::Router(name) = within else {
-            return apply_and_delete_stale_flows(self.host, within, step, peer);
+        let HostOrRouterNetns::Router(name) = within else {
+            return run_step_and_delete_stale_flows(self.host, within, step, peer);
         };
         if self.router.as_ref().is_none_or(|(open, _)| open != name) {
             self.router = OpenRouter::open(name)?.map(|router| (name.clone(), router));
@@ -54,17 +54,19 @@ impl Executor<'_> {
         };
         let done = match step {
             RouterStep::AddTunnel(tunnel) => {
-                overlay::create_tunnel(self.host, tunnel, netns).map(|()| true)
+                overlay::create_tunnel_from_host_or_hub(self.host, tunnel, netns).map(|()| true)
             }
-            _ => netns.run_inside(|| apply_and_delete_stale_flows(netlink, within, step, peer))?,
+            _ => {
+                netns.run_inside(|| run_step_and_delete_stale_flows(netlink, within, step, peer))?
+            }
         };
         done.map_err(|error| error.with_prefix(&format!("in router `{name}`")))
     }
 }
 
-fn apply_and_delete_stale_flows(
+fn run_step_and_delete_stale_flows(
     netlink: &mut NetlinkSocket,
-    within: &StepNetns,
+    within: &HostOrRouterNetns,
     step: &RouterStep,
     peer: Option<&Netns>,
 ) -> Result<bool> {
@@ -72,7 +74,7 @@ fn apply_and_delete_stale_flows(
     let is_cleanup_itself = matches!(step, RouterStep::Exit(_));
     if changed
         && !is_cleanup_itself
-        && let Some(stale) = FlowFilter::for_step(within, step)
+        && let Some(stale) = StaleFlowFilter::for_step(within, step)
     {
         stale.delete_matching_flows(netlink)?;
     }
@@ -107,7 +109,7 @@ fn apply_step_in_current_netns(
                 peer_mac: *mac,
                 peer_netns: peer.as_fd(),
             };
-            create_veth_port(netlink, &veth)?;
+            create_or_replace_veth_port(netlink, &veth)?;
         }
         RouterStep::DelPort(port) => {
             return link::delete(netlink, port)
@@ -142,15 +144,15 @@ fn apply_step_in_current_netns(
             edit.apply(name, *is_quiet)
                 .map_err(|error| nft_table_error(name, error))?;
         }
-        RouterStep::PatchTable(patch, StaleFirewallState::Flows(_)) => {
+        RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Flows(_)) => {
             patch
                 .apply()
                 .map_err(|error| nft_table_error(patch.table_name(), error))?;
         }
-        RouterStep::PatchTable(patch, StaleFirewallState::Holders(stale)) => {
-            access::apply_table_patch(patch, stale)?;
+        RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Holders(stale)) => {
+            access_lists::apply_table_patch(patch, stale)?;
         }
-        RouterStep::Exit(step) => return exit::apply_exit_routing_step(netlink, step),
+        RouterStep::Exit(step) => return tenant_exit::apply_exit_routing_step(netlink, step),
         RouterStep::AddRules(rules) => add_firewall_rules(rules)?,
         RouterStep::DelRules(rules) => firewall::remove_accept_rules(rules)?,
     }
@@ -167,7 +169,10 @@ fn write_nft_table(table: &NftTable) -> Result<bool> {
 }
 
 /// Replaces a port of the same name that an earlier attempt has left.
-fn create_veth_port(netlink: &mut NetlinkSocket, veth: &NewVethParams<'_>) -> Result<()> {
+fn create_or_replace_veth_port(
+    netlink: &mut NetlinkSocket,
+    veth: &NewVethParams<'_>,
+) -> Result<()> {
     let (port, name) = (veth.name, veth.peer_name);
     let made = match link::add_veth(netlink, veth) {
         Err(error) if error.is_already_exists() => {
@@ -198,21 +203,22 @@ fn nft_table_error(name: &str, error: KernelError) -> Error {
 /// An index that the other end will not have. With equal ones the kernel takes up to a second to notice the
 /// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
 fn derive_ifindex_from_name(port: &IfName) -> u32 {
-    creation_group_for_mark(port.as_str()) >> 1
+    link_creation_group_for_owner_mark(port.as_str()) >> 1
 }
 
 /// Whether it changed anything.
-fn add_netns_object(netlink: &mut NetlinkSocket, item: &NetnsObject) -> KernelResult<bool> {
+fn add_netns_object(netlink: &mut NetlinkSocket, item: &NetnsConfigObject) -> KernelResult<bool> {
     ignore_already_exists(match item {
-        NetnsObject::Setting { key, value, .. } => match sysctl::set(key, value) {
+        NetnsConfigObject::Setting { key, value, .. } => match sysctl::set(key, value) {
             Err(error)
-                if error.kind() == ErrorKind::NotFound && NetnsObject::is_optional_sysctl(key) =>
+                if error.kind() == ErrorKind::NotFound
+                    && NetnsConfigObject::is_optional_sysctl(key) =>
             {
                 return Ok(false);
             }
             done => done.map_err(KernelError::from),
         },
-        NetnsObject::Bridge(name) => {
+        NetnsConfigObject::Bridge(name) => {
             let bridge = link::NewBridgeParams {
                 name,
                 mac: names::ROUTER_PORT_MAC,
@@ -222,47 +228,54 @@ fn add_netns_object(netlink: &mut NetlinkSocket, item: &NetnsObject) -> KernelRe
             };
             link::add_bridge(netlink, &bridge)
         }
-        NetnsObject::Master(name, bridge) => link::require_index(netlink, bridge.as_str())
+        NetnsConfigObject::Master(name, bridge) => link::require_index(netlink, bridge.as_str())
             .and_then(|index| link::set_master(netlink, name, index)),
-        NetnsObject::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
-        NetnsObject::NoSnooping(name) => link::set_multicast_snooping(netlink, name, false),
-        NetnsObject::Up(name) => link::set_up(netlink, name),
-        NetnsObject::Fdb(name, mac, to) => link::require_index(netlink, name.as_str())
+        NetnsConfigObject::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
+        NetnsConfigObject::NoSnooping(name) => link::set_multicast_snooping(netlink, name, false),
+        NetnsConfigObject::Up(name) => link::set_up(netlink, name),
+        NetnsConfigObject::Fdb(name, mac, to) => link::require_index(netlink, name.as_str())
             .and_then(|index| fdb::set_vxlan_entry(netlink, index, *mac, *to)),
-        NetnsObject::Neighbour(name, ip, mac) => link::require_index(netlink, name.as_str())
+        NetnsConfigObject::Neighbour(name, ip, mac) => link::require_index(netlink, name.as_str())
             .and_then(|index| neigh::set_permanent(netlink, index, *ip, *mac)),
-        NetnsObject::Address(name, ip) => link::require_index(netlink, name.as_str())
+        NetnsConfigObject::Address(name, ip) => link::require_index(netlink, name.as_str())
             .and_then(|index| addr::add(netlink, index, *ip)),
-        NetnsObject::Route(route) | NetnsObject::MarkedRoute(_, route) => {
+        NetnsConfigObject::Route(route) | NetnsConfigObject::MarkedRoute(_, route) => {
             let link = route
                 .link
                 .as_ref()
                 .map(|name| link::require_index(netlink, name.as_str()));
             let route = route.with_link(link.transpose()?);
             match item {
-                NetnsObject::MarkedRoute(mark, _) => marked_route::replace(netlink, *mark, &route),
+                NetnsConfigObject::MarkedRoute(mark, _) => {
+                    fwmark_route::replace_route_and_add_rule(netlink, *mark, &route)
+                }
                 _ => static_route::replace(netlink, &route),
             }
         }
     })
 }
 
-fn delete_netns_object(netlink: &mut NetlinkSocket, item: &NetnsObject) -> KernelResult<bool> {
+fn delete_netns_object(
+    netlink: &mut NetlinkSocket,
+    item: &NetnsConfigObject,
+) -> KernelResult<bool> {
     let link = item
         .link_name()
         .map(|name| link::require_index(netlink, name.as_str()));
     match (item, link.transpose()?) {
-        (NetnsObject::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
-        (NetnsObject::Master(name, _), _) => link::set_master(netlink, name, 0).map(|()| true),
-        (NetnsObject::Fdb(_, mac, to), Some(index)) => {
+        (NetnsConfigObject::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
+        (NetnsConfigObject::Master(name, _), _) => {
+            link::set_master(netlink, name, 0).map(|()| true)
+        }
+        (NetnsConfigObject::Fdb(_, mac, to), Some(index)) => {
             fdb::delete_vxlan_entry(netlink, index, *mac, *to)
         }
-        (NetnsObject::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
-        (NetnsObject::Route(route), index) => {
+        (NetnsConfigObject::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
+        (NetnsConfigObject::Route(route), index) => {
             static_route::delete(netlink, &route.with_link(index))
         }
-        (NetnsObject::MarkedRoute(mark, route), index) => {
-            marked_route::delete(netlink, *mark, &route.with_link(index))
+        (NetnsConfigObject::MarkedRoute(mark, route), index) => {
+            fwmark_route::delete_route_and_rule(netlink, *mark, &route.with_link(index))
         }
         _ => Ok(false),
     }

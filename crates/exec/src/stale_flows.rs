@@ -11,9 +11,9 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_plan::router::stale::{StaleFirewallState, StaleServiceFlows};
-use netpipe_plan::router::{NetnsObject, PortForward};
-use netpipe_plan::{ExitRoutingStep, RouterStep, Step, StepNetns};
+use netpipe_plan::router::stale::{StaleFlowsAndSetElements, StaleServiceFlows};
+use netpipe_plan::router::{NetnsConfigObject, PortForward};
+use netpipe_plan::{HostOrRouterNetns, RouterStep, Step, TenantExitRoutingStep};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_sys::addr;
 use netpipe_sys::conntrack::{self, ConntrackFlow};
@@ -25,7 +25,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 pub struct ConntrackCleanup {
     /// The namespace of the router; none for the host's.
     router: Option<String>,
-    flows: FlowFilter,
+    flows: StaleFlowFilter,
 }
 
 impl ConntrackCleanup {
@@ -35,10 +35,10 @@ impl ConntrackCleanup {
             return None;
         };
         let router = match within {
-            StepNetns::Router(name) => Some(name.clone()),
-            StepNetns::Host => None,
+            HostOrRouterNetns::Router(name) => Some(name.clone()),
+            HostOrRouterNetns::Host => None,
         };
-        let flows = FlowFilter::for_step(within, step)?;
+        let flows = StaleFlowFilter::for_step(within, step)?;
         Some(Self { router, flows })
     }
 
@@ -57,7 +57,7 @@ impl ConntrackCleanup {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum FlowFilter {
+pub(super) enum StaleFlowFilter {
     Ports(PublishedPortChange),
     Services(StaleServiceFlows),
     /// The outbound UDP flows to a subnet that the tenant has just got.
@@ -66,8 +66,8 @@ pub(super) enum FlowFilter {
     Outbound(Vec<(IpAddr, Option<IpAddr>)>),
 }
 
-impl FlowFilter {
-    pub(super) fn for_step(within: &StepNetns, step: &RouterStep) -> Option<Self> {
+impl StaleFlowFilter {
+    pub(super) fn for_step(within: &HostOrRouterNetns, step: &RouterStep) -> Option<Self> {
         match step {
             RouterStep::WriteTable {
                 table,
@@ -86,17 +86,19 @@ impl FlowFilter {
                 PublishedPortChange::from_element_changes(&edit.gone, &edit.new, &[])
                     .map(Self::Ports)
             }
-            RouterStep::PatchTable(_, StaleFirewallState::Flows(stale))
+            RouterStep::PatchTable(_, StaleFlowsAndSetElements::Flows(stale))
                 if *stale != StaleServiceFlows::default() =>
             {
                 Some(Self::Services(stale.clone()))
             }
-            RouterStep::Add(NetnsObject::Route(route)) if *within != StepNetns::Host => {
+            RouterStep::Add(NetnsConfigObject::Route(route))
+                if *within != HostOrRouterNetns::Host =>
+            {
                 // The search takes milliseconds, which a container's own route must not cost.
                 let is_subnet = route.to.prefix() > 0 && route.to != route.to.ip().into();
                 is_subnet.then_some(Self::Rerouted(route.to))
             }
-            RouterStep::Exit(ExitRoutingStep::Forget(all)) => {
+            RouterStep::Exit(TenantExitRoutingStep::Forget(all)) => {
                 Some(Self::Outbound(all.clone().into_iter().collect()))
             }
             _ => None,
@@ -110,7 +112,7 @@ impl FlowFilter {
             Self::Ports(change) => {
                 let held = addr::list(netlink).or_fail_with(cannot)?;
                 let own = BTreeSet::from_iter(held.iter().map(|held| held.ip.ip()));
-                conntrack::delete_stale_flows(|flow| change.is_flow_stale(flow, &own))
+                conntrack::delete_matching_tcp_udp_flows(|flow| change.is_flow_stale(flow, &own))
                     .or_fail_with(cannot)?;
             }
             Self::Services(stale) => {
@@ -118,7 +120,7 @@ impl FlowFilter {
                     stale.contains_flow(flow.transport, flow.destination, flow.answerer)
                 };
                 for family in stale.affected_ip_families() {
-                    conntrack::delete_stale_udp_flows(family, is_stale).or_fail_with(cannot)?;
+                    conntrack::delete_matching_udp_flows(family, is_stale).or_fail_with(cannot)?;
                     // An unanswered TCP connection stays for two minutes, and would lead each new connection from
                     // its client's port to the dead backend.
                     conntrack::delete_unreplied_tcp_flows(family, is_stale).or_fail_with(cannot)?;
@@ -131,11 +133,11 @@ impl FlowFilter {
                 let is_stale = |flow: &ConntrackFlow| {
                     flow.is_source_translated && subnet.contains(flow.destination.ip())
                 };
-                conntrack::delete_stale_udp_flows(IpFamily::from_ip(subnet.ip()), is_stale)
+                conntrack::delete_matching_udp_flows(IpFamily::from_ip(subnet.ip()), is_stale)
                     .or_fail_with(cannot)?;
             }
             Self::Outbound(all) => {
-                conntrack::delete_stale_outbound_flows(&all.iter().copied().collect())
+                conntrack::delete_flows_with_stale_snat(&all.iter().copied().collect())
                     .or_fail_with(cannot)?;
             }
         }

@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::Executor;
-use crate::refusal::wrap_kernel_error;
+use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result, ResultExt};
 use netpipe_plan::NetnsSide;
-use netpipe_plan::kind::bridge::is_created_by_netpipe;
-use netpipe_plan::tunnel_step::{MeshLinkIdentity, NewTunnelLink, TunnelStep};
+use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
+use netpipe_plan::tunnel_step::{MeshLinkNameAliasMac, NewTunnelLink, TunnelStep};
 use netpipe_spec::{IfName, TunnelKind};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::tunnel::KernelTunnel;
-use netpipe_sys::{fdb, link, new_link, route, tunnel, way};
+use netpipe_sys::{fdb, link, new_link, route, route_get, tunnel};
 
 impl Executor<'_> {
     pub(super) fn apply_tunnel_step(&mut self, step: &TunnelStep) -> Result<bool> {
@@ -119,8 +119,8 @@ impl Executor<'_> {
         .or_fail_with(cannot)
     }
 
-    fn rename_tunnel(&mut self, before: &IfName, wanted: &MeshLinkIdentity) -> Result<()> {
-        let MeshLinkIdentity { name, alias, mac } = wanted;
+    fn rename_tunnel(&mut self, before: &IfName, wanted: &MeshLinkNameAliasMac) -> Result<()> {
+        let MeshLinkNameAliasMac { name, alias, mac } = wanted;
         let renamed =
             self.with_netlink_and_ifindex(NetnsSide::Host, before, |netlink, index| {
                 match link::set_name_alias_and_mac(netlink, index, name, alias, *mac) {
@@ -199,7 +199,7 @@ impl Executor<'_> {
                 fdb::delete_flood_entry(netlink, index, host)?
             };
             // A killed `set_vxlan_remote` may have left one.
-            fdb::delete_backup_flood_entry(netlink, index, host).map(|_| is_changed)
+            fdb::delete_duplicate_flood_entry(netlink, index, host).map(|_| is_changed)
         })?;
         match done {
             Err(error) if !add && error.is_not_found() => Ok(false),
@@ -220,10 +220,10 @@ fn set_vxlan_remote(
     before: IpAddr,
 ) -> KernelResult<()> {
     let index = found.link.index;
-    fdb::add_backup_flood_entry(netlink, index, before)?;
+    fdb::add_duplicate_flood_entry(netlink, index, before)?;
     let outcome = tunnel::set_remote(netlink, found, remote)
         .and_then(|()| fdb::add_flood_entry(netlink, index, before));
-    fdb::delete_backup_flood_entry(netlink, index, before)?;
+    fdb::delete_duplicate_flood_entry(netlink, index, before)?;
     outcome?;
 
     // The kernel's new entry names the device, so the host's entry as a further peer would stay beside it.
@@ -245,7 +245,7 @@ fn move_peer_between_gre_links(
     let mut interim = taker.clone();
     interim.dev = match taker.dev {
         Some(_) => None,
-        None => way::find_route(netlink, remote, None)
+        None => route_get::find_route(netlink, remote, None)
             .ok()
             .map(|way| way.link),
     };

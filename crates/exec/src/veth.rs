@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 
 use crate::Executor;
-use crate::refusal::wrap_kernel_error;
+use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result};
 use netpipe_plan::{NetnsSide, TargetToTargetVeth, VethStep};
 use netpipe_sys::link::{self, NewVethParams};

@@ -1,7 +1,7 @@
 //! Changes to the VLANs of bridges and their ports.
 
 use crate::Executor;
-use crate::refusal::wrap_kernel_error;
+use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::vlan_step::{PortVlanDiff, VlanStep};

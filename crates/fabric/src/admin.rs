@@ -6,11 +6,11 @@ use std::time::Duration;
 use crate::pki::{self, STORE_ROOT_USER};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::records::membership::{FabricFile, FabricMembership};
-use netpipe_context::records::{add_fabric_status_hint, removed};
+use netpipe_context::records::{add_fabric_status_hint, removed_hosts};
 use netpipe_context::{Context, SharedStoreConfig};
 use netpipe_registry::fabric::{self, FabricHosts, FabricRecord};
 use netpipe_registry::record::{decode, encode};
-use netpipe_registry::{Registry, announced, keys, trust::RemovedHosts};
+use netpipe_registry::{Registry, keys, service_announcement, trust::RemovedHosts};
 use netpipe_spec::{HexBytes32, join_with_commas};
 use netpipe_store::etcd::EtcdKv;
 use netpipe_store::proto::authpb::permission::Type;
@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of attempts at a compare-and-swap.
 pub(super) const MAX_CAS_ATTEMPTS: usize = 16;
 
-pub struct FabricAdmin {
+pub struct FabricAdminClient {
     pub(super) kv: EtcdKv,
     /// Whether the fabric runs the store. In an external etcd, netpipe manages no users or members.
     pub(super) has_members: bool,
@@ -66,13 +66,13 @@ pub(super) fn manager_store_config(
     }
 }
 
-impl FabricAdmin {
+impl FabricAdminClient {
     pub(super) fn open(remote: &SharedStoreConfig, has_members: bool) -> Result<Self> {
         let mut access = remote.access.clone();
         access.request_timeout = access.request_timeout.min(REQUEST_TIMEOUT);
         let kv = EtcdKv::open(&access)?.with_key_prefix(remote.prefix.as_str());
         // No host has this name, so these writes move no host's mark.
-        let kv = kv.with_marker_key(keys::write_marker_key("@managers"));
+        let kv = kv.with_marker_key(keys::host_last_write_key("@managers"));
         Ok(Self { kv, has_members })
     }
 
@@ -83,7 +83,7 @@ impl FabricAdmin {
             .as_ref()
             .ok_or_else(crate::not_in_fabric_error)?;
         if ctx.records.is_host_removed() {
-            return Err(removed::host_removed_error().into_generic_failure());
+            return Err(removed_hosts::host_removed_error().into_generic_failure());
         }
         if !FabricFile::ManagerCertificate.path(&ctx.state_dir).exists() {
             let hosts = FabricHosts::read(ctx.records.kv()?)?;
@@ -96,10 +96,10 @@ impl FabricAdmin {
         let remote = manager_store_config(&ctx.state_dir, own, ctx.records.shared_store_config())?;
         let admin = Self::open(&remote, own.etcd.is_none()).map_err(add_fabric_status_hint)?;
         // A manager's credentials still open the store after its removal.
-        let removal = removed::read_host_key_digest(&ctx.state_dir)
+        let removal = removed_hosts::read_own_public_key_digest(&ctx.state_dir)
             .map(|key| admin.kv.get(&keys::removed_host_key(key)));
         match removal.transpose()?.flatten() {
-            Some(_) => Err(removed::host_removed_error().into_generic_failure()),
+            Some(_) => Err(removed_hosts::host_removed_error().into_generic_failure()),
             None => Ok(admin),
         }
     }
@@ -163,7 +163,7 @@ impl FabricAdmin {
         let shared = [
             keys::all_addresses_prefix(),
             keys::networks_prefix(),
-            announced::SERVICES_KEY_PREFIX.into(),
+            service_announcement::SERVICES_KEY_PREFIX.into(),
         ];
         let mut permissions = vec![(Type::Read, keys::root_prefix(), true)];
         permissions.extend(shared.map(|prefix| (Type::Readwrite, prefix, true)));
@@ -191,7 +191,7 @@ impl FabricAdmin {
             return Ok(());
         }
         self.revoke_host_access(key)
-            .and(Err(removed::host_removed_error()))
+            .and(Err(removed_hosts::host_removed_error()))
     }
 
     /// Deletes the user of the host with that key. The members then close the host's connections.
@@ -215,7 +215,7 @@ impl FabricAdmin {
             .filter(|key| self.has_members && holders.contains(key));
         keys.try_for_each(|key| {
             self.add_role(
-                &netpipe_store::own_member::revocation_role_name(&key.to_string()),
+                &netpipe_store::local_member::revoked_key_marker_role_name(&key.to_string()),
                 Vec::new(),
             )
         })

@@ -4,22 +4,22 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::admin::{self, FabricAdmin};
-use crate::admit::{AdmissionChanges, JoiningHost};
+use crate::admin::{self, FabricAdminClient};
+use crate::admission::{AdmissionUndoLog, JoiningHost};
 use crate::ca::FabricCa;
-use crate::credentials::EtcdCredentials;
-use crate::enter::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
-use crate::member::MemberProcess;
+use crate::enrolment::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
+use crate::etcd_credentials::EtcdCredentials;
+use crate::member_process::MemberProcess;
 use crate::pki::{CaSigner, PublicKey};
-use crate::wire::JoinRequest;
-use crate::{process, underlay};
+use crate::protocol::JoinRequest;
+use crate::{controller_process, underlay};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::HostOptions;
+use netpipe_context::HostGlobalOptions;
 use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::{RECORD_VERSION, encode};
-use netpipe_spec::{HexBytes32, Transport};
+use netpipe_spec::{FabricTransport, HexBytes32};
 use netpipe_store::{Compare, Kv as _, Op, Txn};
 use netpipe_sys::signal::Interrupt;
 
@@ -31,7 +31,7 @@ const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The options that are fixed when a fabric is created.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FabricOptions {
-    pub transport: Option<Transport>,
+    pub transport: Option<FabricTransport>,
     pub port: Option<u16>,
     pub control_port: Option<u16>,
     /// Whether this host's member continues alone, because the other voters are permanently lost.
@@ -44,7 +44,7 @@ impl FabricOptions {
         id: HexBytes32,
         first: IpAddr,
     ) -> Result<FabricRecord> {
-        let transport = self.transport.unwrap_or(Transport::Vxlan);
+        let transport = self.transport.unwrap_or(FabricTransport::Vxlan);
         if self.port.is_some() && transport.default_udp_port().is_none() {
             return Err(Error::usage("GRE has no port").with_hint("omit --port"));
         }
@@ -61,7 +61,7 @@ impl FabricOptions {
 
     /// A WireGuard port that was given is also this host's, and no free one replaces it.
     fn underlay_with_wireguard_port(&self, asked: UnderlayOptions) -> UnderlayOptions {
-        let is_own = self.transport == Some(Transport::Wireguard);
+        let is_own = self.transport == Some(FabricTransport::Wireguard);
         let port = self.port.filter(|_| is_own);
         UnderlayOptions { port, ..asked }
     }
@@ -84,7 +84,7 @@ impl FabricOptions {
 }
 
 pub fn init(
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     fixed: FabricOptions,
     asked: UnderlayOptions,
     interrupt: &Interrupt,
@@ -119,11 +119,11 @@ pub fn init(
         ..FabricMembership::new(fabric, &host.alone.host, local, mtu)
     };
     let ((vtep, wireguard), setup) = (
-        enter::check_host_and_build_vtep(&host.alone, &own)?,
+        enrolment::check_host_and_build_vtep(&host.alone, &own)?,
         host.plan_setup()?,
     );
     let (brought, key) = (
-        enter::count_attachments_and_networks(&records),
+        enrolment::count_attachments_and_networks(&records),
         host.load_or_generate_key()?,
     );
     let public = PublicKey::from_pair(&key);
@@ -136,7 +136,7 @@ pub fn init(
     let work = || {
         let state_dir = host.state_dir();
         // An earlier attempt that was killed may have left a member's data.
-        crate::member::archive_data_dir(state_dir)?;
+        crate::member_process::archive_data_dir(state_dir)?;
         FabricFile::Key.write(state_dir, key.serialize_pem())?;
         FabricCa::from_initial_signer(&authority).install(state_dir)?;
         FabricFile::Certificate.write(state_dir, authority.issue_host_certificate(&public)?)?;
@@ -158,11 +158,11 @@ pub fn init(
         let in_etcd = created.filter(|_| own.etcd.is_some());
         let undone = in_etcd.map_or(
             Ok(()),
-            |(admin, admitted): (FabricAdmin, Option<AdmissionChanges>)| {
+            |(admin, admitted): (FabricAdminClient, Option<AdmissionUndoLog>)| {
                 admitted
                     .iter()
                     .try_for_each(|admitted| admin.roll_back_admission(&applicant, admitted))?;
-                Ok(admin.kv.delete(&keys::fabric_key()).map(drop)?)
+                Ok(admin.kv.delete(&keys::fabric_settings_key()).map(drop)?)
             },
         );
         roll_back_init(&host, &own, error, undone)
@@ -186,13 +186,20 @@ pub(super) fn start_or_open_store(
     host: &LockedLocalHost<'_>,
     state_dir: &Path,
     own: &FabricMembership,
-) -> Result<(FabricAdmin, Option<MemberProcess>)> {
+) -> Result<(FabricAdminClient, Option<MemberProcess>)> {
     let remote =
         admin::manager_store_config(state_dir, own, host.alone.records.shared_store_config())?;
-    let start = || MemberProcess::start(state_dir, own, &[], process::open_log(state_dir)?);
+    let start = || {
+        MemberProcess::start(
+            state_dir,
+            own,
+            &[],
+            controller_process::open_log(state_dir)?,
+        )
+    };
     let mut member = own.etcd.is_none().then(start).transpose()?;
     let deadline =
-        (host.alone.interrupt).retry_deadline(MEMBER_START_TIMEOUT, Duration::from_millis(10));
+        (host.alone.interrupt).retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
     let admin = loop {
         let asked = remote.connect(
             &own.name,
@@ -202,7 +209,7 @@ pub(super) fn start_or_open_store(
             .as_mut()
             .is_some_and(|member| member.0.try_wait().is_ok_and(|ended| ended.is_none()));
         match asked {
-            Ok(_) => break FabricAdmin::open(&remote, member.is_some())?,
+            Ok(_) => break FabricAdminClient::open(&remote, member.is_some())?,
             Err(error)
                 if error.kind() == ErrorKind::Unreachable
                     && is_starting
@@ -229,11 +236,11 @@ fn create_initial_records(
     own: &FabricMembership,
     applicant: &JoiningHost<'_>,
     application: &JoinRequest,
-    created: &mut Option<(FabricAdmin, Option<AdmissionChanges>)>,
+    created: &mut Option<(FabricAdminClient, Option<AdmissionUndoLog>)>,
 ) -> Result<()> {
     let (admin, _member) = start_or_open_store(host, host.state_dir(), own)?;
-    let first = Txn::when([Compare::key_missing(keys::fabric_key())]);
-    let put = Op::put(keys::fabric_key(), encode(&own.fabric)?);
+    let first = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
+    let put = Op::put(keys::fabric_settings_key(), encode(&own.fabric)?);
     if !admin.kv.txn(&first.then([put]))?.succeeded {
         return Err(Error::conflict("this store has a fabric already")
             .with_hint("join it with a token from one of its managers, or pass another --kv-prefix")

@@ -3,41 +3,42 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use crate::enter::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
-use crate::tls::HostTlsIdentity;
-use crate::token::JoinToken;
-use crate::wire::{
+use crate::enrolment::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
+use crate::protocol::{
     self, CertRenewalResponse, ControlRequest, JoinConfirmation, JoinHello, JoinOffer, JoinRequest,
     JoinResponse,
 };
-use crate::{pki, standing, underlay};
+use crate::tls::HostTlsIdentity;
+use crate::token::JoinToken;
+use crate::{membership_check, pki, underlay};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::records::membership::{FabricFile, FabricMembership};
-use netpipe_context::{HostOptions, StoreAccess};
+use netpipe_context::{HostGlobalOptions, StoreAccessMode};
 use netpipe_registry::fabric;
-use netpipe_registry::own::KeyValueMap;
-use netpipe_spec::Transport;
+use netpipe_registry::host_records::KeyValueMap;
+use netpipe_spec::FabricTransport;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh;
 
 /// Refuses to give a manager of release 0.2.0 the records that its hosts would not know.
 fn check_older_manager_can_import(records: &KeyValueMap) -> Result<()> {
-    let what =
-        if let Some(network) = netpipe_host::transfer::merge::find_restricted_network(records) {
-            format!("network `{network}` has default access lists or an exit")
-        } else if let Some(service) =
-            netpipe_host::transfer::services::find_first_service_name(records.keys())
-        {
-            format!("this host has the service `{service}`")
-        } else {
-            return Ok(());
-        };
+    let what = if let Some(network) =
+        netpipe_host::record_transfer::merge::find_network_with_acl_or_exit(records)
+    {
+        format!("network `{network}` has default access lists or an exit")
+    } else if let Some(service) =
+        netpipe_host::record_transfer::services::find_first_service_name(records.keys())
+    {
+        format!("this host has the service `{service}`")
+    } else {
+        return Ok(());
+    };
     let why = format!("{what}, and the fabric's manager runs an earlier release");
     Err(Error::conflict(why).with_hint("upgrade netpipe on all hosts of the fabric first"))
 }
 
 pub fn join(
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     token: &JoinToken,
     asked: UnderlayOptions,
     interrupt: &Interrupt,
@@ -59,7 +60,7 @@ pub fn join(
         name: host.alone.host.clone(),
         clock: unix_now_secs(),
     });
-    let (mut channel, offer): (_, JoinOffer) = wire::call_first_reachable_manager(
+    let (mut channel, offer): (_, JoinOffer) = protocol::call_first_reachable_manager(
         &token.manager_addresses(),
         &identity,
         token.fabric,
@@ -71,10 +72,10 @@ pub fn join(
     check_older_manager_can_import(&pairs.collect())?;
     let mut own = build_membership_from_offer(&host, &offer, channel.local, asked)?;
     let ((vtep, wireguard), setup) = (
-        enter::check_host_and_build_vtep(&host.alone, &own)?,
+        enrolment::check_host_and_build_vtep(&host.alone, &own)?,
         host.plan_setup()?,
     );
-    let (brought, mut is_admitted) = (enter::count_attachments_and_networks(&records), false);
+    let (brought, mut is_admitted) = (enrolment::count_attachments_and_networks(&records), false);
     let work = || {
         interrupt.fail_if_interrupted()?;
         FabricFile::Key.write(state_dir, identity.key.serialize_pem())?;
@@ -118,7 +119,7 @@ fn update_managers_from_token(
     own: &FabricMembership,
     token: &JoinToken,
 ) -> Result<()> {
-    if !standing::sync_ca_and_match_token(state_dir, token)? {
+    if !membership_check::sync_ca_and_match_token(state_dir, token)? {
         return Err(Error::conflict("this host is in another fabric")
             .with_hint("leave that fabric first: netpipe fabric leave"));
     }
@@ -129,7 +130,7 @@ fn update_managers_from_token(
         .map(|ip| (ip, token.port).into());
     let managers: Vec<_> = token.manager_addresses().into_iter().chain(known).collect();
     let renew = || {
-        wire::call_managers_as_host::<CertRenewalResponse>(
+        protocol::call_managers_as_host::<CertRenewalResponse>(
             state_dir,
             &managers,
             &ControlRequest::Renew,
@@ -137,7 +138,8 @@ fn update_managers_from_token(
     };
     let renewal = match renew() {
         Err(error) if error.kind() == netpipe_base::ErrorKind::NotFound => {
-            crate::seek::request_readmission(state_dir, own, &managers).map_err(|_| error)?;
+            crate::locate_store::request_readmission_after_restore(state_dir, own, &managers)
+                .map_err(|_| error)?;
             renew()?
         }
         renewed => renewed?,
@@ -166,7 +168,7 @@ fn build_membership_from_offer(
         .with_hint("pass such an address to --advertise, or omit the option"));
     }
     let behind_nat = asked.advertise.is_none() && offer.seen != source;
-    if behind_nat && offer.fabric.transport != Transport::Wireguard {
+    if behind_nat && offer.fabric.transport != FabricTransport::Wireguard {
         let seen = offer.seen;
         return Err(Error::failed(format!(
             "this host is behind NAT: it has {source}, and the manager sees {seen}"
@@ -214,7 +216,7 @@ pub(super) fn require_same_store(host: &LockedLocalHost<'_>, own: &FabricMembers
 }
 
 /// The checks that a manager makes of a new host, for the options of a host that is in the fabric already.
-fn check_rejoin_conflicts(
+fn reject_new_name_or_taken_address(
     host: &LockedLocalHost<'_>,
     own: &FabricMembership,
     asked: UnderlayOptions,
@@ -230,7 +232,7 @@ fn check_rejoin_conflicts(
         return Ok(());
     };
     // A host may need the new address to reach the store, so the hosts that it last knew will do.
-    let ctx = host.open_context(StoreAccess::Report)?;
+    let ctx = host.open_context(StoreAccessMode::Report)?;
     let saved = |_| {
         mesh::read_saved_mesh(host.state_dir())
             .unwrap_or_default()
@@ -245,7 +247,7 @@ fn check_rejoin_conflicts(
         behind_nat: false,
         ..vtep.clone()
     };
-    crate::admit::reject_duplicate_address(&hosts, &own.name, &wanted)
+    crate::admission::reject_duplicate_address(&hosts, &own.name, &wanted)
 }
 
 /// A repeated `init` or `join` applies the given options, and finishes an interrupted run.
@@ -255,10 +257,10 @@ pub(super) fn resume_enrolment(
     asked: UnderlayOptions,
 ) -> Result<EnrolmentOutcome> {
     require_same_store(host, own)?;
-    check_rejoin_conflicts(host, own, asked)?;
+    reject_new_name_or_taken_address(host, own, asked)?;
     let mut port = own.fixed.port;
     if asked.port.is_some() && asked.port != underlay::wireguard_port(own) {
-        let ctx = host.open_context(StoreAccess::Report)?;
+        let ctx = host.open_context(StoreAccessMode::Report)?;
         port = underlay::choose_wireguard_port(&ctx, &own.fabric, asked.port)?;
     }
     asked.save_to_membership(host.state_dir(), own)?;

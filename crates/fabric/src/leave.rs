@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{self, FabricAdmin, update_record_with_cas};
+use crate::admin::{self, FabricAdminClient, update_record_with_cas};
 use crate::backup::daily;
-use crate::enter::{LockedLocalHost, wait_for_store};
-use crate::wire::{self, ControlRequest};
-use crate::{member, process};
+use crate::enrolment::{LockedLocalHost, wait_for_store};
+use crate::protocol::{self, ControlRequest};
+use crate::{controller_process, member_process};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::records::membership::{FabricFile, FabricMembership, STORE_SWITCH_LOCK};
-use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostOptions, StoreAccess, agent};
-use netpipe_exec::fault;
-use netpipe_host::transfer::select::filter_to_own_records;
+use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostGlobalOptions, StoreAccessMode, agent};
+use netpipe_exec::fault_injection;
+use netpipe_host::record_transfer::select::filter_to_own_records;
 use netpipe_registry::fabric::{FabricHosts, VtepRecord};
-use netpipe_registry::own::KeyValueMap;
+use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
-use netpipe_registry::{keys, restore};
+use netpipe_registry::{host_republish, keys};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, LocalKv, Op, Txn};
 use netpipe_sys::lock;
@@ -36,8 +36,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(40);
 const AGENT_STORE_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of this host's containers that a fabric connects to other hosts.
-pub fn count_connected_containers(options: &HostOptions) -> Result<usize> {
-    let ctx = options.build_context(StoreAccess::Report, Interrupt::default())?;
+pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> {
+    let ctx = options.build_context(StoreAccessMode::Report, Interrupt::default())?;
     if ctx.membership.is_none() || mesh::read_hosts(&ctx)?.0.len() < 2 {
         return Ok(0);
     }
@@ -51,7 +51,7 @@ pub fn count_connected_containers(options: &HostOptions) -> Result<usize> {
 /// Returns whether the host was in a fabric, and the warnings. With `force`, no manager is contacted, and so the
 /// host is not drained.
 pub fn leave(
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     force: bool,
     wait: DrainWaiter<'_>,
     interrupt: &Interrupt,
@@ -61,10 +61,10 @@ pub fn leave(
     let was_in = host.membership.is_some() || FabricFile::Leaving.path(state_dir).exists();
     let is_removed = match &host.membership {
         Some(own) => {
-            let ctx = options.build_context(StoreAccess::Claim, interrupt.clone())?;
+            let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
             let consent = || drain_and_leave(&host, own, &ctx, wait);
             if force || !consent().map_err(|it| add_force_hint(it, own.votes))? {
-                switch_to_embedded_store(&host, || save_copy_to_embedded_store(&host, &ctx))?;
+                switch_to_embedded_store(&host, || save_local_copy_to_embedded_store(&host, &ctx))?;
             }
             !force
         }
@@ -81,8 +81,8 @@ pub fn leave(
     }
     if force {
         // Nobody has confirmed that the store lives on elsewhere, so its data and the backups stay.
-        process::stop(state_dir)?;
-        if let Some(path) = member::archive_data_dir(state_dir)? {
+        controller_process::stop(state_dir)?;
+        if let Some(path) = member_process::archive_data_dir(state_dir)? {
             host.alone.warn(format!(
                 "this host's copy of the store is now in `{}`",
                 path.display()
@@ -110,7 +110,7 @@ fn add_force_hint(error: Error, votes: bool) -> Error {
 }
 
 /// Saves the records of the store's copy. A `leave` that has failed may have saved them and removed the copy.
-fn save_copy_to_embedded_store(host: &LockedLocalHost<'_>, ctx: &Context) -> Result<()> {
+fn save_local_copy_to_embedded_store(host: &LockedLocalHost<'_>, ctx: &Context) -> Result<()> {
     let pairs = match ctx.records.open_local_copy() {
         Some(kv) => kv.get_prefix(&keys::root_prefix())?,
         None if FabricFile::Leaving.path(host.state_dir()).exists() => return Ok(()),
@@ -132,7 +132,7 @@ fn switch_to_embedded_store(
     drop(lock);
     // An agent that still follows the fabric would see its records deleted, and make the hub again.
     let deadline =
-        Interrupt::default().retry_deadline(AGENT_STORE_SWITCH_TIMEOUT, Duration::from_millis(20));
+        Interrupt::default().retry_timer(AGENT_STORE_SWITCH_TIMEOUT, Duration::from_millis(20));
     let has_agent = !host.alone.records.is_shared() && agent::running_pid(state_dir).is_some();
     let has_followed = || {
         agent::query_status(state_dir).is_ok_and(|status| status.store == EMBEDDED_STORE_KEYWORD)
@@ -155,14 +155,14 @@ fn drain_and_leave(
     {
         return Ok(false);
     }
-    process::start(state_dir)?;
+    controller_process::start(state_dir)?;
     let known =
         wait_for_store(ctx).and_then(|ctx| Ok((FabricHosts::read(ctx.records.kv()?)?, ctx)));
     let (hosts, ctx) = match known {
         Ok((hosts, _)) if !hosts.0.contains_key(&own.name) => return Ok(false),
         Ok(both) => both,
         Err(error) => {
-            return crate::query_removal_via_renewal(state_dir, own)
+            return crate::query_removal_via_cert_renewal(state_dir, own)
                 .map_or(Err(error), |_| Ok(false));
         }
     };
@@ -175,7 +175,7 @@ fn drain_and_leave(
         .and_then(|()| hand_over_manager_role(host, &ctx));
     let left = ready.and_then(|(ctx, own)| {
         // Ending the membership removes the tunnels, so first check that a manager is reachable.
-        wire::call_known_managers::<wire::CertRenewalResponse>(
+        protocol::call_known_managers::<protocol::CertRenewalResponse>(
             state_dir,
             &own,
             &ControlRequest::Renew,
@@ -187,7 +187,7 @@ fn drain_and_leave(
     };
     let reopen = || {
         host.options
-            .build_context(StoreAccess::Claim, Interrupt::default())
+            .build_context(StoreAccessMode::Claim, Interrupt::default())
     };
     let _ = reopen().and_then(|ctx| write_leaving_flag(&ctx, false));
     let undo = |ctx: Context| drain::end(&ctx, &own.name, |_| true);
@@ -238,11 +238,11 @@ fn switch_store_and_deregister(
         is_last,
     };
     switch_to_embedded_store(host, || {
-        let pairs = restore::read_records_to_republish(ctx.records.kv()?, &own.name, None)?;
+        let pairs = host_republish::read_records_to_republish(ctx.records.kv()?, &own.name, None)?;
         replace_embedded_store_records(host, pairs, is_last)?;
         FabricFile::Leaving.write(state_dir, encode(&leaving)?)
     })?;
-    let removed = fault::inject_if_due("the membership")
+    let removed = fault_injection::inject_if_due("the membership")
         .and_then(|()| deregister_and_delete_key(host, &leaving));
     removed.inspect_err(|_| drop(own.write(state_dir)))
 }
@@ -272,7 +272,7 @@ fn deregister_and_delete_key(
 ) -> Result<()> {
     let (state_dir, keeps_records) = (host.state_dir(), host.alone.records.is_shared());
     if !is_last {
-        match wire::call_known_managers::<()>(
+        match protocol::call_known_managers::<()>(
             state_dir,
             own,
             &ControlRequest::Leave { keeps_records },
@@ -283,7 +283,7 @@ fn deregister_and_delete_key(
     } else if own.etcd.is_some() {
         let remote =
             admin::manager_store_config(state_dir, own, host.alone.records.shared_store_config())?;
-        let admin = FabricAdmin::open(&remote, false)?;
+        let admin = FabricAdminClient::open(&remote, false)?;
         admin.remove_host(&own.name, |all| match keeps_records {
             true => Ok(()),
             false => admin.delete_host_records(all, &own.name),
@@ -309,11 +309,11 @@ fn hand_over_manager_role(
     ctx: &Context,
 ) -> Result<(Context, FabricMembership)> {
     write_leaving_flag(ctx, true)?;
-    let deadline = (ctx.interrupt).retry_deadline(HAND_OVER_TIMEOUT, Duration::from_millis(50));
+    let deadline = (ctx.interrupt).retry_timer(HAND_OVER_TIMEOUT, Duration::from_millis(50));
     loop {
         let ctx = host
             .options
-            .build_context(StoreAccess::Claim, ctx.interrupt.clone())?;
+            .build_context(StoreAccessMode::Claim, ctx.interrupt.clone())?;
         let own =
             FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
         let is_free = |(node, _): &(netpipe_registry::fabric::NodeRecord, _)| {
@@ -353,8 +353,8 @@ fn replace_embedded_store_records(
     let gone = before.iter().filter(|key| !pairs.contains_key(*key));
     let mut ops = Vec::from_iter(gone.cloned().map(Op::delete));
     ops.extend(pairs.into_iter().map(|(key, value)| Op::put(key, value)));
-    for part in netpipe_store::split_into_batches(&ops, MAX_TXN_OPS, Op::put_value_len) {
+    for part in netpipe_store::split_into_txn_batches(&ops, MAX_TXN_OPS, Op::put_value_len) {
         kv.txn(&Txn::unconditional(part.to_vec()))?;
     }
-    netpipe_sys::host_note::write_if_absent(host.state_dir(), name).or_else(|_| Ok(()))
+    netpipe_sys::saved_hostname::write_if_absent(host.state_dir(), name).or_else(|_| Ok(()))
 }

@@ -4,77 +4,77 @@
 //! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds and removes the
 //! store's voters. Container traffic does not depend on the control plane. See docs/design/fabric.md.
 
+mod acting_manager;
 mod admin;
-mod admit;
-mod answer;
+mod admission;
 pub mod backup;
 mod ca;
+mod ca_rotation;
 pub mod controller;
-mod credentials;
-mod enter;
+pub mod controller_process;
+mod enrolment;
+mod etcd_credentials;
+mod host_removal;
 mod init;
 mod join;
 mod leave;
 mod listener;
-mod manage;
-mod member;
+mod locate_store;
+mod manager_candidates;
+mod member_process;
+mod member_startup;
+mod membership_check;
 mod pki;
-pub mod process;
-mod reachable;
+mod protocol;
 mod recover;
-mod remove;
+mod request_handler;
 mod requirements;
-mod roles;
-mod rotate;
-mod seek;
-mod standing;
-mod starts;
+mod role_planner;
 mod tls;
 mod token;
-mod tokens;
+mod token_admin;
 mod underlay;
-mod wire;
 
-pub use admin::FabricAdmin;
-pub use enter::{EnrolmentOutcome, UnderlayOptions};
+pub use admin::FabricAdminClient;
+pub use ca_rotation::CaRotationOutcome;
+pub use enrolment::{EnrolmentOutcome, UnderlayOptions};
+pub use host_removal::change_etcd_credentials_hint;
 pub use init::{FabricOptions, init};
 pub use join::join;
 pub use leave::{count_connected_containers, leave};
-pub use remove::change_etcd_credentials_hint;
 pub use requirements::{FabricRequirements, MissingFirewallRules};
-pub use rotate::CaRotationOutcome;
 pub use token::{JoinToken, TokenId};
 
 use std::path::Path;
 
 use netpipe_base::{Error, ErrorKind};
 use netpipe_context::records::membership::FabricMembership;
-use netpipe_context::records::removed;
+use netpipe_context::records::removed_hosts;
 
 /// Asks the managers whether this host was removed, and returns their error if it was.
-pub fn query_removal_via_renewal(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
-    if removed::is_this_host_removed(state_dir) {
-        return Some(removed::host_removed_error());
+pub fn query_removal_via_cert_renewal(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
+    if removed_hosts::is_this_host_removed(state_dir) {
+        return Some(removed_hosts::host_removed_error());
     }
-    let asked = wire::call_known_managers::<wire::CertRenewalResponse>(
+    let asked = protocol::call_known_managers::<protocol::CertRenewalResponse>(
         state_dir,
         own,
-        &wire::ControlRequest::Renew,
+        &protocol::ControlRequest::Renew,
     );
     asked
         .err()
         .filter(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Like [`query_removal_via_renewal`], but the managers answer without the store, so an outage causes no long wait.
+/// Like [`query_removal_via_cert_renewal`], but the managers answer without the store, so an outage causes no long wait.
 pub fn refresh_removal_status(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
-    if !removed::is_this_host_removed(state_dir) {
-        standing::sync_from_managers(
+    if !removed_hosts::is_this_host_removed(state_dir) {
+        membership_check::sync_ca_and_removal_from_managers(
             state_dir,
-            &standing::other_manager_addresses(own, std::iter::empty()),
+            &membership_check::other_manager_addresses(own, std::iter::empty()),
         );
     }
-    removed::is_this_host_removed(state_dir).then(removed::host_removed_error)
+    removed_hosts::is_this_host_removed(state_dir).then(removed_hosts::host_removed_error)
 }
 
 /// The error of a command that needs a fabric.

@@ -262,7 +262,7 @@ fn has_half_lifetime_left(
 }
 
 /// Refuses a certificate that was just issued and is due for renewal already, which means that a clock is wrong.
-pub fn require_fresh_certificate(certificate: &str, ca: &str) -> Result<()> {
+pub fn require_half_lifetime_left(certificate: &str, ca: &str) -> Result<()> {
     let wrong = || Error::failed("a new certificate is not valid by this host's clock");
     let is_fresh = has_half_lifetime_left(&pem_to_der(certificate)?, &pem_to_der(ca)?, None);
     is_fresh.then_some(()).ok_or_else(wrong)
@@ -335,7 +335,8 @@ mod tests {
         FabricFile::Key
             .write(directory.path(), key.serialize_pem())
             .unwrap();
-        let found = netpipe_context::records::removed::read_host_key_digest(directory.path());
+        let found =
+            netpipe_context::records::removed_hosts::read_own_public_key_digest(directory.path());
         assert_eq!(found, Some(PublicKey::from_pair(&key).digest()));
     }
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::enter::LockedLocalHost;
-use crate::{member, process};
+use crate::enrolment::LockedLocalHost;
+use crate::{controller_process, member_process};
 use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::{FabricFile, FabricMembership, format_restore_hint};
 use netpipe_spec::join_with_commas;
@@ -23,14 +23,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// may find that the store has moved.
 pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Result<bool> {
     let state_dir = host.state_dir();
-    let was_running = process::running_pid(state_dir).is_some();
-    process::start(state_dir)?;
+    let was_running = controller_process::running_pid(state_dir).is_some();
+    controller_process::start(state_dir)?;
     let timeout = if was_running {
         STORE_DOWN_TIMEOUT
     } else {
         2 * STORE_DOWN_TIMEOUT
     };
-    let deadline = host.alone.interrupt.retry_deadline(timeout, POLL_INTERVAL);
+    let deadline = host.alone.interrupt.retry_timer(timeout, POLL_INTERVAL);
     loop {
         let own = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
         let answers =
@@ -63,7 +63,7 @@ pub(super) fn recover_as_sole_voter(
                 .with_hint("to remove a host that no longer exists: netpipe host del HOST"),
         );
     }
-    if !own.votes || !member::has_data(state_dir) {
+    if !own.votes || !member_process::has_data(state_dir) {
         let error = Error::failed(if own.votes {
             "this host has lost its copy of the store"
         } else {
@@ -73,7 +73,7 @@ pub(super) fn recover_as_sole_voter(
     }
     FabricFile::Recover.write(state_dir, "")?;
     // The member may be the only one already, so a signal cannot take the request back.
-    let deadline = Interrupt::default().retry_deadline(RECOVERY_TIMEOUT, POLL_INTERVAL);
+    let deadline = Interrupt::default().retry_timer(RECOVERY_TIMEOUT, POLL_INTERVAL);
     // The controller removes the request when the member is the store.
     while FabricFile::Recover.path(state_dir).exists() {
         if !deadline.sleep_before_retry()? {

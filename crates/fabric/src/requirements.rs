@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::enter::{self, EnrolmentOutcome, UnderlayOptions};
+use crate::enrolment::{self, EnrolmentOutcome, UnderlayOptions};
 use crate::init::{FabricOptions, init};
 use crate::{listener, underlay};
 use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::{ExternalEtcdConfig, FabricMembership};
-use netpipe_context::{Context, HostOptions};
-use netpipe_host::firewall::{FirewallCheck, sample_address};
+use netpipe_context::{Context, HostGlobalOptions};
+use netpipe_host::firewall_check::{FirewallCheck, sample_external_address};
 use netpipe_registry::fabric::FabricRecord;
-use netpipe_spec::{HexBytes32, Transport, join_with_commas};
-use netpipe_sys::reach::{self, TcpProbeResult};
+use netpipe_spec::{FabricTransport, HexBytes32, join_with_commas};
+use netpipe_sys::ping::{self, TcpProbeResult};
 use netpipe_sys::signal::Interrupt;
 
 /// The attempts to connect to a manager.
@@ -36,7 +36,7 @@ pub struct MissingFirewallRules {
     pub blocked: Vec<IpAddr>,
 }
 
-fn default_fabric_options(transport: Option<Transport>) -> FabricOptions {
+fn default_fabric_options(transport: Option<FabricTransport>) -> FabricOptions {
     FabricOptions {
         transport,
         ..FabricOptions::default()
@@ -54,7 +54,7 @@ impl FabricRequirements {
     pub fn plan_fabric_and_listen(
         ctx: &Context,
         peer: Option<IpAddr>,
-        transport: Option<Transport>,
+        transport: Option<FabricTransport>,
     ) -> Result<(Self, TcpListener)> {
         let peer = peer.map(|ip| ip.to_canonical());
         let source = peer.map(|ip| underlay::source_address_towards(&[ip], ip.is_ipv6()));
@@ -79,7 +79,7 @@ impl FabricRequirements {
     /// Creates the planned fabric.
     pub fn create_fabric(
         &self,
-        options: &HostOptions,
+        options: &HostGlobalOptions,
         interrupt: &Interrupt,
     ) -> Result<EnrolmentOutcome> {
         // A host may replace an address that it has chosen, but not one that it was given.
@@ -93,7 +93,7 @@ impl FabricRequirements {
         init(options, fabric, asked, interrupt)
     }
 
-    pub fn transport(&self) -> Transport {
+    pub fn transport(&self) -> FabricTransport {
         self.fabric.transport
     }
 
@@ -122,11 +122,12 @@ impl FabricRequirements {
     }
 
     fn check_host_with_address(&self, ctx: &Context, local: IpAddr) -> Result<()> {
-        enter::check_host_and_build_vtep(ctx, &self.build_trial_membership(ctx, local)?).map(drop)
+        enrolment::check_host_and_build_vtep(ctx, &self.build_trial_membership(ctx, local)?)
+            .map(drop)
     }
 
     /// Compares this host's firewall with the traffic from these hosts. A firewall that cannot be read counts as open.
-    /// The address of [`sample_address`] stands for one that is not known, and is `ADDRESS` in the rules.
+    /// The address of [`sample_external_address`] stands for one that is not known, and is `ADDRESS` in the rules.
     pub fn check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> MissingFirewallRules {
         let look = || {
             let mut joined = ctx.clone();
@@ -138,10 +139,10 @@ impl FabricRequirements {
             }
             let (mut survey, mut blocked) = (FirewallCheck::new(&joined)?, Vec::new());
             for &peer in peers {
-                let is_vxlan = self.transport() == Transport::Vxlan;
+                let is_vxlan = self.transport() == FabricTransport::Vxlan;
                 blocked.extend((survey.check_fabric_peer(peer, true)? && is_vxlan).then_some(peer));
             }
-            let unknown = sample_address(peers.iter().any(IpAddr::is_ipv6)).to_string();
+            let unknown = sample_external_address(peers.iter().any(IpAddr::is_ipv6)).to_string();
             let rules = survey
                 .found
                 .iter()
@@ -155,7 +156,7 @@ impl FabricRequirements {
     /// Checks that this host reaches a manager.
     pub fn check_manager_reachable(&self) -> Result<()> {
         let accepts = |ip: &IpAddr| {
-            reach::probe_tcp_port(SocketAddr::new(*ip, self.fabric.control_port))
+            ping::probe_tcp_port(SocketAddr::new(*ip, self.fabric.control_port))
                 == TcpProbeResult::Accepted
         };
         let is_reached = (0..CONNECT_ATTEMPTS).any(|_| self.fabric.managers.iter().any(accepts));

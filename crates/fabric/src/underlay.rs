@@ -14,12 +14,12 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, VtepRecord};
 use netpipe_registry::keys;
 use netpipe_spec::{
-    IfName, Protocol, Transport, escape_truncated, join_with_commas, subnets_overlap,
+    FabricTransport, IfName, PortProtocol, escape_truncated, join_with_commas, subnets_overlap,
 };
 use netpipe_store::KvCache;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{link, reach, way};
+use netpipe_sys::{link, ping, route_get};
 use netpipe_tenants::mesh;
 
 /// The maximum number of subnets that a host publishes.
@@ -73,7 +73,7 @@ pub fn source_address_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<Ip
     let routes = others
         .iter()
         .chain([&far])
-        .filter_map(|to| way::find_route(&mut netlink, *to, None).ok());
+        .filter_map(|to| route_get::find_route(&mut netlink, *to, None).ok());
     let mut sources = routes
         .filter(|way| !way.is_own)
         .filter_map(|way| way.source);
@@ -171,7 +171,7 @@ pub fn mtu_of_link_with_address(local: IpAddr) -> Result<Option<u32>> {
 pub fn choose_private_link(own: &FabricMembership, hosts: &FabricHosts) -> Result<Option<IfName>> {
     let kept = own.fixed.link.clone();
     let is_new = |link: &Link| kept.as_ref().is_none_or(|name| name.as_str() != link.name);
-    if own.fabric.transport == Transport::Wireguard {
+    if own.fabric.transport == FabricTransport::Wireguard {
         return Ok(None);
     }
     let Some(link) = find_link_by_address(own.local)?.filter(is_new) else {
@@ -185,7 +185,7 @@ pub fn choose_private_link(own: &FabricMembership, hosts: &FabricHosts) -> Resul
     let is_shared =
         own_subnet.is_some_and(|own| others.any(|held| subnets_overlap(held.ip, own.ip)));
     let mut leaves_by = |to| {
-        way::find_route(&mut netlink, to, None)
+        route_get::find_route(&mut netlink, to, None)
             .ok()
             .map(|way| way.link)
     };
@@ -212,7 +212,7 @@ pub fn choose_wireguard_port(
     // VXLAN can share its port with the kernel's other tunnels; a conflict is reported later.
     let Some(usual) = fabric
         .port
-        .filter(|_| fabric.transport == Transport::Wireguard)
+        .filter(|_| fabric.transport == FabricTransport::Wireguard)
     else {
         return given.map_or(Ok(None), |_| {
             Err(Error::usage("only WireGuard has a port for each host").with_hint("omit --port"))
@@ -223,7 +223,7 @@ pub fn choose_wireguard_port(
     // A published port is a rule of NAT, and has no socket.
     let records = ctx.registry()?.attachments_publishing_ports()?;
     let published = records.iter().flat_map(|record| &record.publish);
-    let published = published.filter(|it| it.protocol == Protocol::Udp);
+    let published = published.filter(|it| it.protocol == PortProtocol::Udp);
     let is_free = |port: &u16| {
         let bind = |ip: IpAddr| UdpSocket::bind((ip, *port)).err().map(|it| it.kind());
         published.clone().all(|it| !it.host_ports().contains(port))
@@ -239,7 +239,7 @@ pub fn choose_wireguard_port(
 }
 
 /// Warns of the hosts whose release knows only the fabric's port. Their agents keep going back to that one.
-pub fn warn_of_older_hosts(ctx: &Context, own: &FabricMembership) {
+pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, own: &FabricMembership) {
     let Some(port) = own.fixed.port else {
         return;
     };
@@ -259,7 +259,7 @@ pub fn warn_of_older_hosts(ctx: &Context, own: &FabricMembership) {
 
 pub fn wireguard_port(own: &FabricMembership) -> Option<u16> {
     let port = own.overlay_config().port;
-    port.filter(|_| own.fabric.transport == Transport::Wireguard)
+    port.filter(|_| own.fabric.transport == FabricTransport::Wireguard)
 }
 
 /// The host's address in its LAN, if the others see another.
@@ -276,10 +276,10 @@ pub fn link_mtu_or_default(local: IpAddr) -> Result<u32> {
 pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     let own = link_mtu_or_default(local)?;
     let narrow = |&(to, theirs): &(IpAddr, u32)| {
-        let passes = |mtu: u32| reach::measure_unfragmented_rtt(to, mtu).is_some();
+        let passes = |mtu: u32| ping::measure_unfragmented_rtt(to, mtu).is_some();
         let most = own.min(theirs);
         // Ignore a host that answers no ping at all.
-        (!passes(most) && passes(MIN_MTU)).then(|| reach::find_path_mtu(MIN_MTU..most, passes))
+        (!passes(most) && passes(MIN_MTU)).then(|| ping::find_path_mtu(MIN_MTU..most, passes))
     };
     let found = std::thread::scope(|scope| {
         let all: Vec<_> = peers

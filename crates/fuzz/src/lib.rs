@@ -11,8 +11,8 @@
     reason = "only tests use this crate"
 )]
 
-mod draw;
-mod guided;
+mod coverage_guided;
+mod generator;
 mod mutate;
 
 use std::cell::Cell;
@@ -23,7 +23,7 @@ use proptest::collection::vec;
 use proptest::prelude::{Strategy, any};
 use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
 
-pub use draw::ValueGenerator;
+pub use generator::ValueGenerator;
 use mutate::mutate_input;
 
 type PropertyFn<'a> = &'a dyn Fn(&[u8]);
@@ -34,7 +34,7 @@ pub fn fuzz_bytes(cases: u32, samples: &[Vec<u8>], property: PropertyFn<'_>) {
         .iter()
         .find(|one| panics_on_input(property, one))
         .cloned();
-    let failed = failed.or_else(|| match guided::GuidedFuzzer::from_env() {
+    let failed = failed.or_else(|| match coverage_guided::GuidedFuzzer::from_env() {
         Some(run) => run.fuzz_until_failure(samples, property),
         None => find_failure_with_proptest(cases, samples, property),
     });

@@ -2,17 +2,17 @@
 //! tenants' routers, or how containers are attached.
 
 pub mod address;
+mod address_drift;
 pub mod bridge;
 pub mod direct_route;
 pub mod dns;
-pub mod firewall;
-pub mod lent;
+pub mod firewall_check;
+pub mod ipam_warning;
 pub mod lifecycle;
-pub mod manager;
+pub mod nat_undo;
 pub mod netns;
+pub mod network_manager;
+pub mod record_transfer;
 pub mod setup;
-mod subnets;
-pub mod transfer;
 pub mod tunnel;
-pub mod unshared;
 pub mod vlan;

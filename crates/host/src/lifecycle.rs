@@ -2,21 +2,21 @@
 //! marked active once the object exists. For a removal it is marked as leaving, and deleted
 //! afterwards. After any interruption, the record shows how to continue.
 
-use crate::address::of_link::{self, AddressCheckStage};
+use crate::address::host_link::{self, AddressCheckStage};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::steps_to_commands;
+use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::undo::add_failed_undo_hints;
-use netpipe_exec::{Executor, FailedSteps, fault};
+use netpipe_exec::{Executor, FailedSteps, fault_injection};
 use netpipe_plan::Step;
+use netpipe_registry::keyed_record::KeyedRecord;
 use netpipe_registry::lifecycle::{Lifecycle, LifecyclePhase, RecordState};
-use netpipe_registry::single::KeyedRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// A record with this life cycle. Callers hold the lock for every method except [`HostResource::lock`].
-pub trait HostResource: KeyedRecord + Clone {
+/// A record with this life cycle. Callers hold the lock for every method except [`RecordedPortRouteOrTunnel::lock`].
+pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// The message for an interrupted removal that was finished now.
     const REMOVED_MESSAGE: &'static str;
 
@@ -82,7 +82,7 @@ pub trait HostResource: KeyedRecord + Clone {
 
 /// The result of recovering a record.
 #[derive(Debug)]
-pub enum ResourceRecovery<T> {
+pub enum CrashRecoveryOutcome<T> {
     Unchanged(T),
     /// The kernel had the whole object, so the record is now active.
     Completed(T),
@@ -95,7 +95,7 @@ pub enum ResourceRecovery<T> {
     Removed(&'static str),
 }
 
-impl<T> ResourceRecovery<T> {
+impl<T> CrashRecoveryOutcome<T> {
     pub fn into_remaining_record(self) -> Option<T> {
         match self {
             Self::Unchanged(record) | Self::Completed(record) | Self::Kept(record) => Some(record),
@@ -117,7 +117,7 @@ impl<T> ResourceRecovery<T> {
 }
 
 /// The life cycle of a new, pending record.
-pub fn new_pending(ctx: &Context) -> Result<Lifecycle> {
+pub fn new_pending_lifecycle(ctx: &Context) -> Result<Lifecycle> {
     Ok(Lifecycle {
         state: RecordState::Pending,
         leaving: false,
@@ -128,16 +128,22 @@ pub fn new_pending(ctx: &Context) -> Result<Lifecycle> {
 }
 
 /// Whether the record is active and from this boot.
-pub fn is_active_in_this_boot(ctx: &Context, record: &impl HostResource) -> Result<bool> {
+pub fn is_active_in_this_boot(
+    ctx: &Context,
+    record: &impl RecordedPortRouteOrTunnel,
+) -> Result<bool> {
     Ok(record.lifecycle().is_active() && is_from_this_boot(ctx, record)?)
 }
 
-fn is_from_this_boot(ctx: &Context, record: &impl HostResource) -> Result<bool> {
+fn is_from_this_boot(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> Result<bool> {
     Ok(record.lifecycle().boot_id == ctx.boot_id()?)
 }
 
 /// Refuses a record from another network namespace, whose links would look missing from here.
-pub fn reject_record_of_other_netns(ctx: &Context, record: &impl HostResource) -> Result<()> {
+pub fn reject_record_of_other_netns(
+    ctx: &Context,
+    record: &impl RecordedPortRouteOrTunnel,
+) -> Result<()> {
     let lifecycle = record.lifecycle();
     require_same_host_netns(ctx, &lifecycle.boot_id, lifecycle.host_cookie)
 }
@@ -156,7 +162,7 @@ pub(crate) fn require_same_host_netns(
     }
 }
 
-fn activate_record<T: HostResource>(ctx: &Context, record: &T) -> Result<T> {
+fn activate_record<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
     let active = record.with_lifecycle(record.lifecycle().to_active());
     match T::REUSES_RECORD_AFTER_REBOOT {
         true => ctx
@@ -168,7 +174,7 @@ fn activate_record<T: HostResource>(ctx: &Context, record: &T) -> Result<T> {
 }
 
 /// Restores the record that preceded `record`, or deletes it if there was none.
-fn restore_previous_record<T: HostResource>(
+fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     record: &T,
     earlier: Option<&T>,
@@ -179,14 +185,14 @@ fn restore_previous_record<T: HostResource>(
     }
 }
 
-fn build_pre_reboot_record<T: HostResource>(record: &T) -> Option<T> {
+fn build_pre_reboot_record<T: RecordedPortRouteOrTunnel>(record: &T) -> Option<T> {
     let earlier = record.lifecycle().state_before_restore();
     earlier.map(|lifecycle| record.with_lifecycle(lifecycle))
 }
 
 /// Writes the record, replacing one from an earlier boot, then runs the steps and activates it.
 /// Rolls everything back on failure.
-pub fn install_resource<T: HostResource>(
+pub fn install_resource<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     earlier: Option<&T>,
@@ -201,7 +207,7 @@ pub fn install_resource<T: HostResource>(
 pub type WriteFirewallGuardsFn = fn(&Context) -> Result<()>;
 
 /// [`install_resource`] for an object that firewall rules must guard.
-pub(crate) fn install_with_firewall_guards<T: HostResource>(
+pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     earlier: Option<&T>,
@@ -212,18 +218,18 @@ pub(crate) fn install_with_firewall_guards<T: HostResource>(
     ctx.interrupt.fail_if_interrupted()?;
     // What is made again after a boot has had its addresses before.
     let new = earlier.map_or_else(|| record.host_addresses(), |_| Vec::new());
-    of_link::reclaim_and_check_record_ips(ctx, &new, AddressCheckStage::Planned)?;
+    host_link::reclaim_and_check_record_ips(ctx, &new, AddressCheckStage::Planned)?;
     ctx.registry()?.upsert_record(earlier, record)?;
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
-    let outcome = fault::inject_if_due("the reservation")
+    let outcome = fault_injection::inject_if_due("the reservation")
         .and_then(|()| {
-            of_link::reclaim_and_check_record_ips(ctx, &new, AddressCheckStage::Recorded)
+            host_link::reclaim_and_check_record_ips(ctx, &new, AddressCheckStage::Recorded)
         })
         .and_then(|()| write_guards(ctx))
         .and_then(|()| executor.run_steps(steps))
         .and_then(|()| record.finish_install(ctx, &mut executor, earlier.is_none()))
         .and_then(|()| activate_record(ctx, record))
-        .and_then(|active| fault::inject_if_due("the commit").map(|()| active));
+        .and_then(|active| fault_injection::inject_if_due("the commit").map(|()| active));
     let error = match outcome {
         Ok(active) => {
             executor.commit();
@@ -247,36 +253,36 @@ pub(crate) fn install_with_firewall_guards<T: HostResource>(
 ///
 /// # Errors
 /// The store or the kernel refused. The record stays for a later attempt.
-pub fn recover_after_crash<T: HostResource>(
+pub fn recover_after_crash<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
-) -> Result<ResourceRecovery<T>> {
+) -> Result<CrashRecoveryOutcome<T>> {
     reject_record_of_other_netns(ctx, record)?;
     let phase = record.lifecycle().phase();
     if phase == LifecyclePhase::Leaving {
         return remove_resource(ctx, netlink, record)
-            .map(|()| ResourceRecovery::Removed(T::REMOVED_MESSAGE));
+            .map(|()| CrashRecoveryOutcome::Removed(T::REMOVED_MESSAGE));
     }
     Ok(match (phase, is_from_this_boot(ctx, record)?) {
         (LifecyclePhase::Active, now) if now || T::REUSES_RECORD_AFTER_REBOOT => {
-            ResourceRecovery::Unchanged(record.clone())
+            CrashRecoveryOutcome::Unchanged(record.clone())
         }
-        (LifecyclePhase::Active, _) => ResourceRecovery::Outdated,
+        (LifecyclePhase::Active, _) => CrashRecoveryOutcome::Outdated,
         (_, false) if T::REUSES_RECORD_AFTER_REBOOT => {
-            ResourceRecovery::Kept(activate_record(ctx, record)?)
+            CrashRecoveryOutcome::Kept(activate_record(ctx, record)?)
         }
         (_, false) => {
             restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
-            ResourceRecovery::Forgotten
+            CrashRecoveryOutcome::Forgotten
         }
         (_, true) if is_complete_in_kernel(ctx, netlink, record)? => {
-            ResourceRecovery::Completed(activate_record(ctx, record)?)
+            CrashRecoveryOutcome::Completed(activate_record(ctx, record)?)
         }
         (_, true) => {
             let _more = record.lock_for_removal(ctx)?;
             delete_from_kernel_and_store(ctx, netlink, record)?;
-            ResourceRecovery::RolledBack
+            CrashRecoveryOutcome::RolledBack
         }
     })
 }
@@ -284,7 +290,7 @@ pub fn recover_after_crash<T: HostResource>(
 fn is_complete_in_kernel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    record: &impl HostResource,
+    record: &impl RecordedPortRouteOrTunnel,
 ) -> Result<bool> {
     match record.plan_creation(ctx, netlink) {
         // Something blocks it, such as another link of that name, so it cannot exist.
@@ -304,7 +310,7 @@ fn is_complete_in_kernel(
 ///
 /// # Errors
 /// A step failed. The record stays, and a repeated call continues.
-pub fn remove_resource<T: HostResource>(
+pub fn remove_resource<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -315,11 +321,11 @@ pub fn remove_resource<T: HostResource>(
     if record.lifecycle().phase() != LifecyclePhase::Leaving {
         ctx.registry()?.update_record(record, &leaving)?;
     }
-    fault::inject_if_due("the mark of the removal")?;
+    fault_injection::inject_if_due("the mark of the removal")?;
     delete_from_kernel_and_store(ctx, netlink, &leaving)
 }
 
-fn delete_from_kernel_and_store<T: HostResource>(
+fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -339,11 +345,14 @@ fn delete_from_kernel_and_store<T: HostResource>(
         }));
     }
     restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
-    fault::inject_if_due("the commit")
+    fault_injection::inject_if_due("the commit")
 }
 
 /// Recovers or removes one record, and describes what was done.
-pub fn recover_or_prune<T: HostResource>(ctx: &Context, seen: &T) -> Result<Option<&'static str>> {
+pub fn recover_or_prune<T: RecordedPortRouteOrTunnel>(
+    ctx: &Context,
+    seen: &T,
+) -> Result<Option<&'static str>> {
     let _lock = seen.lock(ctx)?;
     // Read it again: it may have changed while we waited for the lock.
     let Some(record) = ctx.registry()?.get_record::<T>(&seen.key())? else {
@@ -351,7 +360,7 @@ pub fn recover_or_prune<T: HostResource>(ctx: &Context, seen: &T) -> Result<Opti
     };
     let mut netlink = ctx.open_host_netlink()?;
     let recovered = match record.lifecycle().is_active() {
-        true => ResourceRecovery::Unchanged(record),
+        true => CrashRecoveryOutcome::Unchanged(record),
         false => recover_after_crash(ctx, &mut netlink, &record)?,
     };
     let done = recovered.gc_message();
@@ -366,7 +375,7 @@ pub fn recover_or_prune<T: HostResource>(ctx: &Context, seen: &T) -> Result<Opti
 }
 
 /// Describes how the kernel differs from the record.
-pub fn find_drift(ctx: &Context, record: &impl HostResource) -> Result<Vec<String>> {
+pub fn find_drift(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
     let known = match lifecycle.phase() {
         _ if ctx.is_other_host_netns(&lifecycle.boot_id, lifecycle.host_cookie)? => {
@@ -396,7 +405,7 @@ pub fn find_drift(ctx: &Context, record: &impl HostResource) -> Result<Vec<Strin
         }
         Err(error) => Ok(vec![error.to_string()]),
         Ok(steps) => {
-            let not_so = steps_to_commands(&steps, "").into_iter();
+            let not_so = steps_to_shell_commands(&steps, "").into_iter();
             Ok(not_so
                 .map(|command| format!("not applied: {command}"))
                 .collect())
@@ -405,7 +414,7 @@ pub fn find_drift(ctx: &Context, record: &impl HostResource) -> Result<Vec<Strin
 }
 
 /// Recovers a record and creates its missing parts.
-pub fn repair_resource<T: HostResource>(ctx: &Context, seen: &T) -> Result<()> {
+pub fn repair_resource<T: RecordedPortRouteOrTunnel>(ctx: &Context, seen: &T) -> Result<()> {
     let _lock = seen.lock(ctx)?;
     let mut netlink = ctx.open_host_netlink()?;
     let now = || ctx.registry()?.get_record::<T>(&seen.key());
@@ -417,11 +426,11 @@ pub fn repair_resource<T: HostResource>(ctx: &Context, seen: &T) -> Result<()> {
     let recovered =
         match is_leaving || T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, &record)? {
             true => recover_after_crash(ctx, &mut netlink, &record)?,
-            false => ResourceRecovery::Outdated,
+            false => CrashRecoveryOutcome::Outdated,
         };
     match (now()?, recovered) {
         (Some(record), _) => record.repair(ctx, &mut netlink),
-        (None, ResourceRecovery::RolledBack) => Err(Error::failed(
+        (None, CrashRecoveryOutcome::RolledBack) => Err(Error::failed(
             "the command that made it did not finish, so it was rolled back",
         )),
         (None, _) => Ok(()),

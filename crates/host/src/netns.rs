@@ -8,8 +8,8 @@ use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NETNS_DIR, Target, join_with_commas};
+use netpipe_sys::named_netns;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::netns_file;
 
 /// A name in /run/netns.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub fn delete(ctx: &Context, name: &str) -> Result<()> {
 fn lock_and_delete(ctx: &Context, name: &str) -> Result<()> {
     let target = Target::Netns(name.to_owned());
     let _lock = ctx.lock_target(&target)?;
-    if !netns_file::exists(name) {
+    if !named_netns::exists(name) {
         return Err(
             Error::not_found(format!("there is none at `{NETNS_DIR}/{name}`"))
                 .with_hint("`netpipe netns list` shows the existing ones"),
@@ -57,7 +57,7 @@ fn lock_and_delete(ctx: &Context, name: &str) -> Result<()> {
 /// All names, whichever program created them.
 pub fn list(ctx: &Context) -> Result<Vec<NamedNetns>> {
     let mut records = ctx.registry()?.attachments()?.records;
-    let named = netns_file::list_names()?.into_iter().map(|name| {
+    let named = named_netns::list_names()?.into_iter().map(|name| {
         let target = Target::Netns(name.clone());
         let (attachments, others) = std::mem::take(&mut records)
             .into_iter()

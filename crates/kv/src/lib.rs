@@ -6,7 +6,7 @@ pub mod member;
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
-pub use client::{ServiceList, TenantServices};
+pub use client::{TenantServiceListOutput, TenantServiceLister};
 
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
@@ -89,7 +89,7 @@ impl ServiceArgs {
         self,
         global: &GlobalOptions,
         out: &Output,
-        tenants: &dyn TenantServices,
+        tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         client::KvClientCommand::Service(self.command).run(&self.connect, global, out, tenants)
     }
@@ -120,7 +120,7 @@ impl LazyKvArgs {
         self,
         global: &GlobalOptions,
         out: &Output,
-        tenants: &dyn TenantServices,
+        tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         match self.0.command {
             KvSubcommand::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
@@ -136,7 +136,7 @@ impl LazyKvArgs {
         self,
         global: &GlobalOptions,
         out: &Output,
-        tenants: &dyn TenantServices,
+        tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         match self.0.command {
             KvSubcommand::Own(command) => command.run(&self.0.connect, global, out),

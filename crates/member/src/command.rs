@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::machine::{AlarmRequest, MemberAlarm};
+use super::state_machine::{AlarmRequest, MemberAlarm};
 use super::{AuthCommand, EtcdError, UserIdentity};
 use netpipe_store::{LeaseGrant, LeaseId, Revision, Txn, TxnResponse};
 

@@ -7,7 +7,7 @@ use super::MemberId;
 use netpipe_base::since_epoch;
 
 /// The id of a member that begins a cluster.
-pub(super) fn derive_member_id<'a>(
+pub(super) fn derive_initial_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
 ) -> MemberId {
@@ -16,7 +16,7 @@ pub(super) fn derive_member_id<'a>(
 
 /// A fresh id of a member that is added: another one each nanosecond, where etcd has another
 /// each second, for no id may be used twice.
-pub(super) fn generate_member_id<'a>(
+pub(super) fn generate_added_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
 ) -> MemberId {
@@ -49,27 +49,27 @@ fn sha1_prefix_u64(bytes: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{derive_cluster_id, derive_member_id, generate_member_id};
+    use super::{derive_cluster_id, derive_initial_member_id, generate_added_member_id};
 
     #[test]
     fn ids_are_those_of_etcd() {
         // The ids of an etcd that was started without flags.
-        let id = derive_member_id(["http://localhost:2380"], "etcd-cluster");
+        let id = derive_initial_member_id(["http://localhost:2380"], "etcd-cluster");
         assert_eq!(id, 0x8e9e_05c5_2164_694d);
         assert_eq!(derive_cluster_id([id]), 0xcdf8_1819_4e3a_8c32);
     }
 
     #[test]
     fn the_order_of_urls_and_members_is_no_matter() {
-        let of = |urls: [&'static str; 2]| derive_member_id(urls, "t");
+        let of = |urls: [&'static str; 2]| derive_initial_member_id(urls, "t");
         assert_eq!(
             of(["http://a:1", "http://b:2"]),
             of(["http://b:2", "http://a:1"])
         );
         assert_eq!(derive_cluster_id([1, 2]), derive_cluster_id([2, 1]));
         assert_ne!(
-            generate_member_id(["http://a:1"], "t"),
-            generate_member_id(["http://a:1"], "t")
+            generate_added_member_id(["http://a:1"], "t"),
+            generate_added_member_id(["http://a:1"], "t")
         );
     }
 }

@@ -18,13 +18,13 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::config::{MemberConfig, MemberUrl};
+use super::connection_threads::ConnectionThreads;
 use super::node::NodeStopReason;
 use super::service::{CLUSTER_VERSION, EtcdServices};
-use super::threads::ConnectionThreads;
 use super::tls::{self, ConnectionListener, PeerConnector, ReloadingTls, TlsListenerKind};
-use super::{RaftNode, descriptors, host, notify};
+use super::{RaftNode, fallback_endpoints, fd_limit, sd_notify};
 use netpipe_base::{Error, Result, ResultExt as _, since_epoch};
-use netpipe_store::own_member::{standalone_socket_path, takeover_socket_path};
+use netpipe_store::local_member::{host_store_socket_path, separate_store_socket_path};
 
 /// How many connections there may be to the port for health and metrics.
 pub(super) const MAX_METRICS_CONNECTIONS: usize = 32;
@@ -45,13 +45,13 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     let mut told = install_shutdown_signals()?;
     let starting = async {
         let node = RaftNode::start(&config, PeerConnector::new(peer_tls), peers).await?;
-        let of_host = start_host_socket(&node)?;
+        let of_host = bind_local_socket_and_track_peers(&node)?;
         let mut ready = pin!(node.publish_and_wait_ready());
         let soon = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await;
         // etcd's units wait for the majority.
         let is_announced = soon.is_err() && !config.as_etcd;
         if is_announced {
-            notify::send_ready();
+            sd_notify::send_ready();
         }
         let ready = match soon {
             Ok(ready) => ready,
@@ -64,20 +64,20 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
         () = &mut told => return Ok(()),
     };
     if let Err(ending) = ready {
-        return report_stop_reason(&config, &ending);
+        return print_removal_or_fail(&config, &ending);
     }
     let threads = ConnectionThreads::start()?;
     let mut serving = spawn_client_servers(&node, clients, monitors, of_host, &threads);
     print_ready_message(&config, &node);
     if !is_announced {
-        notify::send_ready();
+        sd_notify::send_ready();
     }
     let ended = tokio::select! {
         Some(ended) = serving.join_next() => ShutdownCause::Listener(ended),
         ending = node.wait_until_stopped() => ShutdownCause::Within(ending),
         () = told => ShutdownCause::Told,
     };
-    notify::send_stopping();
+    sd_notify::send_stopping();
     node.stop().await;
     match ended {
         ShutdownCause::Told => Ok(()),
@@ -85,7 +85,7 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
         ShutdownCause::Listener(Err(cause)) => {
             Err(Error::failed("cannot serve clients").with_cause(cause))
         }
-        ShutdownCause::Within(ending) => report_stop_reason(&config, &ending),
+        ShutdownCause::Within(ending) => print_removal_or_fail(&config, &ending),
     }
 }
 
@@ -113,25 +113,28 @@ fn spawn_client_servers(
 
 /// The socket for the netpipe of this host. A member with its data elsewhere has one only if the
 /// state directory is there, and no other such member was first.
-fn start_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
+fn bind_local_socket_and_track_peers(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let (path, listener) = match (&node.config().local, &node.config().state_dir) {
         (Some(state_dir), _) => (
-            takeover_socket_path(state_dir),
-            bind_unix_socket(&takeover_socket_path(state_dir))?,
+            host_store_socket_path(state_dir),
+            bind_unix_socket(&host_store_socket_path(state_dir))?,
         ),
-        (None, Some(state_dir)) => match bind_unix_socket(&standalone_socket_path(state_dir)) {
-            Ok(listener) => (standalone_socket_path(state_dir), listener),
+        (None, Some(state_dir)) => match bind_unix_socket(&separate_store_socket_path(state_dir)) {
+            Ok(listener) => (separate_store_socket_path(state_dir), listener),
             Err(_) => return Ok(None),
         },
         (None, None) => return Ok(None),
     };
-    tokio::spawn(host::keep_endpoints_file_updated(node.clone(), path));
+    tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(
+        node.clone(),
+        path,
+    ));
     Ok(Some(listener))
 }
 
 /// The result of a member that ends by itself: a removed one has succeeded, so that it is not
 /// started again.
-fn report_stop_reason(config: &MemberConfig, ending: &NodeStopReason) -> Result<()> {
+fn print_removal_or_fail(config: &MemberConfig, ending: &NodeStopReason) -> Result<()> {
     match ending {
         NodeStopReason::Removed => {
             print_status_line(config, &ending.to_string());
@@ -200,7 +203,7 @@ async fn bind_all_listeners(
         limited.or_fail_with(|| "cannot apply --max-segment-size".into())?;
     }
     Ok([
-        apply_connection_limit(clients, descriptors::raise_fd_limit_for_clients()?),
+        apply_connection_limit(clients, fd_limit::raise_fd_limit_for_clients()?),
         apply_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
         peers,
     ])
@@ -232,7 +235,7 @@ pub(super) async fn bind_listeners(
             continue;
         }
         let failed = || format!("cannot listen on {url}");
-        let tcp = bind_url(url).await.or_fail_with(failed);
+        let tcp = bind_tcp_listener(url).await.or_fail_with(failed);
         let tcp =
             tcp.map_err(|error| error.with_hint(format!("set {flag} to another address or port")))?;
         let address = tcp.local_addr().or_fail_with(failed)?;
@@ -253,14 +256,14 @@ const LOCALHOST: &str = "localhost";
 
 /// Binds to a URL's address. Under systemd the host may get that only later, as from DHCP; by hand,
 /// an address that it lacks is more likely a mistake.
-async fn bind_url(url: &MemberUrl) -> std::io::Result<TcpListener> {
+async fn bind_tcp_listener(url: &MemberUrl) -> std::io::Result<TcpListener> {
     if url.host == LOCALHOST {
         return TcpListener::bind((Ipv4Addr::LOCALHOST, url.port)).await;
     }
     let bound = TcpListener::bind(url.authority()).await;
     match (bound, url.authority().parse::<SocketAddr>()) {
         (Err(error), Ok(address))
-            if error.kind() == ErrorKind::AddrNotAvailable && notify::has_notify_socket() =>
+            if error.kind() == ErrorKind::AddrNotAvailable && sd_notify::has_notify_socket() =>
         {
             tracing::warn!("cannot serve {url} until this host has that address");
             let socket = match address {

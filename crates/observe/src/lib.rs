@@ -2,18 +2,18 @@
 //! or know how a view is printed. It writes only its caches, and the questions and answers between hosts.
 
 pub mod access;
-mod connections;
+mod cache_file;
+mod conntrack_usage;
 pub mod doctor;
-pub mod elsewhere;
 pub mod fabric;
 pub mod finding;
 pub mod graph;
 pub mod health;
 pub mod host_list;
 pub mod list;
+mod managed_network;
 pub mod metrics;
-mod saved;
-mod served;
+pub mod remote_attachments;
 pub mod service;
 pub mod stats;
 pub mod summary;

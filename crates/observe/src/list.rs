@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use crate::elsewhere;
+use crate::remote_attachments;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::hints::spelling;
 use netpipe_context::targets::renamed;
@@ -91,11 +91,11 @@ pub fn remote_attachments(
     target: Option<&Target>,
     chosen: impl Fn(&AttachmentRecord) -> bool,
 ) -> Result<Vec<ListedAttachment>> {
-    let hosts = elsewhere::list_by_host(ctx, |record| {
+    let hosts = remote_attachments::list_by_host(ctx, |record| {
         let peer = record.peer.as_ref().map(|peer| &peer.target);
         chosen(record) && target.is_none_or(|it| *it == record.owner.target || Some(it) == peer)
     })?;
-    elsewhere::warn_of_missing_agents(ctx, &hosts);
+    remote_attachments::warn_of_missing_agents(ctx, &hosts);
     let listed = |record: AttachmentRecord| ListedAttachment {
         far: record
             .peer_view()

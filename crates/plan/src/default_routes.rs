@@ -68,7 +68,7 @@ pub fn find_overriding_engine_route<'a>(
     rivals.find(is_ahead).filter(|_| yields)
 }
 
-pub fn list_recorded(record: &AttachmentRecord) -> Vec<DefaultRoute> {
+pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRoute> {
     let gateways = record.gateways.iter().copied();
     let mut defaults: Vec<_> = gateways.map(DefaultRoute::Via).collect();
     // A router that is known serves its own family only; without any, the link itself does.
@@ -93,7 +93,7 @@ pub fn list_not_displaced(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> Vec<DefaultRoute> {
-    let all = list_recorded(record).into_iter();
+    let all = list_in_attachment_record(record).into_iter();
     all.filter(|default| is_not_displaced(record, others, *default))
         .collect()
 }

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use ipnetwork::IpNetwork;
 
 use crate::NetnsSide;
-use crate::command::{ip_address_add_flags, join_lines};
+use crate::shell_command::{ip_address_add_flags, join_lines};
 use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
 use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, Mac};
 
@@ -57,7 +57,7 @@ pub struct LeaseRequest {
 
 /// How a link follows routers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RaConfig {
+pub struct AcceptRaConfig {
     pub dev: IfName,
     pub autoconf: bool,
     pub default_route: bool,
@@ -81,9 +81,9 @@ pub enum DhcpStep {
     Ask(Box<LeaseRequest>),
     Forget(Box<LeaseRequest>),
     Release(Box<(DhcpClientIdentity, AddressLease)>),
-    Follow(RaConfig),
+    Follow(AcceptRaConfig),
     /// Has a link follow routers no more, and drops what it has of them.
-    Ignore(RaConfig),
+    Ignore(AcceptRaConfig),
     /// Gives a link an address for a time.
     SetAddress(AddressWithLifetimes),
 }
@@ -117,7 +117,7 @@ impl DhcpStep {
             }
             Self::Release(held) => format_release_command(held.1.kind, &held.0, enter),
             Self::Follow(following) => format_accept_ra_commands(following, enter),
-            Self::Ignore(RaConfig { dev, .. }) => {
+            Self::Ignore(AcceptRaConfig { dev, .. }) => {
                 format!("{enter} sysctl -w net.ipv6.conf.{dev}.accept_ra=0")
             }
             Self::SetAddress(address) => format_address_command(address, enter),
@@ -177,7 +177,7 @@ fn format_release_command(kind: LeaseKind, client: &DhcpClientIdentity, enter: &
     format!("{enter} dhclient {family} -r {dev}")
 }
 
-fn format_accept_ra_commands(following: &RaConfig, enter: &str) -> String {
+fn format_accept_ra_commands(following: &AcceptRaConfig, enter: &str) -> String {
     let dev = &following.dev;
     let set = |(key, value): &(&str, String)| {
         format!("{enter} sysctl -w net.ipv6.conf.{dev}.{key}={value}")
@@ -185,7 +185,7 @@ fn format_accept_ra_commands(following: &RaConfig, enter: &str) -> String {
     join_lines(following.sysctl_values().iter().map(set))
 }
 
-impl RaConfig {
+impl AcceptRaConfig {
     /// The settings of the link for that, in this order.
     pub fn sysctl_values(&self) -> Vec<(&'static str, String)> {
         let flag = |on: bool| u8::from(on).to_string();

@@ -7,9 +7,9 @@ use md5::{Digest, Md5};
 
 use crate::addressing::{self, DefaultRoute, DesiredIpConfig};
 use crate::dhcp_step::{
-    AddressWithLifetimes, DhcpClientIdentity, DhcpStep, LeaseRequest, RaConfig,
+    AcceptRaConfig, AddressWithLifetimes, DhcpClientIdentity, DhcpStep, LeaseRequest,
 };
-use crate::{NetnsSide, RouteWithIfName, Step, default_routes, leased_routes};
+use crate::{NetnsSide, RouteWithIfName, Step, default_routes, lease_dependent_routes};
 use netpipe_base::Result;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
@@ -77,7 +77,7 @@ pub fn request_steps(
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     if kinds.iter().any(|kind| !kind.is_v4()) {
-        steps.push(Step::Dhcp(DhcpStep::Follow(build_ra_config(
+        steps.push(Step::Dhcp(DhcpStep::Follow(build_accept_ra_config(
             record,
             accepts_offered_default_routes(record, inside).1,
         ))));
@@ -124,8 +124,8 @@ pub fn is_leased_address_on_link(
 }
 
 /// How the attachment's link follows routers.
-pub fn build_ra_config(record: &AttachmentRecord, default_route: bool) -> RaConfig {
-    RaConfig {
+pub fn build_accept_ra_config(record: &AttachmentRecord, default_route: bool) -> AcceptRaConfig {
+    AcceptRaConfig {
         dev: record.owner.ifname.clone(),
         autoconf: record.leasing.asks.contains(&LeaseKind::Slaac),
         default_route,
@@ -134,14 +134,14 @@ pub fn build_ra_config(record: &AttachmentRecord, default_route: bool) -> RaConf
 }
 
 /// The replacement of an attachment's leases of one kind.
-pub struct LeaseChange<'a> {
+pub struct OldAndNewLeases<'a> {
     pub record: &'a AttachmentRecord,
     pub old: &'a [AddressLease],
     pub new: &'a [AddressLease],
     pub inside: &'a NetnsSnapshot,
 }
 
-impl LeaseChange<'_> {
+impl OldAndNewLeases<'_> {
     /// The steps from the old leases to the new ones. The kernel itself handles addresses from routers.
     pub fn plan_steps(&self, at: u64) -> Result<Vec<Step>> {
         let dev = &self.record.owner.ifname;
@@ -226,7 +226,7 @@ impl LeaseChange<'_> {
         let (record, inside) = (self.record, self.inside);
         let mut wanted = route_steps(record, &routes_from_leases(self.new), &[], inside)?;
         let (own_routes, mut own_defaults) =
-            leased_routes::routes_for_new_leases(record, self.old, self.new, inside);
+            lease_dependent_routes::routes_for_new_leases(record, self.old, self.new, inside);
         own_defaults.extend(ipv4_default_routes_from_leases(self.new));
         wanted.extend(route_steps(record, &own_routes, &own_defaults, inside)?);
         Ok(wanted)
@@ -293,7 +293,7 @@ pub fn dry_run_user_route_steps(
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     for v4 in [true, false] {
-        let (routes, defaults) = leased_routes::list_for_family(record, v4);
+        let (routes, defaults) = lease_dependent_routes::list_for_family(record, v4);
         steps.extend(route_steps(record, &routes, &defaults, inside)?);
     }
     Ok(steps)
@@ -355,7 +355,7 @@ fn remove_lease_from_link_steps(
     {
         // The other lease still reaches the gateways of the user's routes.
         true => Default::default(),
-        false => leased_routes::list_for_family(record, v4),
+        false => lease_dependent_routes::list_for_family(record, v4),
     };
     let defaults = default.map(DefaultRoute::Via).into_iter();
     let defaults = defaults.chain(own_defaults);
@@ -400,7 +400,9 @@ pub fn roll_back_request_steps(record: &AttachmentRecord) -> Vec<Step> {
     let mut steps = release_steps(record, adding);
     let stays_v6 = |kind: &LeaseKind| !kind.is_v4() && !adding.contains(kind);
     if adding.iter().any(|kind| !kind.is_v4()) && !record.leasing.asks.iter().any(stays_v6) {
-        steps.push(Step::Dhcp(DhcpStep::Ignore(build_ra_config(record, false))));
+        steps.push(Step::Dhcp(DhcpStep::Ignore(build_accept_ra_config(
+            record, false,
+        ))));
     }
     steps
 }

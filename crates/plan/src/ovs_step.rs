@@ -2,7 +2,8 @@
 
 use netpipe_spec::{IfName, OvsdbRemote};
 use netpipe_sys::ovsdb::{
-    OWNER_MARK_EXTERNAL_ID, OvsBridgeConfig, OvsBridgeSetting, OvsPortConfig, vlan_column_values,
+    OWNER_MARK_EXTERNAL_ID, OvsBridgeConfig, OvsBridgeSetting, OvsPortConfig,
+    vsctl_vlan_column_values,
 };
 
 /// Where the database is unless something else is said: then commands need not say it.
@@ -182,7 +183,7 @@ fn format_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig) -> St
         mark,
         ..
     } = port;
-    let mut columns = vlan_column_values(vlan.as_ref());
+    let mut columns = vsctl_vlan_column_values(vlan.as_ref());
     columns.extend(port.protected.then(|| ("protected", "true".into())));
     let columns = columns
         .iter()

@@ -155,11 +155,11 @@ pub fn reject_userspace_ovs(record: &AttachmentRecord, bridge: &OvsBridge) -> Re
 pub(crate) fn secure_and_bring_up_steps(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
     let up =
         SecuredPort::from_record(record).map(|port| Step::new_link_up(NetnsSide::Host, &port.name));
-    write_table_step(record, None).into_iter().chain(up)
+    write_nft_table_step(record, None).into_iter().chain(up)
 }
 
 /// The step that writes the port's table, unless it stays as `before`.
-pub fn write_table_step(
+pub fn write_nft_table_step(
     record: &AttachmentRecord,
     before: Option<&AttachmentRecord>,
 ) -> Option<Step> {
@@ -171,7 +171,7 @@ pub fn write_table_step(
 }
 
 /// The step that follows the deletion of the port.
-pub fn delete_table_step(record: &AttachmentRecord) -> Option<Step> {
+pub fn delete_nft_table_step(record: &AttachmentRecord) -> Option<Step> {
     let port = SecuredPort::from_record(record)
         .or_else(|| SecuredPort::from_record(record.record_before_update()?));
     port.map(|port| Step::DelUnusedPortTable(port.name))

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
 
-use crate::command::{
+use crate::router::names::ROUTER_PORT_MAC;
+use crate::router::stale::StaleFlowsAndSetElements;
+use crate::router::{DesiredOverlayLink, NetnsConfigObject};
+use crate::shell_command::{
     format_iptables_deletes, ip_family_flag, join_lines, netns_path_from_nsenter,
 };
-use crate::router::names::ROUTER_PORT_MAC;
-use crate::router::stale::StaleFirewallState;
-use crate::router::{NetnsObject, OverlayTunnel};
-use crate::{ExitRoutingStep, NetnsSide, Step};
+use crate::{NetnsSide, Step, TenantExitRoutingStep};
 use netpipe_spec::{HexBytes32, IfName, Mac};
 use netpipe_sys::firewall::{
     ForwardAcceptRule, NftTable, NftTablePatch, SetElement, SetElementChanges,
@@ -20,7 +20,7 @@ use netpipe_sys::wireguard::KernelWireguardPeer;
 
 /// The namespace of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StepNetns {
+pub enum HostOrRouterNetns {
     Host,
     /// By its name in /run/netns.
     Router(String),
@@ -39,7 +39,7 @@ pub enum RouterStep {
         mtu: u32,
     },
     DelPort(IfName),
-    AddTunnel(OverlayTunnel),
+    AddTunnel(DesiredOverlayLink),
     /// Gives the WireGuard link the key in that file, and changes these peers.
     SetWireguard {
         key_file: PathBuf,
@@ -47,8 +47,8 @@ pub enum RouterStep {
         gone: Vec<HexBytes32>,
         new: Vec<KernelWireguardPeer>,
     },
-    Add(NetnsObject),
-    Del(NetnsObject),
+    Add(NetnsConfigObject),
+    Del(NetnsConfigObject),
     /// As [`crate::OvsStep::WholeChecksums`].
     WholeChecksums(IfName),
     /// Replaces a table in one batch. Connections from `translated` that began without it are forgotten.
@@ -67,14 +67,14 @@ pub enum RouterStep {
         is_quiet: bool,
     },
     /// Changes chains and elements of a table in one batch.
-    PatchTable(NftTablePatch, StaleFirewallState),
+    PatchTable(NftTablePatch, StaleFlowsAndSetElements),
     /// Lets NAT's packets pass the policy of iptables' FORWARD.
     AddRules(Vec<ForwardAcceptRule>),
     DelRules(Vec<ForwardAcceptRule>),
-    Exit(ExitRoutingStep),
+    Exit(TenantExitRoutingStep),
 }
 
-impl StepNetns {
+impl HostOrRouterNetns {
     pub fn wrap_step(&self, step: RouterStep) -> Step {
         Step::Router(self.clone(), Box::new(step))
     }
@@ -86,15 +86,15 @@ impl RouterStep {
     pub fn inverse(&self) -> Option<Self> {
         match self {
             Self::AddPort { port, .. } => Some(Self::DelPort(port.clone())),
-            Self::Add(item @ NetnsObject::Route(_)) => Some(Self::Del(item.clone())),
+            Self::Add(item @ NetnsConfigObject::Route(_)) => Some(Self::Del(item.clone())),
             _ => None,
         }
     }
 
-    pub fn to_shell_command(&self, within: &StepNetns, enter: &str) -> String {
+    pub fn to_shell_command(&self, within: &HostOrRouterNetns, enter: &str) -> String {
         let text = self.format_command_without_netns(enter);
         match within {
-            StepNetns::Router(name) if !text.starts_with('#') => {
+            HostOrRouterNetns::Router(name) if !text.starts_with('#') => {
                 format!("ip netns exec {name} {text}")
             }
             _ => text,
@@ -122,7 +122,7 @@ impl RouterStep {
                 )
             }
             Self::DelPort(port) => format!("ip link del {port}"),
-            Self::AddTunnel(OverlayTunnel { name, encap, .. }) => match encap {
+            Self::AddTunnel(DesiredOverlayLink { name, encap, .. }) => match encap {
                 Some(encap) => format!(
                     "# make the {} tunnel {name}, {}",
                     encap.kind,
@@ -157,36 +157,40 @@ impl RouterStep {
     }
 }
 
-fn format_object_command(item: &NetnsObject, adds: bool) -> String {
+fn format_object_command(item: &NetnsConfigObject, adds: bool) -> String {
     let verb = if adds { "replace" } else { "del" };
     match item {
-        NetnsObject::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
-        NetnsObject::Bridge(link) if adds => {
+        NetnsConfigObject::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
+        NetnsConfigObject::Bridge(link) if adds => {
             format!("ip link add {link} address {ROUTER_PORT_MAC} type bridge")
         }
-        NetnsObject::Bridge(link) => format!("ip link del {link}"),
-        NetnsObject::Master(link, bridge) if adds => format!("ip link set {link} master {bridge}"),
-        NetnsObject::Master(link, _) => format!("ip link set {link} nomaster"),
-        NetnsObject::Fdb(link, mac, to) => {
-            let verb = if adds && *mac == NetnsObject::FLOOD_MAC {
+        NetnsConfigObject::Bridge(link) => format!("ip link del {link}"),
+        NetnsConfigObject::Master(link, bridge) if adds => {
+            format!("ip link set {link} master {bridge}")
+        }
+        NetnsConfigObject::Master(link, _) => format!("ip link set {link} nomaster"),
+        NetnsConfigObject::Fdb(link, mac, to) => {
+            let verb = if adds && *mac == NetnsConfigObject::FLOOD_MAC {
                 "append"
             } else {
                 verb
             };
             format!("bridge fdb {verb} {mac} dev {link} dst {to} self permanent")
         }
-        NetnsObject::Neighbour(link, ip, mac) => {
+        NetnsConfigObject::Neighbour(link, ip, mac) => {
             format!("ip neigh {verb} {ip} lladdr {mac} dev {link} nud permanent")
         }
-        NetnsObject::Mtu(link, mtu) => format!("ip link set {link} mtu {mtu}"),
-        NetnsObject::NoSnooping(link) => format!("ip link set {link} type bridge mcast_snooping 0"),
-        NetnsObject::Up(link) => format!("ip link set {link} up"),
-        NetnsObject::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
-        NetnsObject::Route(route) => format!(
+        NetnsConfigObject::Mtu(link, mtu) => format!("ip link set {link} mtu {mtu}"),
+        NetnsConfigObject::NoSnooping(link) => {
+            format!("ip link set {link} type bridge mcast_snooping 0")
+        }
+        NetnsConfigObject::Up(link) => format!("ip link set {link} up"),
+        NetnsConfigObject::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
+        NetnsConfigObject::Route(route) => format!(
             "ip {}route {verb} {route} proto static",
             ip_family_flag(route.to)
         ),
-        NetnsObject::MarkedRoute(mark, route) => {
+        NetnsConfigObject::MarkedRoute(mark, route) => {
             let (ip, change) = (ip_family_flag(route.to), if adds { "add" } else { "del" });
             format!(
                 "ip {ip}route {verb} {route} table {mark} proto static # and: ip {ip}rule {change} fwmark {mark} table {mark}"

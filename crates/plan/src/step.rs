@@ -6,16 +6,16 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::dhcp_step::DhcpStep;
+use crate::host_ip_config_step::HostIpConfigStep;
 use crate::ipoib_step::IpoibStep;
-use crate::lan_step::HostNetworkStep;
 use crate::new_link::NewTargetLink;
-use crate::nic_step::NicSubinterfaceStep;
+use crate::nic_subinterface_step::NicSubinterfaceStep;
 use crate::ovs_step::OvsStep;
-use crate::phys_step::PhysicalNicStep;
-use crate::policy_step::PolicyRoutingStep;
+use crate::physical_nic_step::PhysicalNicStep;
+use crate::policy_routing_step::PolicyRoutingStep;
 use crate::port_security::SecuredPort;
-use crate::router_step::{RouterStep, StepNetns};
-use crate::shape::ShapingStep;
+use crate::router_step::{HostOrRouterNetns, RouterStep};
+use crate::shaping::ShapingStep;
 use crate::tunnel_step::TunnelStep;
 use crate::veth_step::VethStep;
 use crate::vlan_step::VlanStep;
@@ -26,7 +26,7 @@ use netpipe_sys::route::RouteWithIfName;
 
 /// A veth pair whose far end is in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HostVethPair {
+pub struct HostToTargetVeth {
     pub host_ifname: IfName,
     /// The host end's MAC: with the alias not set yet, it proves whose link this is.
     pub host_mac: Mac,
@@ -62,7 +62,7 @@ pub enum Step {
         mark: String,
     },
     /// Makes a veth pair between host and target, the host's end in its bridge.
-    AddVeth(HostVethPair),
+    AddVeth(HostToTargetVeth),
     AddLink(NewTargetLink),
     /// Deletes a link if it is the one that was made: names alone are no proof, for
     /// another attachment or another program may have the name by now.
@@ -140,7 +140,7 @@ pub enum Step {
         dev: IfName,
         ip: IpNetwork,
     },
-    /// Adds a [temporary copy](crate::stand_in) of an address in the target, and waits until it is usable.
+    /// Adds a [temporary copy](crate::placeholder_address) of an address in the target, and waits until it is usable.
     AddStandIn {
         dev: IfName,
         ip: IpAddr,
@@ -185,8 +185,8 @@ pub enum Step {
         mac: Mac,
         addresses: Vec<IpAddr>,
     },
-    Router(StepNetns, Box<RouterStep>),
-    Lan(HostNetworkStep),
+    Router(HostOrRouterNetns, Box<RouterStep>),
+    Lan(HostIpConfigStep),
     Ovs(OvsStep),
     Tunnel(TunnelStep),
     Vlan(VlanStep),
@@ -358,13 +358,13 @@ impl Step {
 #[cfg(test)]
 mod tests {
     use super::{NetnsSide, NicSubinterfaceStep, Step, VlanStep};
-    use crate::nic_step::{HostRouteToContainer, NicLinkMode};
+    use crate::nic_subinterface_step::{HostRouteToContainer, MacvlanOrIpvlanMode};
     use netpipe_spec::{IfName, PortVlans, Sysctl};
 
     #[test]
     fn what_is_undone_twice_is_done() {
         let name: IfName = "eth1".parse().unwrap();
-        let manner = |mode: &str| NicLinkMode {
+        let manner = |mode: &str| MacvlanOrIpvlanMode {
             mode: mode.parse().unwrap(),
             sources: Vec::new(),
         };

@@ -3,11 +3,11 @@
 use ipnetwork::IpNetwork;
 
 use crate::ipoib_step::IpoibStep;
-use crate::kind::{self, ovs};
-use crate::nic_step::{HostRouteToContainer, NicSubinterfaceStep};
-use crate::{NetnsSide, Step, default_routes, lease, policy_step, port_security};
+use crate::link_kind::{self, ovs};
+use crate::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
+use crate::{NetnsSide, Step, default_routes, lease, policy_routing_step, port_security};
 use netpipe_base::Result;
-use netpipe_registry::on_nic::HostShim;
+use netpipe_registry::nic_link::HostShim;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge_owner_mark};
 use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{LinkKind, Mac, sysctl_values_equal};
@@ -31,14 +31,14 @@ pub fn delete_link_step(record: &AttachmentRecord) -> Step {
 /// comes home.
 pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
     Ok(match record.kind {
-        LinkKind::Phys => kind::phys::return_to_host_steps(record)?,
-        LinkKind::Ipoib => vec![Step::Ipoib(IpoibStep::Del(kind::record_to_ipoib_child(
-            record,
-        )))],
+        LinkKind::Phys => link_kind::physical_nic::return_to_host_steps(record)?,
+        LinkKind::Ipoib => vec![Step::Ipoib(IpoibStep::Del(
+            link_kind::record_to_ipoib_child(record),
+        ))],
         _ => {
             let mut steps: Vec<_> = ovs::delete_port_step(record).into_iter().collect();
             steps.push(delete_link_step(record));
-            steps.extend(port_security::delete_table_step(record));
+            steps.extend(port_security::delete_nft_table_step(record));
             steps
         }
     })
@@ -53,7 +53,7 @@ pub fn restore_displaced_config_steps(
     shared: &[String],
     inside: &NetnsSnapshot,
 ) -> Vec<Step> {
-    let mut steps = policy_step::delete_rule_steps(record, &record.addresses);
+    let mut steps = policy_routing_step::delete_rule_steps(record, &record.addresses);
     for saved in &record.saved.routes {
         let occupied = inside.routes.iter().any(|route| {
             default_routes::conflicts_with_saved_route(route, &saved.route, record)
@@ -89,7 +89,7 @@ pub fn unused_bridge_cleanup_steps(
     if !rules.is_empty() {
         steps.push(Step::DelRules(rules));
     }
-    let mac = crate::kind::bridge::derive_bridge_mac(&record.owner.to_string(), &record.link);
+    let mac = crate::link_kind::bridge::derive_bridge_mac(&record.owner.to_string(), &record.link);
     steps.push(Step::DelUnusedBridge {
         name: record.link.clone(),
         mac: Some(mac),
@@ -150,7 +150,10 @@ pub fn is_unused_auto_vlan(
 pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
     let mut steps = lease::roll_back_request_steps(record);
-    steps.extend(policy_step::delete_rule_steps(record, &record.adding));
+    steps.extend(policy_routing_step::delete_rule_steps(
+        record,
+        &record.adding,
+    ));
     let adding = record.adding.iter();
     steps.extend(adding.map(|ip| Step::new_delete_address(NetnsSide::Target, dev, *ip)));
     steps

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::kind::bridge;
+use crate::link_kind::bridge;
 use crate::tunnel_step::{NewTunnelLink, TunnelStep};
 use crate::vlan_step::VlanStep;
-use crate::{HostNetworkStep, NetnsSide, Step};
+use crate::{HostIpConfigStep, NetnsSide, Step};
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay::TunnelKernelState;
@@ -183,7 +183,7 @@ fn join_bridge_steps(
     let pauses = !is_port && (has_vlans || port.is_isolated) && found.is_some_and(|it| it.link.up);
     let set_up = |up| {
         let name = record.name.clone();
-        pauses.then_some(Step::Lan(HostNetworkStep::SetAdmin { name, up }))
+        pauses.then_some(Step::Lan(HostIpConfigStep::SetAdmin { name, up }))
     };
     steps.extend(set_up(false));
     if !is_port {

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::command::ip_family_flag;
-use netpipe_spec::{Encap, IfName, Mac, TunnelKind};
+use crate::shell_command::ip_family_flag;
+use netpipe_spec::{EncapParams, IfName, Mac, TunnelKind};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewTunnelLink {
     pub name: IfName,
-    pub encap: Encap,
+    pub encap: EncapParams,
     pub dev: Option<IfName>,
     pub mac: Option<Mac>,
     pub mtu: u32,
@@ -21,7 +21,7 @@ pub struct NewTunnelLink {
 
 /// What tells one link of a mesh from the others, apart from its peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MeshLinkIdentity {
+pub struct MeshLinkNameAliasMac {
     pub name: IfName,
     pub alias: String,
     pub mac: Option<Mac>,
@@ -58,8 +58,8 @@ pub enum TunnelStep {
     },
     /// Makes a link the first of its mesh, or one of the others.
     Rename {
-        wanted: MeshLinkIdentity,
-        before: MeshLinkIdentity,
+        wanted: MeshLinkNameAliasMac,
+        before: MeshLinkNameAliasMac,
     },
     /// Gives a bridge of netpipe's another MTU: raised, it stays as low as the lowest of its
     /// other ports. Nothing if it is not the one before any more.
@@ -171,7 +171,7 @@ impl TunnelStep {
                 "ip link set {from} type {kind} local any\nip link set {name} type {kind} remote {remote}"
             ),
             Self::Rename { wanted, before } => {
-                let MeshLinkIdentity { name, alias, mac } = wanted;
+                let MeshLinkNameAliasMac { name, alias, mac } = wanted;
                 let mac = mac.map(|mac| format!(" address {mac}")).unwrap_or_default();
                 format!(
                     "ip link set {} name {name}{mac} alias '{alias}'",

@@ -8,14 +8,16 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use crate::placeholder_address::{self, PlaceholderAddressesAndRoutes};
 use crate::port_security::{self, SecuredPort};
-use crate::router::{NetnsObject, desired_port_objects};
-use crate::stand_in::{self, TemporaryAddressPlan};
-use crate::{NetnsSide, RouteWithIfName, RouterStep, Step, StepNetns, default_routes, teardown};
+use crate::router::{NetnsConfigObject, desired_port_objects};
+use crate::{
+    HostOrRouterNetns, NetnsSide, RouteWithIfName, RouterStep, Step, default_routes, teardown,
+};
 use netpipe_base::Result;
-use netpipe_registry::record::{AttachmentRecord, DisplacedConfig};
+use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
 use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::router::RouterGateway;
+use netpipe_resolve::router::RouterAttachPoint;
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::route::Route;
 
@@ -25,7 +27,7 @@ pub fn host_side_update_steps(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let mut steps = Vec::from_iter(port_security::write_table_step(after, before));
+    let mut steps = Vec::from_iter(port_security::write_nft_table_step(after, before));
     let Some(before) = before else {
         return Ok(steps);
     };
@@ -66,7 +68,7 @@ pub fn find_freed_addresses(before: &AttachmentRecord, after: &AttachmentRecord)
 
 /// The steps at a router's port, around the change of its access lists. So no address is reachable without its list.
 #[derive(Debug, Default)]
-pub struct RouterPortSteps {
+pub struct RouterPortUpdateSteps {
     pub before_lists: Vec<Step>,
     pub after_lists: Vec<Step>,
 }
@@ -75,18 +77,18 @@ pub fn router_port_update_steps(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     port: &IfName,
-    router: &RouterGateway,
-) -> RouterPortSteps {
-    let within = StepNetns::Router(router.netns.clone());
+    router: &RouterAttachPoint,
+) -> RouterPortUpdateSteps {
+    let within = HostOrRouterNetns::Router(router.netns.clone());
     let [old, new] = [before, after].map(|record| {
         let addresses = record.routed_addresses();
         let mut items =
             desired_port_objects(port, &addresses, &router.addresses, router.bridge.as_ref());
-        items.insert(NetnsObject::Mtu(port.clone(), record.mtu));
+        items.insert(NetnsConfigObject::Mtu(port.clone(), record.mtu));
         items
     });
 
-    let mut steps = RouterPortSteps::default();
+    let mut steps = RouterPortUpdateSteps::default();
     for item in &new - &old {
         steps
             .after_lists
@@ -94,8 +96,8 @@ pub fn router_port_update_steps(
     }
     for item in &old - &new {
         let list = match item {
-            NetnsObject::Route(_) => &mut steps.before_lists,
-            NetnsObject::Address(..) => &mut steps.after_lists,
+            NetnsConfigObject::Route(_) => &mut steps.before_lists,
+            NetnsConfigObject::Address(..) => &mut steps.after_lists,
             _ => continue,
         };
         list.push(within.wrap_step(RouterStep::Del(item)));
@@ -104,19 +106,19 @@ pub fn router_port_update_steps(
 }
 
 /// The default routes that netpipe sets for a record.
-pub fn list_default_routes(record: &AttachmentRecord) -> Vec<Route> {
+pub fn default_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
     if record.is_routed_by_docker() {
         return Vec::new();
     }
     let metrics = default_routes::metrics_for_attachment(record);
-    let defaults = default_routes::list_recorded(record).into_iter();
+    let defaults = default_routes::list_in_attachment_record(record).into_iter();
     defaults.flat_map(|it| it.to_route(metrics)).collect()
 }
 
-fn list_main_routes(record: &AttachmentRecord) -> Vec<Route> {
+fn main_table_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
     let in_main = record.routes.iter().filter(|spec| spec.table.is_none());
     let routes = in_main.copied().map(Route::from);
-    routes.chain(list_default_routes(record)).collect()
+    routes.chain(default_routes_from_record(record)).collect()
 }
 
 /// The link's routes that must go before its old addresses do, those with a gateway first.
@@ -130,7 +132,7 @@ pub fn find_stale_routes(
 ) -> Vec<RouteWithIfName> {
     let dev = &after.owner.ifname;
     let index = inside.link(dev).map(|link| link.index);
-    let [old, new] = [before, after].map(list_main_routes);
+    let [old, new] = [before, after].map(main_table_routes_from_record);
     let freed = find_freed_addresses(before, after);
     let [had, has] = [before, after].map(AttachmentRecord::static_and_leased_addresses);
     let loses_all = |is: &dyn Fn(&IpNetwork) -> bool| had.iter().any(is) && !has.iter().any(is);
@@ -157,12 +159,12 @@ pub fn find_stale_routes(
 
 /// The sysctl without which the kernel deletes all IPv4 addresses of a subnet with the first one (`__inet_del_ifa` in
 /// net/ipv4/devinet.c).
-pub fn promote_secondaries_key(dev: &str) -> String {
+pub fn promote_secondaries_sysctl_key(dev: &str) -> String {
     format!("net/ipv4/conf/{dev}/promote_secondaries")
 }
 
 #[derive(Debug)]
-pub struct AddressSteps {
+pub struct AddressUpdateSteps {
     /// These precede every change of the link's routes.
     pub add_stand_ins: Vec<Step>,
     pub changes: Vec<Step>,
@@ -176,7 +178,7 @@ pub fn address_update_steps(
     after: &AttachmentRecord,
     missing: &[IpNetwork],
     inside: &NetnsSnapshot,
-) -> AddressSteps {
+) -> AddressUpdateSteps {
     let dev = &after.owner.ifname;
     let delete = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
     let old = before.addresses.iter();
@@ -192,9 +194,10 @@ pub fn address_update_steps(
     let own_link = inside.link(dev).map(|link| link.index);
     let sourced = inside.routes.iter().filter(|route| {
         !route.multipath
-            && (Some(route.link) == own_link || !stand_in::can_hold_ipv6_on_loopback(dev, inside))
+            && (Some(route.link) == own_link
+                || !placeholder_address::can_hold_ipv6_on_loopback(dev, inside))
             && !route.is_proto_kernel()
-            && route.metric != stand_in::TEMPORARY_ROUTE_METRIC
+            && route.metric != placeholder_address::PLACEHOLDER_ROUTE_METRIC
             && resized.iter().any(|own| Some(own.ip()) == route.source)
     });
     let sourced = Vec::from_iter(sourced.filter_map(|route| {
@@ -204,12 +207,12 @@ pub fn address_update_steps(
         })
     }));
 
-    let mut stand_ins = TemporaryAddressPlan::default();
+    let mut stand_ins = PlaceholderAddressesAndRoutes::default();
     for it in &sourced {
         stand_ins.include_route(&it.dev, it.route.clone());
     }
     for address in &resized {
-        plan_temp_address_for_resize(&mut stand_ins, *address, before, after);
+        plan_prefix_change_placeholder(&mut stand_ins, *address, before, after);
     }
     for address in find_addresses_losing_primary(dev, &old, &demoted, inside) {
         // With a second prefix length, the address is its own stand-in.
@@ -235,7 +238,7 @@ pub fn address_update_steps(
     }
     steps.extend(sourced.into_iter().map(Step::AddRoute));
 
-    let key = promote_secondaries_key(dev.as_str());
+    let key = promote_secondaries_sysctl_key(dev.as_str());
     if old.iter().chain(&demoted).any(IpNetwork::is_ipv4)
         && inside.sysctls.get(&key).is_some_and(|it| it == "0")
     {
@@ -243,7 +246,7 @@ pub fn address_update_steps(
         steps.extend(promote.inverse());
         steps.insert(0, promote);
     }
-    AddressSteps {
+    AddressUpdateSteps {
         add_stand_ins,
         changes: steps,
         delete_stand_ins,
@@ -251,8 +254,8 @@ pub fn address_update_steps(
 }
 
 /// Covers the part of an IPv6 subnet that both records have, with the routes that lead it through a router.
-fn plan_temp_address_for_resize(
-    stand_ins: &mut TemporaryAddressPlan,
+fn plan_prefix_change_placeholder(
+    stand_ins: &mut PlaceholderAddressesAndRoutes,
     old: IpNetwork,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -265,7 +268,7 @@ fn plan_temp_address_for_resize(
     let (common, record) = narrower.map_or((old, before), |new| (*new, after));
 
     stand_ins.include_address(dev, common);
-    for route in list_main_routes(record) {
+    for route in main_table_routes_from_record(record) {
         let is_within =
             route.destination.prefix() > common.prefix() && common.contains(route.destination.ip());
         if is_within && route.gateway.is_none_or(|ip| common.contains(ip)) {
@@ -287,7 +290,7 @@ fn find_addresses_losing_primary(
         .flat_map(|link| inside.addresses_on_link(link.index));
     let present = Vec::from_iter(present.map(|it| it.ip).filter(IpNetwork::is_ipv4));
     let is_disturbed = |ip: &IpNetwork| {
-        let first = find_first_of_subnet(&present, *ip);
+        let first = find_first_address_in_subnet(&present, *ip);
         demoted.contains(ip) || first.is_some_and(|it| deleted.contains(it) || demoted.contains(it))
     };
 
@@ -295,7 +298,7 @@ fn find_addresses_losing_primary(
     staying.copied().filter(is_disturbed).collect()
 }
 
-fn find_first_of_subnet(addresses: &[IpNetwork], member: IpNetwork) -> Option<&IpNetwork> {
+fn find_first_address_in_subnet(addresses: &[IpNetwork], member: IpNetwork) -> Option<&IpNetwork> {
     addresses
         .iter()
         .find(|it| it.prefix() == member.prefix() && it.contains(member.ip()))
@@ -319,7 +322,7 @@ fn find_addresses_to_reorder(
     let order = Vec::from_iter(present.chain(missing.iter().copied()));
     let mut demoted = Vec::new();
     for (position, ip) in order.iter().enumerate().filter(|(_, ip)| new.contains(ip)) {
-        let first = find_first_of_subnet(&after.addresses, *ip);
+        let first = find_first_address_in_subnet(&after.addresses, *ip);
         if first.is_some_and(|first| order[position + 1..].contains(first)) {
             demoted.push(*ip);
         }
@@ -331,9 +334,9 @@ fn find_addresses_to_reorder(
 pub fn config_still_displaced(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-) -> DisplacedConfig {
+) -> SavedRoutesAndSysctls {
     let displaces = |record: &AttachmentRecord, other: &Route| {
-        list_default_routes(record).iter().any(|own| {
+        default_routes_from_record(record).iter().any(|own| {
             let wins = other.metric < own.metric && record.metric.is_none();
             own.destination == other.destination && (wins || own.metric == other.metric)
         })
@@ -463,7 +466,7 @@ mod tests {
         assert_eq!(config_still_displaced(&before, &before), before.saved);
         assert_eq!(
             config_still_displaced(&before, &build_record("10.0.0.5/24")),
-            DisplacedConfig::default()
+            SavedRoutesAndSysctls::default()
         );
     }
 }

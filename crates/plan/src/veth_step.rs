@@ -1,6 +1,6 @@
 //! Changes to a veth pair between two targets.
 
-use crate::command::netns_path_from_nsenter;
+use crate::shell_command::netns_path_from_nsenter;
 use crate::step::Step;
 use netpipe_spec::{IfName, Mac};
 

@@ -11,16 +11,16 @@ use crate::object::{
 use crate::port_security::SecuredPorts;
 use netpipe_attach::change::{recover, remove};
 use netpipe_attach::check::{self, DriftChecker};
-use netpipe_attach::dhcp::hold;
+use netpipe_attach::dhcp::renewer_process;
 use netpipe_attach::inspect::drift::{Drift, needs_new_link};
-use netpipe_attach::link::{ovs_side, phys, veth};
+use netpipe_attach::link::{ovs_side, physical_nic, veth};
 use netpipe_base::Result;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{self, host_bridge};
+use netpipe_host::bridge::{self, linux_bridge};
 use netpipe_plan::Step;
-use netpipe_registry::found::{AttachmentList, UnreadableAttachment};
+use netpipe_registry::attachment_list::{AttachmentList, UnreadableAttachment};
 use netpipe_registry::keys;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
@@ -147,7 +147,7 @@ impl ReconciledObject for AttachmentObject {
             let what = "removed its port from Open vSwitch, the target is not running";
             return Ok(Some(PruneOutcome::Other(what.into())));
         }
-        let is_back = place.is_none() && phys::restore_nic_after_stop(ctx, record)?;
+        let is_back = place.is_none() && physical_nic::restore_nic_after_stop(ctx, record)?;
         let nic = &record.link;
         let what = format!("`{nic}` is back on the host, the target is not running");
         Ok(is_back.then_some(PruneOutcome::Other(what)))
@@ -194,7 +194,10 @@ impl ReconciledObject for AttachmentObject {
             all.extend(crate::router::netns_file_watch_keys(ctx, tenant));
         }
         if !record.leasing.asks.is_empty() {
-            all.push(WatchKey::File(hold::lock_file_path(ctx, &record.owner)));
+            all.push(WatchKey::File(renewer_process::lock_file_path(
+                ctx,
+                &record.owner,
+            )));
         }
         all
     }
@@ -227,9 +230,10 @@ impl BridgeFirewallRules {
         let Some(bridge) = links::find(&mut netlink, &self.0)?.filter(Link::is_bridge) else {
             return Ok(Vec::new());
         };
-        let missing = firewall::missing_bridge_rules(&bridge.name, bridge.nf_call)?;
+        let missing = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
         // The detach of the last attachment removes the rules before the record.
-        match missing.is_empty() || host_bridge::has_attachments(&mut netlink, &bridge.name)? {
+        match missing.is_empty() || linux_bridge::has_attachment_ports(&mut netlink, &bridge.name)?
+        {
             true => Ok(missing),
             false => Ok(Vec::new()),
         }
@@ -255,7 +259,7 @@ impl ReconciledObject for BridgeFirewallRules {
         let _lock = ctx.lock_bridge(&self.0)?;
         let steps = [Step::AddRules(self.find_missing(ctx)?)];
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
-        netpipe_host::firewall::warn_of_blocking_rules(ctx, |survey| {
+        netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_bridge(self.0.as_str(), &[])
         });
         Ok(())

@@ -11,13 +11,13 @@ use netpipe_attach::fabric_port;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_tenants::mesh::port_claims;
-use netpipe_tenants::ports::every_host;
+use netpipe_tenants::ports::fabric_ports;
 
 struct FabricPortsObject;
 
 pub(super) fn list_objects(ctx: &Context) -> Result<ReconciledObjects> {
     Ok(box_objects(
-        every_host::has_fabric_ports(ctx)?.then_some(Ok(FabricPortsObject)),
+        fabric_ports::has_fabric_ports(ctx)?.then_some(Ok(FabricPortsObject)),
     ))
 }
 
@@ -36,7 +36,7 @@ impl ReconciledObject for FabricPortsObject {
         let mut diff = ObjectDiff::from_lines(Vec::from_iter(
             lost.map(|it| format!("the store does not have a port of {it}")),
         ));
-        for conflict in every_host::find_conflicts(checker.ctx)? {
+        for conflict in fabric_ports::find_conflicts(checker.ctx)? {
             diff.lines.push(conflict.to_string());
             diff.remedy.get_or_insert(DriftRemedy::FreePort);
         }
@@ -44,7 +44,7 @@ impl ReconciledObject for FabricPortsObject {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        fabric_port::republish_claims(ctx)
+        fabric_port::restore_lost_port_claims(ctx)
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
@@ -53,7 +53,7 @@ impl ReconciledObject for FabricPortsObject {
 }
 
 /// Removes the ports without a backend on any host.
-pub(super) fn remove_unused(ctx: &Context, pruned: &mut PruneReport) {
+pub(super) fn remove_ports_without_backends(ctx: &Context, pruned: &mut PruneReport) {
     match fabric_port::remove_unused_ports(ctx) {
         Ok(unused) => pruned
             .done

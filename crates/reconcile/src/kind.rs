@@ -1,14 +1,14 @@
 //! The kinds of recorded things, in their order.
 
-use crate::bridging::SnoopingAndConntrackCheck;
+use crate::bridge_defaults::SnoopingAndConntrackObject;
 use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_objects};
-use crate::{attachment, devices, host, orphans, ovs_orphans, records, router};
-use netpipe_attach::stray;
+use crate::{attachment, cdi_devices, host_network, orphans, ovs_orphans, record_problems, router};
+use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_exec::vlan_tracking;
+use netpipe_exec::vlan_notrack;
 use netpipe_registry::keys;
-use netpipe_registry::port::{DirectRouteRecord, PortRecord};
+use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_spec::TenantName;
 use netpipe_tenants::ConvergeComponent;
 
@@ -93,7 +93,7 @@ impl ObjectKind {
             Self::Bridge => keys::bridges_prefix(host),
             Self::Tunnel => keys::tunnels_prefix(host),
             Self::Attachment => keys::attachments_prefix(host),
-            Self::Port => keys::ports_prefix(host),
+            Self::Port => keys::host_nic_ports_prefix(host),
             Self::Route => keys::direct_routes_prefix(host),
             Self::SwitchTunnel
             | Self::Nat
@@ -112,23 +112,23 @@ impl ObjectKind {
         let prefix = self.store_key_prefix(&ctx.host).unwrap_or_default();
         Ok(match self {
             Self::Claim => box_objects(registry.list_compose_records()?),
-            Self::Devices => devices::list_objects(ctx),
-            Self::Bridge => host::list_bridge_objects(ctx)?,
-            Self::Tunnel => host::list_tunnel_objects(ctx)?,
-            Self::SwitchTunnel => host::list_unrecorded_ovs_tunnels(ctx)?,
+            Self::Devices => cdi_devices::list_objects(ctx),
+            Self::Bridge => host_network::list_bridge_objects(ctx)?,
+            Self::Tunnel => host_network::list_tunnel_objects(ctx)?,
+            Self::SwitchTunnel => host_network::list_unrecorded_ovs_tunnels(ctx)?,
             Self::Attachment => attachment::records_to_objects(registry.attachments()?),
             Self::Nat => router::list_nat_objects(ctx)?,
-            Self::Hub => router::list_hub_objects(ctx)?,
+            Self::Hub => router::list_fabric_hub_objects(ctx)?,
             Self::Router => router::list_router_objects(ctx)?,
-            Self::Records => records::list_objects(ctx)?,
+            Self::Records => record_problems::list_objects(ctx)?,
             Self::Rules => {
                 let mut all = attachment::list_firewall_objects(ctx)?;
                 all.extend(box_objects(
-                    SnoopingAndConntrackCheck::new_if_needed(ctx)?.map(Ok),
+                    SnoopingAndConntrackObject::new_if_needed(ctx)?.map(Ok),
                 ));
                 all
             }
-            Self::Port => box_objects(registry.list_records::<PortRecord>(&prefix)?),
+            Self::Port => box_objects(registry.list_records::<NicPortRecord>(&prefix)?),
             Self::Route => box_objects(registry.list_records::<DirectRouteRecord>(&prefix)?),
         })
     }
@@ -157,12 +157,12 @@ impl ObjectKind {
             // A bridge stays while it has ports, and its rules while it has attachments.
             Self::Bridge => {
                 orphans::remove_orphan_links(ctx, force, pruned)?;
-                ovs_orphans::remove_all(ctx, force, pruned)?;
+                ovs_orphans::remove_orphans_in_all_ovsdbs(ctx, force, pruned)?;
                 orphans::remove_orphan_firewall_rules(ctx, pruned)?;
                 crate::port_security::remove_unused_tables(ctx, pruned)?;
                 pruned
                     .errors
-                    .extend(vlan_tracking::update_table(&mut ctx.open_host_netlink()?).err());
+                    .extend(vlan_notrack::update_table(&mut ctx.open_host_netlink()?).err());
                 orphans::free_orphan_addresses(ctx, pruned)
             }
             _ => Ok(()),
@@ -200,7 +200,7 @@ impl ObjectId {
             ),
             None => match serde_json::from_slice::<(_, String)>(&self.key) {
                 Ok((cookie, _)) => box_objects(
-                    stray::find_in_host_and_netns(ctx, cookie)?
+                    stray_links::find_in_host_and_netns(ctx, cookie)?
                         .into_iter()
                         .map(Ok),
                 ),

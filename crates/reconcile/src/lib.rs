@@ -5,27 +5,27 @@
 //! agent differ only in the objects that they choose, and in when they act.
 
 mod attachment;
-mod bridging;
-mod claim;
-mod devices;
+mod bridge_defaults;
+mod cdi_devices;
+mod compose_claim;
+mod duplicate_addresses;
 mod fabric_ports;
-mod host;
+mod host_network;
 mod kind;
 mod object;
 mod orphans;
 mod ovs_orphans;
 mod pass;
 mod port_security;
-mod records;
+mod record_problems;
 mod router;
 mod services;
-mod twice;
 
 pub use attachment::AttachmentObject;
 pub use kind::{ObjectId, ObjectKind};
 pub use object::{
     DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, WatchKey,
-    list_object_names,
+    list_names_referring_to_object,
 };
 pub use pass::{
     ReconcileResult, ReconcileScope, check_or_repair, compare_object, gc, reconcile_object,

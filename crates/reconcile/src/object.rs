@@ -69,7 +69,7 @@ pub trait ReconciledObject {
 }
 
 /// The names by which an administrator may mean an object: its own, and those of its links and targets.
-pub fn list_object_names(ctx: &Context, object: &dyn ReconciledObject) -> Vec<String> {
+pub fn list_names_referring_to_object(ctx: &Context, object: &dyn ReconciledObject) -> Vec<String> {
     let topics = object.watch_keys(ctx).into_iter();
     let names = topics.filter_map(|topic| match topic {
         WatchKey::Link(name) => Some(name),

@@ -6,19 +6,19 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
 
 use crate::object::PruneReport;
-use netpipe_attach::stray;
+use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::locks::TargetLock;
-use netpipe_context::undo::first_error;
+use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_host::bridge::{host_bridge, owner};
+use netpipe_host::bridge::{bridge_record, linux_bridge};
 use netpipe_host::tunnel;
-use netpipe_plan::nic_step::NicSubinterfaceStep;
-use netpipe_plan::{MovedNic, NetnsSide, PhysicalNicStep, Step};
-use netpipe_registry::ends::{OLD_NAME_SEPARATOR, OriginalNicState, parse_original_nic_name};
+use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::{NetnsSide, NicMovedIntoTarget, PhysicalNicStep, Step};
 use netpipe_registry::host_address::HostAddress;
-use netpipe_registry::on_nic::{auto_vlan_owner_mark, host_shim_owner_mark};
+use netpipe_registry::link_ends::{OLD_NAME_SEPARATOR, OriginalNicState, parse_original_nic_name};
+use netpipe_registry::nic_link::{auto_vlan_owner_mark, host_shim_owner_mark};
 use netpipe_registry::record::{
     AttachmentId, AttachmentRecord, auto_bridge_owner_mark, format_owner_mark,
     mark_may_be_truncated,
@@ -28,7 +28,7 @@ use netpipe_spec::{IfName, LinkKind, StoreId, Target, escape_truncated};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{elsewhere, firewall};
+use netpipe_sys::{firewall, other_netns};
 
 /// The links that the current records claim.
 pub struct RecordedLinks {
@@ -109,7 +109,7 @@ pub fn remove_orphan_links(ctx: &Context, force: bool, pruned: &mut PruneReport)
             }
             (Some(owner), None) if parse_name_from_mark(owner).is_none() => {
                 let master = links.iter().find(|link| Some(link.index) == found.master);
-                let stays = stray::is_cross_netns_veth(found) && !force;
+                let stays = stray_links::is_cross_netns_veth(found) && !force;
                 link.delete_port(&mut netlink, owner, master, stays)
             }
             _ => continue,
@@ -194,7 +194,7 @@ impl<'a> OrphanCandidate<'a> {
         let Some(mac) = found.mac.filter(|_| !is_recorded) else {
             return Ok(false);
         };
-        let nic = MovedNic {
+        let nic = NicMovedIntoTarget {
             name,
             ifname: self.name.clone(),
             mark: self.mark.to_owned(),
@@ -215,7 +215,7 @@ impl<'a> OrphanCandidate<'a> {
             PhysicalNicStep::GoHome(nic.clone()),
             PhysicalNicStep::Unmark(nic),
         ] {
-            run_step(self.ctx, netlink, Step::Phys(Box::new(step)))?;
+            run_step_without_rollback(self.ctx, netlink, Step::Phys(Box::new(step)))?;
         }
         Ok(true)
     }
@@ -227,7 +227,7 @@ impl<'a> OrphanCandidate<'a> {
         let (name, mac, mark) = (self.name.clone(), None, self.mark.to_owned());
         let is_deleted =
             self.run_delete_step(netlink, &Step::DelUnusedBridge { name, mac, mark })?;
-        owner::delete_if_auto_bridge_gone(self.ctx, self.name).map(|()| is_deleted)
+        bridge_record::delete_if_auto_bridge_gone(self.ctx, self.name).map(|()| is_deleted)
     }
 
     fn delete_unused_vlan(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
@@ -239,7 +239,7 @@ impl<'a> OrphanCandidate<'a> {
         };
         let (name, mark) = (self.name.clone(), self.mark.to_owned());
         let step = Step::Nic(NicSubinterfaceStep::DelUnusedVlan { name, mark });
-        if !stray::find_all(self.ctx)?.is_empty() {
+        if !stray_links::find_all(self.ctx)?.is_empty() {
             return Ok(false);
         }
         self.run_delete_step(netlink, &step)
@@ -254,7 +254,7 @@ impl<'a> OrphanCandidate<'a> {
             // A record that cannot be read may need it.
             Ok(!found.broken.is_empty() || shims.any(|shim| shim.name == *name))
         };
-        if is_needed()? || !stray::find_all(ctx)?.is_empty() {
+        if is_needed()? || !stray_links::find_all(ctx)?.is_empty() {
             return Ok(false);
         }
         let parent = match links::find(netlink, name)?.and_then(|link| link.peer) {
@@ -319,11 +319,17 @@ fn is_any_parent_link_missing(ctx: &Context, netlink: &mut NetlinkSocket) -> Res
     Ok(missing || !found.broken.is_empty())
 }
 
-pub fn run_step(ctx: &Context, netlink: &mut NetlinkSocket, step: Step) -> Result<()> {
-    first_error(Executor::new(netlink, None, &ctx.interrupt).run_steps_best_effort(&[step]))
+pub fn run_step_without_rollback(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    step: Step,
+) -> Result<()> {
+    first_failed_step_error(
+        Executor::new(netlink, None, &ctx.interrupt).run_steps_best_effort(&[step]),
+    )
 }
 
-fn warn_orphan_kept(ctx: &Context, label: &str) {
+fn warn_orphan_kept_while_in_use(ctx: &Context, label: &str) {
     ctx.warn(format!(
         "{label} has no record, and stays because it is in use: `netpipe check --repair` records it"
     ));
@@ -336,8 +342,8 @@ fn is_link_used_by_containers(ctx: &Context, name: &str) -> Result<bool> {
         return Ok(false);
     };
     let mut beside = all.iter().filter(|link| link.master == own.master);
-    let has_neighbour = own.master.is_some() && beside.any(stray::is_cross_netns_veth);
-    Ok(has_neighbour || !elsewhere::find_upper_links(own.index)?.is_empty())
+    let has_neighbour = own.master.is_some() && beside.any(stray_links::is_cross_netns_veth);
+    Ok(has_neighbour || !other_netns::find_upper_links(own.index)?.is_empty())
 }
 
 /// Removes tunnels with netpipe's mark and without a record.
@@ -345,7 +351,7 @@ pub fn remove_orphan_tunnels(ctx: &Context, force: bool, pruned: &mut PruneRepor
     for name in tunnel::list_unrecorded(ctx)? {
         ctx.interrupt.fail_if_interrupted()?;
         if !force && is_link_used_by_containers(ctx, &name)? {
-            warn_orphan_kept(ctx, &format!("tunnel {}", escape_truncated(&name)));
+            warn_orphan_kept_while_in_use(ctx, &format!("tunnel {}", escape_truncated(&name)));
             continue;
         }
         let removed = name
@@ -359,7 +365,7 @@ pub fn remove_orphan_tunnels(ctx: &Context, force: bool, pruned: &mut PruneRepor
 /// Removes firewall rules of bridges that no attachment uses.
 pub fn remove_orphan_firewall_rules(ctx: &Context, pruned: &mut PruneReport) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
-    let rules = firewall::list_own_bridge_rules(None)?;
+    let rules = firewall::list_own_bridge_accept_rules(None)?;
     let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
     for bridge in bridges {
         ctx.interrupt.fail_if_interrupted()?;
@@ -384,9 +390,9 @@ fn remove_unused_bridge_rules(
     else {
         return Ok(0);
     };
-    let rules = firewall::list_own_bridge_rules(Some(bridge))?;
+    let rules = firewall::list_own_bridge_accept_rules(Some(bridge))?;
     let count = rules.len();
-    run_step(ctx, netlink, Step::DelRules(rules)).map(|()| count)
+    run_step_without_rollback(ctx, netlink, Step::DelRules(rules)).map(|()| count)
 }
 
 /// Whether an attachment needs the bridge's rules. Their mark names no store, so the bridge's ports show whether
@@ -397,7 +403,7 @@ fn bridge_has_attachments(
     name: &IfName,
 ) -> Result<bool> {
     Ok(ctx.registry()?.link_is_used_on_machine(name)?
-        || host_bridge::has_attachments(netlink, name.as_str())?)
+        || linux_bridge::has_attachment_ports(netlink, name.as_str())?)
 }
 
 /// Frees addresses of this host whose attachment has no record. Those of attachments whose
@@ -406,8 +412,8 @@ pub fn free_orphan_addresses(ctx: &Context, pruned: &mut PruneReport) -> Result<
     let registry = ctx.registry()?;
     let broken = registry.attachments()?.broken.into_iter();
     let mut kept: HashSet<AttachmentId> = broken.filter_map(|one| one.owner).collect();
-    for stray in stray::find_all(ctx)? {
-        warn_orphan_kept(ctx, &stray.display_name());
+    for stray in stray_links::find_all(ctx)? {
+        warn_orphan_kept_while_in_use(ctx, &stray.display_name());
         kept.extend(stray.owner);
     }
     for taken in registry.used_address_results(None)? {

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 
 use crate::object::PruneReport;
-use crate::orphans::{OrphanCandidate, RecordedLinks, run_step};
-use netpipe_attach::stray;
+use crate::orphans::{OrphanCandidate, RecordedLinks, run_step_without_rollback};
+use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::ovs_bridge::list_host_link_names;
-use netpipe_host::bridge::ovs_owner::OvsPortOwner;
+use netpipe_host::bridge::ovs_bridge::list_all_kernel_link_names;
+use netpipe_host::bridge::ovs_port_owner::OvsPortOwner;
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::record::{auto_bridge_owner_mark, format_owner_mark};
 use netpipe_spec::{IfName, OvsdbRemote, escape_truncated};
@@ -17,7 +17,11 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsPortRow, OvsdbClient};
 
 /// Goes through the switches of this host: the one that is found, and those of records.
-pub fn remove_all(ctx: &Context, force: bool, pruned: &mut PruneReport) -> Result<()> {
+pub fn remove_orphans_in_all_ovsdbs(
+    ctx: &Context,
+    force: bool,
+    pruned: &mut PruneReport,
+) -> Result<()> {
     let records = ctx.registry()?.attachments()?.records;
     let known = records.into_iter().filter_map(|record| record.ovs_db);
     let mut databases: BTreeSet<OvsdbRemote> = known.collect();
@@ -39,7 +43,7 @@ fn remove_orphans_in_ovsdb(
 ) -> Result<()> {
     let bridges = ovsdb::list_bridges(&mut OvsdbClient::connect(db, &ctx.interrupt)?)?;
     let mut netlink = ctx.open_host_netlink()?;
-    let links = list_host_link_names(&mut netlink)?;
+    let links = list_all_kernel_link_names(&mut netlink)?;
     let store = ctx.store_id()?;
     let known = RecordedLinks::read(ctx, store)?;
     let own = format_owner_mark(Some(store), &format!("{}/", ctx.host));
@@ -55,7 +59,7 @@ fn remove_orphans_in_ovsdb(
                 continue;
             };
             let link = netpipe_context::links::find(&mut netlink, &name)?;
-            if !force && link.as_ref().is_some_and(stray::is_cross_netns_veth) {
+            if !force && link.as_ref().is_some_and(stray_links::is_cross_netns_veth) {
                 continue;
             }
             let port = OrphanCandidate::new(ctx, &name, alias);
@@ -107,7 +111,7 @@ fn remove_port(
     }
     let (db, name, mark) = (db.clone(), port.name.clone(), port.mark.to_owned());
     let step = Step::Ovs(OvsStep::DelPort { db, name, mark });
-    run_step(port.ctx, netlink, step).map(|()| true)
+    run_step_without_rollback(port.ctx, netlink, step).map(|()| true)
 }
 
 /// Deletes an unused bridge that an attachment created. Returns whether it did.
@@ -126,7 +130,7 @@ fn remove_bridge(
         mark: mark.to_owned(),
         only_unused: true,
     };
-    run_step(ctx, netlink, Step::Ovs(step))?;
+    run_step_without_rollback(ctx, netlink, Step::Ovs(step))?;
     let facts = ovsdb::query_bridge_and_datapaths(
         &mut OvsdbClient::connect(db, &ctx.interrupt)?,
         name.as_str(),

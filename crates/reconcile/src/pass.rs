@@ -2,12 +2,12 @@
 
 use std::collections::HashSet;
 
-use crate::bridging::SnoopingAndConntrackCheck;
+use crate::bridge_defaults::SnoopingAndConntrackObject;
 use crate::kind::ObjectKind;
 use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, WatchKey,
 };
-use crate::{attachment, services, twice};
+use crate::{attachment, duplicate_addresses, services};
 use netpipe_attach::check::{self, DriftChecker};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -178,8 +178,11 @@ pub fn check_or_repair(
             .iter()
             .filter_map(|(_, one)| one.attachment_record())
             .collect();
-        let found =
-            twice::list_objects(ctx, &records, !matches!(scope, ReconcileScope::Target(_)))?;
+        let found = duplicate_addresses::list_objects(
+            ctx,
+            &records,
+            !matches!(scope, ReconcileScope::Target(_)),
+        )?;
         if matches!(scope, ReconcileScope::All) {
             checker.records = Some(records.into_iter().cloned().collect());
         }
@@ -214,7 +217,7 @@ pub fn check_or_repair(
 
     // It follows from what the other repairs have left. It has no record, so it is listed only if it differs.
     if !matches!(scope, ReconcileScope::Target(_)) {
-        let bridging = Box::new(SnoopingAndConntrackCheck { repairs: repair });
+        let bridging = Box::new(SnoopingAndConntrackObject { repairs: repair });
         let compared = reconcile_object(ctx, &mut checker, ObjectKind::Rules, bridging, repair)?;
         findings.extend(compared.diff.remedy.is_some().then_some(compared));
     }
@@ -243,7 +246,7 @@ pub fn gc(
             prune_objects_of_kind(ctx, kind, &progress, &mut pruned)?;
         }
         if kind == ObjectKind::Attachment {
-            services::remove_unused(ctx, &mut pruned)?;
+            services::remove_services_without_backends(ctx, &mut pruned)?;
         }
         kind.remove_orphans(ctx, force, &mut pruned)?;
     }

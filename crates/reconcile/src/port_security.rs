@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::object::{ObjectDiff, PruneReport, ReconciledObject};
-use crate::orphans::run_step;
+use crate::orphans::run_step_without_rollback;
 use netpipe_attach::check::DriftChecker;
 use netpipe_attach::inspect::drift::Drift;
-use netpipe_attach::link::security::find_unsecured_port;
+use netpipe_attach::link::port_security::find_port_with_outdated_rules;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, port_security};
@@ -22,7 +22,8 @@ fn find_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
     let link =
         link.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark())));
-    Ok(find_unsecured_port(record, link.as_ref())?.map(|port| Drift::Unsecured(port).to_string()))
+    Ok(find_port_with_outdated_rules(record, link.as_ref())?
+        .map(|port| Drift::Unsecured(port).to_string()))
 }
 
 impl ReconciledObject for SecuredPorts {
@@ -44,10 +45,10 @@ impl ReconciledObject for SecuredPorts {
         let restore = |seen: &AttachmentRecord| {
             let _lock = ctx.lock_target(&seen.owner.target)?;
             if let Some(record) = ctx.registry()?.attachment(&seen.owner)?
-                && let Some(step) = port_security::write_table_step(&record, None)
+                && let Some(step) = port_security::write_nft_table_step(&record, None)
                 && find_drift(ctx, &record)?.is_some()
             {
-                run_step(ctx, &mut ctx.open_host_netlink()?, step)?;
+                run_step_without_rollback(ctx, &mut ctx.open_host_netlink()?, step)?;
             }
             Ok(())
         };
@@ -65,7 +66,7 @@ pub(super) fn remove_unused_tables(ctx: &Context, pruned: &mut PruneReport) -> R
     {
         if links::find(&mut host, &port)?.is_none() {
             let what = format!("rules for {port}: removed, the port no longer exists");
-            let removed = run_step(ctx, &mut host, Step::DelUnusedPortTable(port));
+            let removed = run_step_without_rollback(ctx, &mut host, Step::DelUnusedPortTable(port));
             pruned.add_outcome(what, removed.map(|()| true));
         }
     }

@@ -37,7 +37,7 @@ pub(super) fn list_nat_objects(ctx: &Context) -> Result<ReconciledObjects> {
     Ok(all)
 }
 
-pub(super) fn list_hub_objects(ctx: &Context) -> Result<ReconciledObjects> {
+pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects> {
     Ok(box_objects(
         lookup::has_or_needs_hub(ctx)?.then_some(Ok(ConvergeComponent::Hub)),
     ))
@@ -109,7 +109,7 @@ impl ReconciledObject for ConvergeComponent {
                 all.extend(WatchKey::for_links(
                     served.exits.values().filter_map(TenantExit::link),
                 ));
-                if nat::engines::has_unknown_bridge(ctx).unwrap_or(true) {
+                if nat::engine_isolation::has_unknown_bridge(ctx).unwrap_or(true) {
                     all.push(WatchKey::BridgePorts);
                 }
                 // Its tunnels have no records.
@@ -183,7 +183,7 @@ pub(super) fn remove_unused_routers(
     pruned: &mut PruneReport,
 ) -> Result<()> {
     // A port on every host keeps its tenant's router.
-    fabric_ports::remove_unused(ctx, pruned);
+    fabric_ports::remove_ports_without_backends(ctx, pruned);
     let routers = lookup::list_tenants_with_router(ctx)?;
     if routers.is_empty() {
         return Ok(());

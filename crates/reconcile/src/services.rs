@@ -11,7 +11,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentId;
-use netpipe_registry::service::BackendService;
+use netpipe_registry::service::ServiceOfBackend;
 use netpipe_spec::{TenantName, join_with_commas};
 use netpipe_tenants::services;
 
@@ -19,10 +19,10 @@ use netpipe_tenants::services;
 struct MissingService {
     backend: AttachmentId,
     tenant: TenantName,
-    service: BackendService,
+    service: ServiceOfBackend,
 }
 
-pub(super) fn list_missing_from_store(ctx: &Context) -> Result<ReconciledObjects> {
+pub(super) fn list_backend_services_not_in_store(ctx: &Context) -> Result<ReconciledObjects> {
     let registry = ctx.registry()?;
     let mut backends = registry.find_attachments(&[AttachmentFilter::Services])?;
     backends.retain(|record| !record.is_unfinished());
@@ -57,7 +57,7 @@ impl ReconciledObject for MissingService {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let BackendService { name, addresses } = &self.service;
+        let ServiceOfBackend { name, addresses } = &self.service;
         let line = match checker.ctx.registry()?.service(&self.tenant, name)? {
             None => "the store does not have the service".to_owned(),
             // The repair of another backend has given it back.
@@ -72,7 +72,7 @@ impl ReconciledObject for MissingService {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        backend::republish_services(ctx, &self.backend).map(drop)
+        backend::restore_lost_service_records(ctx, &self.backend).map(drop)
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
@@ -81,7 +81,10 @@ impl ReconciledObject for MissingService {
 }
 
 /// Removes the services without backends on any host, and frees their addresses.
-pub(super) fn remove_unused(ctx: &Context, pruned: &mut PruneReport) -> Result<()> {
+pub(super) fn remove_services_without_backends(
+    ctx: &Context,
+    pruned: &mut PruneReport,
+) -> Result<()> {
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
@@ -89,7 +92,7 @@ pub(super) fn remove_unused(ctx: &Context, pruned: &mut PruneReport) -> Result<(
     if ctx.records.is_awaiting_hosts_after_restore()? {
         return Ok(());
     }
-    match services::admit::remove_unused_services(ctx, |_| true, &pruned.released) {
+    match services::allocate::remove_unused_services(ctx, |_| true, &pruned.released) {
         Ok(removed) => pruned
             .done
             .extend(removed.iter().map(|((tenant, name), record)| {

@@ -6,36 +6,37 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::ends::{OriginalNicState, PeerEnd, format_moved_nic_alias};
-use crate::inherited::NetworkInheritance;
+use crate::discovery_listing::DiscoveryListing;
+use crate::inherited_settings::InheritedAndOwnSettings;
 use crate::lease::AttachmentLeases;
 use crate::lifecycle::LifecyclePhase;
-use crate::listing::DiscoveryListing;
-use crate::on_nic::NicLinkRecord;
+use crate::link_ends::{OriginalNicState, PeerEnd, format_moved_nic_alias};
+use crate::nic_link::MacvlanOrIpvlanRecord;
 use crate::record::{
-    AttachmentId, EngineNetwork, NetnsSide, RECORD_VERSION, RecordState, format_owner_mark,
+    AttachmentId, EngineNetworkMembership, NetnsSide, RECORD_VERSION, RecordState,
+    format_owner_mark,
 };
 use crate::service::BackendRecord;
-use crate::stored;
+use crate::stored_format;
 use netpipe_base::{Error, Result};
-use netpipe_spec::access::recorded;
+use netpipe_spec::access::record_serde;
 use netpipe_spec::{
-    Alias, AttachRequest, BridgeFlag, ComposeIdentity, ComposeName, IfName, InboundList,
-    IpoibOptions, LinkConfig, LinkKind, LinkMode, Mac, MacSpec, Mtu, NetworkName, OutboundList,
-    OvsdbRemote, PortMapping, PortVlanMode, RouteSpec, StaticAddress, StoreId, Sysctl, Target,
-    TenantName, TopologyName, TrafficShape, VlanId,
+    AttachRequest, BridgeFlag, ComposeIdentity, ComposeName, DnsAlias, IfName, InboundList,
+    IpoibOptions, LinkConfig, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu, NetworkName,
+    OutboundList, OvsdbRemote, PortMapping, PortVlanMode, RouteSpec, StaticAddress, StoreId,
+    Sysctl, Target, TenantName, TopologyName, TrafficShape, VlanId,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
+use netpipe_sys::raw_ip_config::RawRoute;
 use netpipe_sys::route::RouteWithIfName;
-use netpipe_sys::verbatim::RawRoute;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DisplacedConfig {
+pub struct SavedRoutesAndSysctls {
     /// Default routes of other links in the target.
-    #[serde(default, with = "stored")]
+    #[serde(default, with = "stored_format")]
     pub routes: Vec<RouteWithIfName>,
     /// Settings of the whole namespace with their values before.
-    #[serde(default, deserialize_with = "stored::deserialize_raw_sysctls")]
+    #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
     pub sysctls: Vec<Sysctl>,
 }
 
@@ -45,10 +46,10 @@ pub struct DisplacedConfig {
 pub struct ContainerDns {
     /// The names that the engine gives it automatically: its short id and its hostname.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub names: Vec<Alias>,
+    pub names: Vec<DnsAlias>,
     /// The alias that is its Compose service, on a network of Docker's.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub service: Option<Alias>,
+    pub service: Option<DnsAlias>,
     /// The Compose project and service whose labels it has, also for a container of `docker compose run`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compose: Option<(ComposeName, ComposeName)>,
@@ -83,7 +84,7 @@ pub struct AttachmentRecord {
     pub sandbox: Option<Target>,
     /// The engine's network that owns this link. That engine asks for its removal.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub engine_network: Option<EngineNetwork>,
+    pub engine_network: Option<EngineNetworkMembership>,
     /// The socket of the container's engine. Only this engine can confirm that the container was removed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine: Option<String>,
@@ -112,7 +113,7 @@ pub struct AttachmentRecord {
     pub vlan: Option<PortVlanMode>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     #[serde(rename = "card")]
-    pub nic: Option<NicLinkRecord>,
+    pub nic: Option<MacvlanOrIpvlanRecord>,
     /// Whether the bridge is foreign and has VLAN filtering only for netpipe's attachments.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub filters: bool,
@@ -147,7 +148,7 @@ pub struct AttachmentRecord {
     pub network: Option<NetworkName>,
     /// What it has taken from that network, if the network is registered.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub inherited: Option<Box<NetworkInheritance>>,
+    pub inherited: Option<Box<InheritedAndOwnSettings>>,
     /// The tenant of that network.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tenant: Option<TenantName>,
@@ -160,11 +161,11 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub labelled_ports: Vec<PortMapping>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub aliases: Vec<Alias>,
+    pub aliases: Vec<DnsAlias>,
     /// Its own list of who may connect to it, which replaces its network's.
     #[serde(
         rename = "in",
-        with = "recorded",
+        with = "record_serde",
         skip_serializing_if = "Option::is_none",
         default
     )]
@@ -172,14 +173,14 @@ pub struct AttachmentRecord {
     /// The same for where it may connect outside its tenant.
     #[serde(
         rename = "out",
-        with = "recorded",
+        with = "record_serde",
         skip_serializing_if = "Option::is_none",
         default
     )]
     pub outbound: Option<OutboundList>,
     /// The container's Compose service, which is automatically a DNS name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub service: Option<Alias>,
+    pub service: Option<DnsAlias>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub compose: Option<Box<ComposeIdentity>>,
     /// The services that it is a backend of, and its health.
@@ -219,7 +220,7 @@ pub struct AttachmentRecord {
     pub shape: Option<TrafficShape>,
     #[serde(default)]
     pub firewall: bool,
-    #[serde(default, with = "stored")]
+    #[serde(default, with = "stored_format")]
     pub rules: Vec<BridgeAcceptRule>,
     #[serde(default)]
     pub announce: bool,
@@ -234,7 +235,7 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<AttachmentRecord>>,
     #[serde(default)]
-    pub saved: DisplacedConfig,
+    pub saved: SavedRoutesAndSysctls,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
     /// The request made at the container's start. The link is removed when a start no longer makes it.
@@ -349,7 +350,7 @@ impl AttachmentRecord {
             restoring: false,
             detaching: false,
             replaces: None,
-            saved: DisplacedConfig::default(),
+            saved: SavedRoutesAndSysctls::default(),
         }
     }
 
@@ -379,13 +380,13 @@ impl AttachmentRecord {
             no_port_security: self.port_security == Some(false),
             peer_ifname: peer.map(|peer| peer.ifname.clone()),
             peer_addresses: far.collect(),
-            peer_mac: peer.map(|peer| MacSpec(peer.mac)),
+            peer_mac: peer.map(|peer| LiteralOrHashedMac(peer.mac)),
             take_default_route: moved.any(RawRoute::is_default),
             pkey: self.ipoib.pkey,
             dhcp_client_id: dhcp.client_id.clone(),
             dhcp_hostname: dhcp.hostname.clone(),
             dhcp_timeout: dhcp.timeout,
-            mac: Some(MacSpec(self.mac)),
+            mac: Some(LiteralOrHashedMac(self.mac)),
             mtu: Some(Mtu(self.mtu)),
             gateways: self.gateways.clone(),
             default_route: self.default_route,

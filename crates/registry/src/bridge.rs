@@ -4,11 +4,11 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
+use crate::keyed_record::KeyedRecord;
 use crate::keys;
 use crate::record::RECORD_VERSION;
-use crate::sharing::SharedOwnership;
-use crate::single::KeyedRecord;
-use netpipe_spec::{Datapath, IfName, Mac, TopologyName, VlanEdits, VlanProtocol};
+use crate::sharing::NetworkObjectCoOwners;
+use netpipe_spec::{IfName, Mac, OvsDatapath, TopologyName, VlanEdits, VlanProtocol};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeRecord {
@@ -17,8 +17,8 @@ pub struct BridgeRecord {
     pub name: IfName,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "SharedOwnership::is_empty", default)]
-    pub sharing: SharedOwnership,
+    #[serde(skip_serializing_if = "NetworkObjectCoOwners::is_empty", default)]
+    pub sharing: NetworkObjectCoOwners,
     /// The properties with which a repair recreates it. Automatic and foreign bridges have none, and
     /// neither have the records in which earlier releases noted only a topology.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -47,7 +47,7 @@ pub struct RecordedBridgeConfig {
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub ovs: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub datapath: Option<Datapath>,
+    pub datapath: Option<OvsDatapath>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -90,7 +90,7 @@ impl BridgeRecord {
             host: host.to_owned(),
             name: name.clone(),
             topology: None,
-            sharing: SharedOwnership::default(),
+            sharing: NetworkObjectCoOwners::default(),
             made: None,
             port_vlans: Vec::new(),
         }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use ipnetwork::IpNetwork;
 
-use crate::change::{RecordCacheEvent, RecordChange, RecordVersions};
+use crate::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
 use crate::{Registry, keys};
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_spec::{NetworkName, OWNER_MARK_PREFIX};
@@ -87,7 +87,7 @@ impl RecordCache {
     ) -> Option<T> {
         let is_listed = self.has_initial_list();
         let index = lock_ignoring_poison(&self.addresses);
-        (is_listed && index.note_start == host_note_prefix(host)).then(|| read(&index))
+        (is_listed && index.note_start == host_reservation_note_prefix(host)).then(|| read(&index))
     }
 }
 
@@ -141,14 +141,14 @@ struct AddressSpaceIndex {
     noted: BTreeMap<IpAddr, String>,
 }
 
-pub(super) fn host_note_prefix(host: &str) -> String {
+pub(super) fn host_reservation_note_prefix(host: &str) -> String {
     format!("{OWNER_MARK_PREFIX}{host}/")
 }
 
 impl AddressIndex {
     fn new(host: &str) -> Self {
         Self {
-            note_start: host_note_prefix(host),
+            note_start: host_reservation_note_prefix(host),
             spaces: BTreeMap::new(),
         }
     }
@@ -167,7 +167,7 @@ impl AddressIndex {
     }
 
     fn apply_change(&mut self, change: &RecordChange<'_>) {
-        let RecordChange::Address(name, ip, RecordVersions { now, .. }) = change else {
+        let RecordChange::Address(name, ip, RecordBeforeAndAfter { now, .. }) = change else {
             return;
         };
         let space = self.spaces.entry(name.clone()).or_default();

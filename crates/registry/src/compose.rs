@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::as_read::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSync, RecordGuard};
+use crate::keyed_record::KeyedRecord;
 use crate::record::{AddressRecord, RecordState, encode};
 use crate::reservation::VersionedAddressRecord;
-use crate::single::KeyedRecord;
 use crate::{Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
-use netpipe_spec::{ComposeName, Encap, IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
+use netpipe_spec::{ComposeName, EncapParams, IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Op, Txn};
 
@@ -45,11 +45,11 @@ pub struct TunnelClaim {
     /// known.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     #[serde(rename = "wire")]
-    pub encap: Option<Encap>,
+    pub encap: Option<EncapParams>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ComposeRecord {
+pub struct ComposeServiceRecord {
     pub version: u32,
     pub host: String,
     pub project: ComposeName,
@@ -76,13 +76,13 @@ pub struct ComposeRecord {
     pub tunnel: Option<TunnelClaim>,
 }
 
-impl KeyedRecord for ComposeRecord {
+impl KeyedRecord for ComposeServiceRecord {
     fn key(&self) -> Vec<u8> {
         keys::compose_service_key(&self.host, &self.project, &self.service)
     }
 }
 
-impl ComposeRecord {
+impl ComposeServiceRecord {
     /// Whether the service is down, or not yet up.
     pub fn is_unfinished(&self) -> bool {
         self.leaving || self.state == RecordState::Pending
@@ -123,12 +123,12 @@ impl ComposeRecord {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AddressKey {
+pub struct NetworkAndIp {
     pub network: NetworkName,
     pub ip: IpAddr,
 }
 
-impl AddressKey {
+impl NetworkAndIp {
     pub fn new(network: &NetworkName, ip: IpAddr) -> Self {
         Self {
             network: network.clone(),
@@ -141,7 +141,7 @@ impl AddressKey {
     }
 }
 
-impl std::fmt::Display for AddressKey {
+impl std::fmt::Display for NetworkAndIp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} of {}", self.ip, self.network)
     }
@@ -149,8 +149,9 @@ impl std::fmt::Display for AddressKey {
 
 impl Registry<'_> {
     /// The services of projects on this host; each unreadable record is an error of its own.
-    pub fn list_compose_records(&self) -> Result<Vec<Result<ComposeRecord>>> {
-        let mut services = self.list_records::<ComposeRecord>(&keys::compose_prefix(self.host))?;
+    pub fn list_compose_records(&self) -> Result<Vec<Result<ComposeServiceRecord>>> {
+        let mut services =
+            self.list_records::<ComposeServiceRecord>(&keys::compose_prefix(self.host))?;
         services.retain(|record| {
             !record
                 .as_ref()
@@ -161,7 +162,7 @@ impl Registry<'_> {
 
     pub fn compose_reservations(
         &self,
-        record: &ComposeRecord,
+        record: &ComposeServiceRecord,
         network: &NetworkName,
     ) -> Result<Vec<(IpAddr, Option<String>)>> {
         let taken = self.used_addresses(Some(network))?;
@@ -177,7 +178,7 @@ impl Registry<'_> {
     /// its attachment, and freed with it.
     pub fn free_compose_reservation(
         &self,
-        record: &ComposeRecord,
+        record: &ComposeServiceRecord,
         network: &NetworkName,
         ip: IpAddr,
     ) -> Result<Option<AddressRecord>> {
@@ -200,10 +201,10 @@ impl Registry<'_> {
     /// If the record is not as the caller saw it, or the store fails.
     pub fn commit_compose_record(
         &self,
-        before: &ComposeRecord,
-        after: &ComposeRecord,
-        new: &[(AddressKey, String)],
-        free: &[AddressKey],
+        before: &ComposeServiceRecord,
+        after: &ComposeServiceRecord,
+        new: &[(NetworkAndIp, String)],
+        free: &[NetworkAndIp],
     ) -> Result<bool> {
         let read = RecordGuard::new(before.key(), before)?;
         let (mut compares, mut fresh) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
@@ -249,7 +250,7 @@ impl Registry<'_> {
 
     fn read_compose_reservation(
         &self,
-        record: &ComposeRecord,
+        record: &ComposeServiceRecord,
         key: &[u8],
     ) -> Result<Option<VersionedAddressRecord>> {
         let seen = self.read_versioned_address(key)?;

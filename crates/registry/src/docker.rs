@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{AttachmentRecord, EngineNetwork, NetworkRecord};
-use crate::single::KeyedRecord;
+use crate::keyed_record::KeyedRecord;
+use crate::record::{AttachmentRecord, EngineNetworkMembership, NetworkRecord};
 use crate::{Registry, keys};
 use netpipe_base::Result;
 use netpipe_spec::options::DriverOptions;
@@ -166,7 +166,7 @@ impl AttachmentRecord {
     /// Whether the attachment is an endpoint of a Docker network.
     pub fn is_docker_endpoint(&self) -> bool {
         let network = self.engine_network.as_ref();
-        network.is_some_and(EngineNetwork::is_docker)
+        network.is_some_and(EngineNetworkMembership::is_docker)
     }
 
     /// The first 12 digits of its container's id, by whichever way it was connected. Docker tells its drivers no

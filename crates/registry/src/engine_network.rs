@@ -9,7 +9,7 @@ use crate::record::AttachmentRecord;
 
 /// A network that a container engine manages, with the engine's id of a container in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineNetwork {
+pub struct EngineNetworkMembership {
     pub name: EngineNetworkName,
     pub container: String,
     /// Whether the engine keeps the network from the outside (`--internal`), and so from its names.
@@ -51,7 +51,7 @@ impl AttachmentRecord {
     }
 }
 
-impl EngineNetwork {
+impl EngineNetworkMembership {
     /// The prefix of the stored names of Docker's networks.
     pub(super) const DOCKER_NAME_PREFIX: &str = "Docker network";
 
@@ -80,8 +80,10 @@ impl fmt::Display for EngineNetworkName {
         match self {
             Self::Cni(name) => write!(f, "CNI network {name}"),
             Self::Podman(name) => write!(f, "Podman network {name}"),
-            Self::Docker(Some(name)) => write!(f, "{} {name}", EngineNetwork::DOCKER_NAME_PREFIX),
-            Self::Docker(None) => f.write_str(EngineNetwork::DOCKER_NAME_PREFIX),
+            Self::Docker(Some(name)) => {
+                write!(f, "{} {name}", EngineNetworkMembership::DOCKER_NAME_PREFIX)
+            }
+            Self::Docker(None) => f.write_str(EngineNetworkMembership::DOCKER_NAME_PREFIX),
             Self::Other(text) => f.write_str(text),
         }
     }
@@ -93,7 +95,7 @@ impl From<String> for EngineNetworkName {
             Some(("CNI", name)) => Self::Cni(name.into()),
             Some(("Podman", name)) => Self::Podman(name.into()),
             Some(("Docker", name)) => Self::Docker(Some(name.into())),
-            _ if text == EngineNetwork::DOCKER_NAME_PREFIX => Self::Docker(None),
+            _ if text == EngineNetworkMembership::DOCKER_NAME_PREFIX => Self::Docker(None),
             _ => Self::Other(text),
         }
     }

@@ -1,20 +1,20 @@
 //! Reads and writes the records that say who uses a network, bridge or tunnel.
 
-use crate::as_read::{DiskSync, RecordGuard};
-use crate::compose::ComposeRecord;
+use crate::compose::ComposeServiceRecord;
 use crate::docker::DockerNetworkRecord;
+use crate::guarded_write::{DiskSync, RecordGuard};
+use crate::keyed_record::KeyedRecord;
 use crate::networks::build_network_delete_txn;
 use crate::record::{NetworkRecord, decode, encode};
-use crate::single::KeyedRecord;
-use crate::{Registry, keys, unchanged_since_guard};
+use crate::{Registry, keys, prefix_unchanged_since_guard};
 use netpipe_base::Result;
 use netpipe_spec::NetworkName;
 use netpipe_store::{Compare, Op, RangeRequest, Txn};
 
 /// The records of Compose services and Docker networks.
 #[derive(Debug, Default)]
-pub struct EngineRecords {
-    pub services: Vec<ComposeRecord>,
+pub struct ComposeAndDockerRecords {
+    pub services: Vec<ComposeServiceRecord>,
     pub docker_networks: Vec<DockerNetworkRecord>,
     /// Another host may have a newer netpipe.
     unreadable: Vec<String>,
@@ -22,7 +22,7 @@ pub struct EngineRecords {
     unchanged: Vec<Compare>,
 }
 
-impl EngineRecords {
+impl ComposeAndDockerRecords {
     pub fn unreadable_records_mention(&self, name: &str) -> bool {
         let forms = [format!("\"{name}\""), format!(":{name}\"")];
         self.unreadable
@@ -39,7 +39,7 @@ impl EngineRecords {
             .kv
             .range(&RangeRequest::for_prefix(prefix.clone()))?;
         self.unchanged
-            .push(unchanged_since_guard(prefix, found.revision));
+            .push(prefix_unchanged_since_guard(prefix, found.revision));
 
         let mut records = Vec::new();
         for pair in &found.kvs {
@@ -56,8 +56,8 @@ impl EngineRecords {
 
 impl Registry<'_> {
     /// Those of one host, or of all.
-    pub fn engine_records(&self, host: Option<&str>) -> Result<EngineRecords> {
-        let mut all = EngineRecords::default();
+    pub fn engine_records(&self, host: Option<&str>) -> Result<ComposeAndDockerRecords> {
+        let mut all = ComposeAndDockerRecords::default();
         all.services = all.read_prefix(
             self,
             host.map_or_else(keys::all_compose_prefix, keys::compose_prefix),
@@ -78,7 +78,7 @@ impl Registry<'_> {
         &self,
         name: &NetworkName,
         record: &NetworkRecord,
-        seen: &EngineRecords,
+        seen: &ComposeAndDockerRecords,
     ) -> Result<bool> {
         let mut txn = build_network_delete_txn(&[name]);
         txn.compares.extend(seen.unchanged.iter().cloned());

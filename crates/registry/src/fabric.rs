@@ -11,7 +11,7 @@ use crate::record::decode;
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
-    HexBytes32, NetworkName, ServiceName, Transport, escape_truncated, join_with_commas,
+    FabricTransport, HexBytes32, NetworkName, ServiceName, escape_truncated, join_with_commas,
 };
 use netpipe_store::Kv;
 
@@ -20,7 +20,7 @@ pub struct FabricRecord {
     pub version: u32,
     /// The digest of its first CA's certificate, which tells it from all other fabrics.
     pub id: HexBytes32,
-    pub transport: Transport,
+    pub transport: FabricTransport,
     /// The transport's UDP port; none for GRE.
     pub port: Option<u16>,
     /// The TCP port of the controllers. Members take the next two, for clients and for each other.
@@ -104,7 +104,7 @@ pub struct VtepRecord {
 }
 
 impl VtepRecord {
-    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca_key`].
+    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca_record_key`].
     pub fn supports_access_lists(&self) -> bool {
         self.ca.is_some()
     }
@@ -112,7 +112,7 @@ impl VtepRecord {
 
 /// A token. Its key has the digest of the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokenRecord {
+pub struct JoinTokenRecord {
     pub version: u32,
     /// Seconds since 1970.
     pub expires: u64,
@@ -122,7 +122,7 @@ pub struct TokenRecord {
 
 /// The last `fabric backup`. The managers' daily backups do not count, because they stay on the managers' disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupRecord {
+pub struct LastBackupRecord {
     pub version: u32,
     /// Seconds since 1970.
     pub at: u64,
@@ -131,7 +131,7 @@ pub struct BackupRecord {
 }
 
 pub fn read_fabric_record(kv: &dyn Kv) -> Result<Option<FabricRecord>> {
-    read_record(kv, &keys::fabric_key())
+    read_record(kv, &keys::fabric_settings_key())
 }
 
 pub fn read_record<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
@@ -141,7 +141,7 @@ pub fn read_record<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Optio
 }
 
 /// The readable tokens, by the digests of their secrets.
-pub fn list_tokens(kv: &dyn Kv) -> Result<Vec<(HexBytes32, TokenRecord)>> {
+pub fn list_tokens(kv: &dyn Kv) -> Result<Vec<(HexBytes32, JoinTokenRecord)>> {
     Registry::new(kv, "").list_readable_records(&keys::tokens_prefix(), keys::parse_token)
 }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::record::{AttachmentId, RECORD_VERSION, decode, encode};
-use crate::{Registry, keys, own};
+use crate::{Registry, host_records, keys};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_spec::IfName;
 use netpipe_store::state::MAX_TXN_OPS;
@@ -33,7 +33,7 @@ pub struct AgentRecord {
     /// Whether another boot of the host has asked it for a sign of life.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub asked: bool,
-    /// Whether it reports what it has [applied](crate::applied).
+    /// Whether it reports what it has [applied](crate::applied_revision).
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub(super) confirms: bool,
 }
@@ -117,10 +117,10 @@ impl Registry<'_> {
         for ranges in ranges.chunks(MAX_TXN_OPS) {
             let found = match ranges {
                 [one] => vec![self.kv.range(one)?],
-                many => own::read_ranges_atomically(self.kv, many.to_vec())?.1,
+                many => host_records::read_ranges_atomically(self.kv, many.to_vec())?.1,
             };
             let pairs = found.iter().flat_map(|range| &range.kvs);
-            let pairs = pairs.filter(|pair| keys::is_link_user_key(&pair.key, link));
+            let pairs = pairs.filter(|pair| keys::is_user_key_of_link(&pair.key, link));
             owners.extend(pairs.filter_map(|pair| keys::parse_link_user(&pair.key)));
         }
         Ok(owners)

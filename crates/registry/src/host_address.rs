@@ -12,10 +12,10 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BridgeRecord;
-use crate::port::PortRecord;
+use crate::keyed_record::{KeyedRecord, decode_keyed_record};
+use crate::port::NicPortRecord;
 use crate::record::{AddressRecord, encode};
 use crate::segment::Segment;
-use crate::single::{KeyedRecord, decode_keyed_record};
 use crate::tunnel::TunnelRecord;
 use crate::{Registry, keys};
 use netpipe_base::Result;
@@ -127,7 +127,7 @@ impl HostAddress {
     pub fn key(&self) -> Vec<u8> {
         let HostLinkId { host, name, .. } = &self.holder;
         let space = NetworkName::for_host_addresses(&self.holder.link);
-        keys::host_address_key(&space, self.ip, host, name)
+        keys::host_link_address_key(&space, self.ip, host, name)
     }
 
     pub fn to_address_record(&self) -> AddressRecord {
@@ -152,8 +152,8 @@ pub(super) fn decode_host_addresses(pair: &KeyValue) -> Vec<HostAddress> {
         key if key.starts_with(&keys::all_bridges_prefix()) => {
             decode_addresses_as::<BridgeRecord>(pair)
         }
-        key if key.starts_with(&keys::all_ports_prefix()) => {
-            decode_addresses_as::<PortRecord>(pair)
+        key if key.starts_with(&keys::all_nic_ports_prefix()) => {
+            decode_addresses_as::<NicPortRecord>(pair)
         }
         key if key.starts_with(&keys::all_tunnels_prefix()) => {
             decode_addresses_as::<TunnelRecord>(pair)
@@ -180,7 +180,7 @@ impl Registry<'_> {
     fn read_host_link_records(&self) -> Result<Vec<KeyValue>> {
         let kinds = [
             keys::bridges_prefix,
-            keys::ports_prefix,
+            keys::host_nic_ports_prefix,
             keys::tunnels_prefix,
         ];
         self.read_ranges(kinds.map(|prefix| RangeRequest::for_prefix(prefix(self.host))))
@@ -201,7 +201,7 @@ impl Registry<'_> {
     pub fn add_missing_host_addresses(&self, of_all_hosts: bool) -> Result<()> {
         let all = [
             keys::all_bridges_prefix(),
-            keys::all_ports_prefix(),
+            keys::all_nic_ports_prefix(),
             keys::all_tunnels_prefix(),
         ];
         let records = match of_all_hosts {
@@ -266,6 +266,6 @@ impl Registry<'_> {
 /// A record that a later release wrote may list any address.
 fn is_readable_link_record(pair: &KeyValue) -> bool {
     decode_keyed_record::<BridgeRecord>(pair).is_ok()
-        || decode_keyed_record::<PortRecord>(pair).is_ok()
+        || decode_keyed_record::<NicPortRecord>(pair).is_ok()
         || decode_keyed_record::<TunnelRecord>(pair).is_ok()
 }

@@ -38,17 +38,17 @@ fn parts_to_attachment_id([host, target, ifname]: [String; 3]) -> Option<Attachm
     })
 }
 
-pub fn write_markers_prefix() -> Vec<u8> {
+pub fn host_markers_prefix() -> Vec<u8> {
     build_key(["marks", ""])
 }
 
 /// The key that a host writes with each of its changes to a shared store.
-pub fn write_marker_key(host: &str) -> Vec<u8> {
+pub fn host_last_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host])
 }
 
 /// The same for the changes of its agent's lease, which are not among the host's records.
-pub fn heartbeat_marker_key(host: &str) -> Vec<u8> {
+pub fn agent_last_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "agent"])
 }
 
@@ -59,20 +59,20 @@ pub fn revision_bump_key(host: &str) -> Vec<u8> {
 
 /// A host's question to the agents of others. Hosts of every release may write below their mark, and no backup or
 /// local copy has those keys.
-pub fn host_query_key(host: &str) -> Vec<u8> {
+pub fn outgoing_host_query_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "question"])
 }
 
-pub fn is_host_query(key: &[u8]) -> bool {
+pub fn is_outgoing_host_query_key(key: &[u8]) -> bool {
     key.ends_with(b"/question") && split_key::<2>(key, "marks").is_some()
 }
 
-/// A host's last answer to a [`host_query_key`].
+/// A host's last answer to a [`outgoing_host_query_key`].
 pub fn query_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "answer"])
 }
 
-/// A host's last answer to a [`host_query_key`] about its backends.
+/// A host's last answer to a [`outgoing_host_query_key`] about its backends.
 pub fn backends_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "report"])
 }
@@ -140,7 +140,7 @@ pub fn host_record_prefixes(host: &str) -> [Vec<u8>; 9] {
 }
 
 /// Says that a host has taken its records to another store, so that those written before are outdated.
-pub fn moved_host_key(host: &str) -> Vec<u8> {
+pub fn host_left_store_marker_key(host: &str) -> Vec<u8> {
     build_key(["moved", host])
 }
 
@@ -151,7 +151,7 @@ pub fn cached_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
         agents_prefix(),
         networks_prefix(),
         fabric_prefix(),
-        write_markers_prefix(),
+        host_markers_prefix(),
     ];
     let indices = ["peers", "users"].map(|kind| build_key([kind, host, ""]));
     shared
@@ -205,7 +205,7 @@ pub fn root_prefix() -> Vec<u8> {
 pub const NODES_KEY_PART: &str = "nodes";
 pub const VTEPS_KEY_PART: &str = "vteps";
 
-/// The prefix of [`fabric_key`], and of each [`node_key`] and [`vtep_key`].
+/// The prefix of [`fabric_settings_key`], and of each [`node_key`] and [`vtep_key`].
 pub fn fabric_prefix() -> Vec<u8> {
     build_key(["fabric", ""])
 }
@@ -215,7 +215,7 @@ pub fn parse_node_or_vtep(key: &[u8]) -> Option<(String, String)> {
     split_key::<2>(key, "fabric").map(Into::into)
 }
 
-pub fn fabric_key() -> Vec<u8> {
+pub fn fabric_settings_key() -> Vec<u8> {
     build_key(["fabric", "settings"])
 }
 
@@ -241,7 +241,7 @@ pub fn vtep_key(host: &str) -> Vec<u8> {
 }
 
 /// The state of the fabric's CA.
-pub fn ca_key() -> Vec<u8> {
+pub fn ca_record_key() -> Vec<u8> {
     build_key(["fabric", "ca"])
 }
 
@@ -254,7 +254,7 @@ pub fn removed_host_key(digest: HexBytes32) -> Vec<u8> {
     build_key(["fabric", "removed", &digest.to_string()])
 }
 
-pub fn parse_removed_host(key: &[u8]) -> Option<HexBytes32> {
+pub fn parse_removed_host_digest(key: &[u8]) -> Option<HexBytes32> {
     let [kind, digest] = split_key(key, "fabric")?;
     digest.parse().ok().filter(|_| kind == "removed")
 }
@@ -278,7 +278,7 @@ pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
         .into_iter()
         .chain([build_key(["marks", name, ""])]);
     (
-        [host_key, agent_key, write_marker_key, vtep_key].map(|key| key(name)),
+        [host_key, agent_key, host_last_write_key, vtep_key].map(|key| key(name)),
         prefixes.collect(),
     )
 }
@@ -333,23 +333,28 @@ pub fn address_key(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
 }
 
 /// The key of an address that a host has on its link `name`. Earlier releases pass over it.
-pub fn host_address_key(space: &NetworkName, ip: IpAddr, host: &str, name: &IfName) -> Vec<u8> {
+pub fn host_link_address_key(
+    space: &NetworkName,
+    ip: IpAddr,
+    host: &str,
+    name: &IfName,
+) -> Vec<u8> {
     let ip = ip.to_string();
     build_key(["addresses", space.as_str(), &ip, host, name.as_str()])
 }
 
-/// The range of [`address_key`] and of each [`host_address_key`] below it: `0` is the byte after `/`.
+/// The range of [`address_key`] and of each [`host_link_address_key`] below it: `0` is the byte after `/`.
 pub fn address_owners_range(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
     let first = address_key(network, ip);
     let end = [first.as_slice(), b"0"].concat();
     (first, end)
 }
 
-pub fn is_host_address(key: &[u8]) -> bool {
+pub fn is_host_link_address_key(key: &[u8]) -> bool {
     split_key::<4>(key, "addresses").is_some()
 }
 
-/// The address space and the address in an [`address_key`] or a [`host_address_key`].
+/// The address space and the address in an [`address_key`] or a [`host_link_address_key`].
 pub fn parse_address(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
     let of_host = || split_key(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
     let [network, ip] = split_key(key, "addresses").or_else(of_host)?;
@@ -374,7 +379,7 @@ pub fn service_data_prefix() -> Vec<u8> {
 }
 
 /// No name of a network has a colon, so no network can have these keys.
-fn service_data_key(kind: &str, rest: [&str; 2]) -> Vec<u8> {
+fn build_key_under_service_data(kind: &str, rest: [&str; 2]) -> Vec<u8> {
     let rest = build_key(rest);
     [
         &service_data_prefix(),
@@ -385,11 +390,11 @@ fn service_data_key(kind: &str, rest: [&str; 2]) -> Vec<u8> {
 }
 
 pub fn service_key(tenant: &TenantName, name: &ServiceName) -> Vec<u8> {
-    service_data_key("services", [tenant.as_str(), name.as_str()])
+    build_key_under_service_data("services", [tenant.as_str(), name.as_str()])
 }
 
 pub fn tenant_services_prefix(tenant: &TenantName) -> Vec<u8> {
-    service_data_key("services", [tenant.as_str(), ""])
+    build_key_under_service_data("services", [tenant.as_str(), ""])
 }
 
 pub fn parse_service(key: &[u8]) -> Option<(TenantName, ServiceName)> {
@@ -400,19 +405,20 @@ pub fn parse_service(key: &[u8]) -> Option<(TenantName, ServiceName)> {
 
 /// The ports that every host opens.
 pub fn fabric_ports_key() -> Vec<u8> {
-    service_data_key("fabric", ["ports", "all"])
+    build_key_under_service_data("fabric", ["ports", "all"])
 }
 
-pub fn drains_prefix() -> Vec<u8> {
-    service_data_key("hosts", ["drained", ""])
+pub fn drained_hosts_prefix() -> Vec<u8> {
+    build_key_under_service_data("hosts", ["drained", ""])
 }
 
-pub fn drain_key(host: &str) -> Vec<u8> {
-    service_data_key("hosts", ["drained", host])
+pub fn drained_host_key(host: &str) -> Vec<u8> {
+    build_key_under_service_data("hosts", ["drained", host])
 }
 
-pub fn parse_drain(key: &[u8]) -> Option<String> {
-    let [_, _, host] = split_key(key, "addresses").filter(|_| key.starts_with(&drains_prefix()))?;
+pub fn parse_drained_host(key: &[u8]) -> Option<String> {
+    let [_, _, host] =
+        split_key(key, "addresses").filter(|_| key.starts_with(&drained_hosts_prefix()))?;
     Some(host)
 }
 
@@ -462,7 +468,7 @@ pub fn link_user_key(of: &AttachmentId, link: &IfName) -> Vec<u8> {
     ])
 }
 
-pub fn is_link_user_key(key: &[u8], link: &IfName) -> bool {
+pub fn is_user_key_of_link(key: &[u8], link: &IfName) -> bool {
     split_key::<4>(key, "users").is_some_and(|[_, of, ..]| of == link.as_str())
 }
 
@@ -472,11 +478,11 @@ pub fn parse_link_user(key: &[u8]) -> Option<AttachmentId> {
 }
 
 /// The ports of all hosts' bridges that are their own interfaces.
-pub fn all_ports_prefix() -> Vec<u8> {
+pub fn all_nic_ports_prefix() -> Vec<u8> {
     build_key(["ports", ""])
 }
 
-pub fn ports_prefix(host: &str) -> Vec<u8> {
+pub fn host_nic_ports_prefix(host: &str) -> Vec<u8> {
     build_key(["ports", host, ""])
 }
 
@@ -572,7 +578,7 @@ pub fn all_veth_peers_prefix() -> Vec<u8> {
 }
 
 /// The index from the far ends of veth pairs in one target to their attachments.
-pub fn veth_peers_prefix(host: &str, target: &Target) -> Vec<u8> {
+pub fn target_veth_peers_prefix(host: &str, target: &Target) -> Vec<u8> {
     build_key(["peers", host, &target.to_stored_text(), ""])
 }
 

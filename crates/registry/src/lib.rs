@@ -2,57 +2,57 @@
 //! records become links, routes or rules. No other crate knows their JSON.
 
 mod access;
-pub mod announced;
-pub mod applied;
-mod as_read;
+pub mod address_conflict;
+pub mod applied_revision;
 mod attachment;
+pub mod attachment_list;
 pub mod bridge;
 pub mod cache;
-pub mod change;
 pub mod compose;
+pub mod compose_hooks;
+pub mod discovery_listing;
 pub mod docker;
-pub mod ends;
 mod engine_network;
 pub mod engine_records;
-pub mod entry;
 pub mod fabric;
-pub mod found;
-pub mod freed;
-pub mod hooks;
+#[cfg(test)]
+mod format_tests;
+pub mod freed_address;
+mod guarded_write;
 pub mod host;
 pub mod host_address;
-pub mod inherited;
+pub mod host_claim;
+pub mod host_records;
+pub mod host_removal;
+pub mod host_republish;
+pub mod inherited_settings;
+pub mod keyed_record;
 pub mod keys;
 pub mod lease;
 pub mod lifecycle;
-pub mod listing;
-mod names;
+pub mod link_ends;
+mod link_names;
 mod networks;
-pub mod note;
-pub mod numbers;
-pub mod on_nic;
-pub mod own;
-#[cfg(test)]
-mod pinned;
+pub mod nic_link;
 pub mod pool;
 pub mod port;
 pub mod query;
 pub mod record;
+pub mod record_change;
 mod release;
 mod rename;
 mod reservation;
-pub mod restore;
-pub mod restored;
-pub mod retire;
-pub mod rival;
+pub mod reservation_note;
+pub mod restore_record;
 pub mod segment;
 pub mod service;
+pub mod service_announcement;
 pub mod sharing;
-pub mod single;
-mod stored;
+mod stored_format;
+pub mod tenant_numbers;
 pub mod trust;
 pub mod tunnel;
-mod veths;
+mod veth_index;
 
 use std::net::IpAddr;
 
@@ -62,10 +62,10 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{IfName, NetworkName, Target};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Txn};
-use note::{DockerAddressOwner, ReservationNote};
+use reservation_note::{DockerContainerReservation, ReservationNote};
 
-pub use as_read::unchanged_since_guard;
-use as_read::{DiskSync, RecordGuard};
+pub use guarded_write::prefix_unchanged_since_guard;
+use guarded_write::{DiskSync, RecordGuard};
 use segment::remaining_txn_compares;
 
 use record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
@@ -77,9 +77,9 @@ pub const MAX_CAS_ATTEMPTS: u32 = 64;
 pub struct Registry<'a> {
     kv: &'a dyn Kv,
     host: &'a str,
-    names: Option<&'a segment::LinkNameCache>,
-    copy: Option<&'a dyn own::LocalCopyReader>,
-    /// Whether a tenant's address leaves a [`freed::FreedAddressRecord`] behind.
+    names: Option<&'a segment::LinkAltnameCache>,
+    copy: Option<&'a dyn host_records::LocalCopyReader>,
+    /// Whether a tenant's address leaves a [`freed_address::FreedAddressRecord`] behind.
     notes_freed: bool,
 }
 
@@ -116,7 +116,7 @@ impl From<AddressConflict> for Error {
         let belongs = format!("belongs to {}", held.describe_owner());
         let (holder, hint) = match (&held.holder, &held.owner, note) {
             (Some(link), ..) => (belongs, free(&link.host, link.delete_command_hint())),
-            (.., ReservationNote::Docker(of, DockerAddressOwner { name, .. })) => (
+            (.., ReservationNote::Docker(of, DockerContainerReservation { name, .. })) => (
                 format!("is of the container `{name}` of Docker on that network"),
                 free(of, "remove the container, then run `netpipe gc`".to_owned()),
             ),
@@ -145,7 +145,7 @@ impl From<AddressConflict> for Error {
         let gone = held
             .owner_host()
             .filter(|other| *other != host)
-            .map(retire::host_del_hint);
+            .map(host_removal::host_del_hint);
         gone.into_iter()
             .fold(error.with_hint(hint), Self::with_hint)
     }
@@ -153,7 +153,7 @@ impl From<AddressConflict> for Error {
 
 /// A link that waits for its engine needs no sync: a power cut removes the link, and its record is written again
 /// once the engine has moved it.
-fn sync_mode_for(records: &[&AttachmentRecord]) -> DiskSync {
+fn disk_sync_for_attachments(records: &[&AttachmentRecord]) -> DiskSync {
     match records.iter().all(|record| record.awaits_engine_move()) {
         true => DiskSync::Later,
         false => DiskSync::Now,
@@ -165,14 +165,14 @@ fn concurrent_change_error() -> Error {
 }
 
 /// Lists an attachment among the users of its link.
-fn link_user_put_op(record: &AttachmentRecord) -> Op {
+fn build_link_user_put_op(record: &AttachmentRecord) -> Op {
     Op::put(
         keys::link_user_key(&record.owner, record.parent_link()),
         Vec::new(),
     )
 }
 
-fn build_update_txn(
+fn build_attachment_update_txn(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<(RecordGuard, Txn)> {
@@ -184,10 +184,10 @@ fn build_update_txn(
             &before.owner,
             before.parent_link(),
         )));
-        ops.push(link_user_put_op(after));
+        ops.push(build_link_user_put_op(after));
     }
     if before.peer != after.peer {
-        ops.extend(veths::build_update_ops(Some(before), after)?);
+        ops.extend(veth_index::build_update_ops(Some(before), after)?);
     }
     Ok((read, Txn::unconditional(ops)))
 }
@@ -217,7 +217,7 @@ impl<'a> Registry<'a> {
 
     /// Adds a local copy of this host's records, which makes searches cheap.
     #[must_use]
-    pub fn with_local_copy(mut self, copy: &'a dyn own::LocalCopyReader) -> Self {
+    pub fn with_local_copy(mut self, copy: &'a dyn host_records::LocalCopyReader) -> Self {
         self.copy = Some(copy);
         self
     }
@@ -236,14 +236,17 @@ impl<'a> Registry<'a> {
             None => compares.push(Compare::key_missing(key.clone())),
             Some(known) => all.read.push(RecordGuard::new(key.clone(), known)?),
         }
-        ops.extend([Op::put(key, encode(record)?), link_user_put_op(record)]);
+        ops.extend([
+            Op::put(key, encode(record)?),
+            build_link_user_put_op(record),
+        ]);
         if let Some(known) = known.filter(|known| known.parent_link() != record.parent_link()) {
             ops.push(Op::delete(keys::link_user_key(
                 &known.owner,
                 known.parent_link(),
             )));
         }
-        ops.extend(veths::build_update_ops(known, record)?);
+        ops.extend(veth_index::build_update_ops(known, record)?);
         let Some(network) = &record.network else {
             return Ok(());
         };
@@ -289,7 +292,9 @@ impl<'a> Registry<'a> {
         for part in requests.chunks(if self.copy.is_some() { MAX_TXN_OPS } else { 1 }) {
             match part {
                 [one] => found.push(self.kv.range(one)?),
-                many => found.extend(own::read_ranges_atomically(self.kv, many.to_vec())?.1),
+                many => {
+                    found.extend(host_records::read_ranges_atomically(self.kv, many.to_vec())?.1);
+                }
             }
         }
         Ok(found.into_iter().flat_map(|range| range.kvs).collect())
@@ -396,7 +401,7 @@ impl<'a> Registry<'a> {
         if all.txn.success.len() + alone.ops.len() < MAX_TXN_OPS {
             all.txn.success.extend(alone.ops);
         }
-        if self.commit_if_unchanged(&all.read, all.txn, sync_mode_for(&[record]))? {
+        if self.commit_if_unchanged(&all.read, all.txn, disk_sync_for_attachments(&[record]))? {
             return Ok(Ok(()));
         }
         let Some(network) = &record.network else {
@@ -434,7 +439,7 @@ impl<'a> Registry<'a> {
         if all.txn.success.len() > MAX_TXN_OPS {
             return Ok(false);
         }
-        self.commit_if_unchanged(&all.read, all.txn, sync_mode_for(records))
+        self.commit_if_unchanged(&all.read, all.txn, disk_sync_for_attachments(records))
     }
 
     pub fn activate_attachments(
@@ -462,7 +467,7 @@ impl<'a> Registry<'a> {
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<()> {
-        let (read, txn) = build_update_txn(before, after)?;
+        let (read, txn) = build_attachment_update_txn(before, after)?;
         let done = self.commit_if_unchanged(&[read], txn, DiskSync::Now)?;
         done.then_some(()).ok_or_else(concurrent_change_error)
     }
@@ -472,7 +477,7 @@ impl<'a> Registry<'a> {
     /// already.
     pub fn activate_attachment(&self, record: &AttachmentRecord) -> Result<AttachmentRecord> {
         let active = record.to_active();
-        let (read, mut txn) = build_update_txn(record, &active)?;
+        let (read, mut txn) = build_attachment_update_txn(record, &active)?;
         let superseded = self.build_free_replaced_txn(record)?;
         txn.compares.extend(superseded.compares);
         txn.success.extend(superseded.success);

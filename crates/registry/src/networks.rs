@@ -6,13 +6,15 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::as_read::{DiskSync, RecordGuard};
-use crate::note::ReservationNote;
-use crate::numbers::UsedTenantNumbers;
+use crate::guarded_write::{DiskSync, RecordGuard};
 use crate::record::{AddressRecord, AttachmentId, NetworkRecord, decode, encode};
 use crate::release::attachment_address_keys;
 use crate::reservation::VersionedAddressRecord;
-use crate::{AddressConflict, Registry, concurrent_change_error, keys, unchanged_since_guard};
+use crate::reservation_note::ReservationNote;
+use crate::tenant_numbers::UsedTenantNumbers;
+use crate::{
+    AddressConflict, Registry, concurrent_change_error, keys, prefix_unchanged_since_guard,
+};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -23,7 +25,7 @@ use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 pub(super) struct NetworkDecodeCache(RefCell<HashMap<Vec<u8>, (Revision, NetworkRecord)>>);
 
 /// The note of a Docker container needs no sync: a power cut stops the container, and its next start writes it again.
-fn sync_mode_for_note(note: Option<&str>) -> DiskSync {
+fn disk_sync_for_reservation_note(note: Option<&str>) -> DiskSync {
     match note.map(ReservationNote::from) {
         Some(ReservationNote::Docker(..)) => DiskSync::Later,
         _ => DiskSync::Now,
@@ -100,7 +102,7 @@ impl Registry<'_> {
         let mut free = self.build_absence_guards(&spaces, &[ip], MAX_TXN_OPS)?;
         free.push(Compare::key_missing(key.clone()));
         let txn = Txn::when(free).then([Op::put(key, encode(&held)?)]);
-        self.commit_txn(&txn, sync_mode_for_note(note))
+        self.commit_txn(&txn, disk_sync_for_reservation_note(note))
     }
 
     /// Replaces the note of an unused reservation if it is `before`, and returns whether it was.
@@ -115,8 +117,12 @@ impl Registry<'_> {
             |held: &AddressRecord| held.owner.is_none() && held.note.as_deref() == Some(before);
         let key = keys::address_key(network, ip);
         let change = |seen: VersionedAddressRecord| seen.into_set_note_op(Some(after.into()));
-        let changed =
-            self.update_address_if(&key, is_it, change, sync_mode_for_note(Some(before)))?;
+        let changed = self.update_address_if(
+            &key,
+            is_it,
+            change,
+            disk_sync_for_reservation_note(Some(before)),
+        )?;
         Ok(changed.is_some())
     }
 
@@ -154,7 +160,7 @@ impl Registry<'_> {
             &key,
             is_it,
             VersionedAddressRecord::into_end_reservation_op,
-            sync_mode_for_note(Some(note)),
+            disk_sync_for_reservation_note(Some(note)),
         )?;
         Ok(freed.is_some())
     }
@@ -264,7 +270,7 @@ impl Registry<'_> {
         if let Some(numbers) = numbers {
             ops.push(Op::put(keys::tenant_numbers_key(), encode(numbers)?));
         }
-        let txn = Txn::when([unchanged_since_guard(keys::networks_prefix(), since)]);
+        let txn = Txn::when([prefix_unchanged_since_guard(keys::networks_prefix(), since)]);
         self.commit_txn(&txn.then(ops), DiskSync::Now)
     }
 

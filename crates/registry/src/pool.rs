@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use crate::record::{AddressRecord, AttachmentId, decode};
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, check_host_address};
+use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, check_assignable_address};
 use netpipe_store::{KeyValue, RangeRequest};
 
 /// The most candidates looked at in one subnet: a /16 of IPv4.
@@ -231,7 +231,7 @@ impl<'a> AddressPool<'a> {
         allocatable_addresses(subnet, &self.network.ranges)
             .filter(|ip| !known.taken.contains(ip) && !exclude.iter().any(|no| no.contains(*ip)))
             .filter_map(move |ip| IpNetwork::new(ip, subnet.prefix()).ok())
-            .filter(|address| check_host_address(*address).is_ok())
+            .filter(|address| check_assignable_address(*address).is_ok())
     }
 }
 

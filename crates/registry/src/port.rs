@@ -6,15 +6,15 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
+use crate::keyed_record::KeyedRecord;
 use crate::lifecycle::Lifecycle;
-use crate::single::KeyedRecord;
-use crate::{keys, stored};
+use crate::{keys, stored_format};
 use netpipe_spec::{IfName, Mac, Sysctl, TopologyName};
 use netpipe_sys::firewall::RouteAcceptRule;
-use netpipe_sys::verbatim::{RawAddress, RawRoute};
+use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PortRecord {
+pub struct NicPortRecord {
     pub version: u32,
     pub host: String,
     pub bridge: IfName,
@@ -48,22 +48,22 @@ pub struct MovedNicConfig {
     #[serde(default)]
     pub saved: Vec<Sysctl>,
     /// The addresses, in the kernel's order.
-    #[serde(default, with = "stored")]
+    #[serde(default, with = "stored_format")]
     pub addresses: Vec<RawAddress>,
     /// The addresses of fe80::/10 that both have.
-    #[serde(default, with = "stored")]
+    #[serde(default, with = "stored_format")]
     pub copied: Vec<RawAddress>,
     /// The routes in the order in which they are made: those without a next hop first, for
     /// they make the others' next hops reachable, and of those alike the first one last, for
     /// each comes before those that are there.
-    #[serde(default, with = "stored")]
+    #[serde(default, with = "stored_format")]
     pub routes: Vec<RawRoute>,
     /// The routes to subnets that the kernel makes with addresses.
-    #[serde(default, with = "stored")]
+    #[serde(default, with = "stored_format")]
     pub connected: Vec<RawRoute>,
 }
 
-impl KeyedRecord for PortRecord {
+impl KeyedRecord for NicPortRecord {
     fn key(&self) -> Vec<u8> {
         keys::bridge_port_key(&self.host, &self.bridge, &self.nic)
     }
@@ -96,14 +96,14 @@ pub struct DirectRouteRecord {
     #[serde(default)]
     pub adopted: bool,
     /// The sysctls that earlier releases keep set. This one derives them from the interfaces.
-    #[serde(default, deserialize_with = "stored::deserialize_raw_sysctls")]
+    #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
     pub settings: Vec<Sysctl>,
     /// The values of settings before the first route, in the order in which they are restored.
-    #[serde(default, deserialize_with = "stored::deserialize_raw_sysctls")]
+    #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
     pub saved: Vec<Sysctl>,
     #[serde(default)]
     pub firewall: bool,
-    #[serde(default, with = "stored")]
+    #[serde(default, with = "stored_format")]
     pub rules: Vec<RouteAcceptRule>,
 }
 

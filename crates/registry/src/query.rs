@@ -8,10 +8,10 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::found::{AttachmentList, decode_attachment};
-use crate::note::ReservationNote;
-use crate::record::{AddressRecord, AttachmentRecord, EngineNetwork, decode};
-use crate::{Registry, keys, own};
+use crate::attachment_list::{AttachmentList, decode_attachment};
+use crate::record::{AddressRecord, AttachmentRecord, EngineNetworkMembership, decode};
+use crate::reservation_note::ReservationNote;
+use crate::{Registry, host_records, keys};
 use netpipe_base::Result;
 use netpipe_spec::{IfName, Mac, NetworkName, Target, TenantName};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -97,7 +97,7 @@ impl AttachmentFilter<'_> {
             Self::InboundList => "\"in\":".into(),
             Self::AnyTenant => "\"tenant\":".into(),
             Self::Tenant(name) => format!("\"{name}\"").into(),
-            Self::DockerNetwork => EngineNetwork::DOCKER_NAME_PREFIX.into(),
+            Self::DockerNetwork => EngineNetworkMembership::DOCKER_NAME_PREFIX.into(),
             Self::ShortId(text)
             | Self::ContainerId(text)
             | Self::EngineId(text)
@@ -129,12 +129,12 @@ fn contains_text(value: &[u8], word: &str) -> bool {
 }
 
 /// Tells without decoding that most attachments are no backends.
-pub fn may_be_backend(value: &[u8]) -> bool {
+pub fn may_be_service_backend(value: &[u8]) -> bool {
     contains_text(value, &AttachmentFilter::Services.json_search_text())
 }
 
 /// The same for listings.
-pub fn may_have_listing(value: &[u8]) -> bool {
+pub fn may_have_discovery_listing(value: &[u8]) -> bool {
     contains_text(value, &AttachmentFilter::Listing.json_search_text())
 }
 
@@ -256,9 +256,10 @@ impl Registry<'_> {
         let Some((since, copied)) = self.copy.and_then(|copy| copy.attachments()) else {
             return Ok(pick(&self.kv.range(&all)?.kvs));
         };
-        let newer = self
-            .kv
-            .range(&own::request_modified_after(all.clone(), since))?;
+        let newer = self.kv.range(&host_records::with_modified_after_filter(
+            all.clone(),
+            since,
+        ))?;
         // The store was restored from a backup.
         if newer.revision < since {
             return Ok(pick(&self.kv.range(&all)?.kvs));
@@ -270,7 +271,7 @@ impl Registry<'_> {
             if found.len() >= most {
                 break;
             }
-            found.extend(pick(&own::read_keys(self.kv, keys)?));
+            found.extend(pick(&host_records::read_keys(self.kv, keys)?));
         }
         found.sort_by_cached_key(|record| keys::attachment_key(&record.owner));
         Ok(found)

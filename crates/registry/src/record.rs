@@ -6,13 +6,13 @@ use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize, Serializer};
 
 pub use crate::attachment::{
-    AttachmentRecord, ContainerDns, DisplacedConfig, LO_DISABLE_IPV6_SYSCTL,
+    AttachmentRecord, ContainerDns, LO_DISABLE_IPV6_SYSCTL, SavedRoutesAndSysctls,
 };
-pub use crate::engine_network::{EngineNetwork, EngineNetworkName};
+pub use crate::engine_network::{EngineNetworkMembership, EngineNetworkName};
 use crate::host_address::HostLinkId;
-use crate::inherited::InheritedSettings;
+use crate::inherited_settings::InheritedNetworkSettings;
 pub use crate::lifecycle::RecordState;
-use crate::sharing::SharedOwnership;
+use crate::sharing::NetworkObjectCoOwners;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_spec::{
     IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX, StoreId, Target, TopologyName,
@@ -178,11 +178,11 @@ pub struct EngineExcludedAddress {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkRecord {
-    #[serde(flatten, serialize_with = "serialize_with_version")]
+    #[serde(flatten, serialize_with = "serialize_network_with_version")]
     pub spec: NetworkSpec,
     /// Its earlier settings, if it was changed under members that do not record what they have inherited.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub original: Option<Box<InheritedSettings>>,
+    pub original: Option<Box<InheritedNetworkSettings>>,
     /// The number of its tenant, which names the router's uplink and gives it its addresses. All networks
     /// of a tenant have the same, so the tenant needs no record.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -205,12 +205,15 @@ pub struct NetworkRecord {
     pub compose: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "SharedOwnership::is_empty", default)]
-    pub sharing: SharedOwnership,
+    #[serde(skip_serializing_if = "NetworkObjectCoOwners::is_empty", default)]
+    pub sharing: NetworkObjectCoOwners,
 }
 
 /// A network's version follows from its contents, so that no writer can get it wrong.
-fn serialize_with_version<S: Serializer>(spec: &NetworkSpec, out: S) -> Result<S::Ok, S::Error> {
+fn serialize_network_with_version<S: Serializer>(
+    spec: &NetworkSpec,
+    out: S,
+) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
     struct VersionedSpec<'s> {
         version: u32,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::as_read::DiskSync;
+use crate::guarded_write::DiskSync;
 use crate::record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
 use crate::reservation::VersionedAddressRecord;
 use crate::segment::attachment_address_spaces;
@@ -152,7 +152,8 @@ impl Registry<'_> {
                 .push(seen.into_remove_owner_op(&record.owner)?);
         }
         if before.peer.is_some()
-            && crate::veths::peer_index_key(before) != crate::veths::peer_index_key(record)
+            && crate::veth_index::peer_index_key(before)
+                != crate::veth_index::peer_index_key(record)
         {
             let entry = self.find_peer_index_entry(before)?;
             if let Some((key, revision)) = entry {

@@ -1,9 +1,9 @@
 //! An attachment whose interface gets another name, which all its records are under.
 
-use crate::as_read::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSync, RecordGuard};
 use crate::record::{AttachmentRecord, encode};
 use crate::release::attachment_address_keys;
-use crate::{Registry, concurrent_change_error, keys, rival};
+use crate::{Registry, address_conflict, concurrent_change_error, keys};
 use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
@@ -21,7 +21,7 @@ impl Registry<'_> {
             Op::put(keys::attachment_key(new), encode(after)?),
             Op::delete(keys::attachment_key(old)),
             Op::delete(keys::link_user_key(old, before.parent_link())),
-            crate::link_user_put_op(after),
+            crate::build_link_user_put_op(after),
         ]);
         for seen in self.read_owned_addresses(&attachment_address_keys(before), old)? {
             txn.compares.push(seen.unchanged_guard());
@@ -32,7 +32,7 @@ impl Registry<'_> {
                 }
             }
             txn.success
-                .push(rival::build_set_owners_op(&seen.key, holders)?);
+                .push(address_conflict::build_set_owners_op(&seen.key, holders)?);
         }
         let read = RecordGuard::new(keys::attachment_key(old), before)?;
         let done = self.commit_if_unchanged(&[read], txn, DiskSync::Now)?;

@@ -6,12 +6,12 @@
 
 use std::net::IpAddr;
 
-use crate::as_read::DiskSync;
-use crate::note::ReservationNote;
+use crate::guarded_write::DiskSync;
 use crate::record::{
     AddressRecord, AttachmentId, AttachmentRecord, RECORD_VERSION, decode, encode,
 };
-use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, rival};
+use crate::reservation_note::ReservationNote;
+use crate::{MAX_CAS_ATTEMPTS, Registry, address_conflict, concurrent_change_error};
 use netpipe_base::Result;
 use netpipe_spec::OWNER_MARK_PREFIX;
 use netpipe_store::{Compare, Op, Revision, Txn};
@@ -115,14 +115,14 @@ impl VersionedAddressRecord {
             false => Some(one),
         };
         let holders = self.held.into_owners().into_iter().filter_map(left);
-        rival::build_set_owners_op(&self.key, holders.collect())
+        address_conflict::build_set_owners_op(&self.key, holders.collect())
     }
 
     /// Ends the holder's reservation. If nothing is left of it, its rival has the address.
     pub fn into_end_reservation_op(self) -> Result<Op> {
         let mut holders = self.held.into_owners().into_iter();
         let first = holders.next().and_then(AddressRecord::without_reservation);
-        rival::build_set_owners_op(&self.key, first.into_iter().chain(holders).collect())
+        address_conflict::build_set_owners_op(&self.key, first.into_iter().chain(holders).collect())
     }
 }
 

@@ -12,10 +12,10 @@
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
-pub use crate::names::LinkNameCache;
+pub use crate::link_names::LinkAltnameCache;
 use crate::record::{AddressRecord, AttachmentRecord, decode, encode};
 use crate::reservation::VersionedAddressRecord;
-use crate::{AddressConflict, Registry, ReservationTxn, keys, unchanged_since_guard};
+use crate::{AddressConflict, Registry, ReservationTxn, keys, prefix_unchanged_since_guard};
 use netpipe_base::Result;
 use netpipe_spec::{IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -125,7 +125,7 @@ pub(super) type RecordsWithNewAddresses<'r> = [(&'r AttachmentRecord, &'r [IpAdd
 impl<'a> Registry<'a> {
     /// The same with what is known of the links of this host.
     #[must_use]
-    pub fn with_link_names(mut self, names: &'a LinkNameCache) -> Self {
+    pub fn with_link_names(mut self, names: &'a LinkAltnameCache) -> Self {
         self.names = Some(names);
         self
     }
@@ -134,7 +134,7 @@ impl<'a> Registry<'a> {
     pub fn canonical_segment(&self, segment: &Segment) -> Segment {
         match self.names {
             Some(names) => names.canonical_segment(segment),
-            None => LinkNameCache::default().canonical_segment(segment),
+            None => LinkAltnameCache::default().canonical_segment(segment),
         }
     }
 
@@ -154,7 +154,7 @@ impl<'a> Registry<'a> {
         let segment = self.canonical_segment(segment);
         let mut all = match self.names {
             Some(names) => names.link_address_spaces(&segment, self.host),
-            None => LinkNameCache::default().link_address_spaces(&segment, self.host),
+            None => LinkAltnameCache::default().link_address_spaces(&segment, self.host),
         };
         all.extend(self.networks_on_segment(&segment.default_address_space(), networks));
         all.sort_unstable();
@@ -418,7 +418,7 @@ impl<'a> Registry<'a> {
                     return Ok(vec![one.absence_guard()]);
                 }
             }
-            conditions.push(unchanged_since_guard(prefix, read.revision));
+            conditions.push(prefix_unchanged_since_guard(prefix, read.revision));
         }
         Ok(conditions)
     }

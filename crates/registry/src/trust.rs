@@ -44,7 +44,7 @@ impl RemovedHosts {
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
         let all = pairs.filter_map(|(key, value)| {
             Some((
-                keys::parse_removed_host(key)?,
+                keys::parse_removed_host_digest(key)?,
                 decode(key, value.as_ref()).ok()?,
             ))
         });
@@ -89,7 +89,8 @@ impl CaRecord {
     }
 
     pub fn read(kv: &dyn Kv, fabric: &FabricRecord) -> Result<Self> {
-        Ok(fabric::read_record(kv, &keys::ca_key())?.unwrap_or_else(|| Self::initial(fabric)))
+        Ok(fabric::read_record(kv, &keys::ca_record_key())?
+            .unwrap_or_else(|| Self::initial(fabric)))
     }
 }
 

@@ -6,16 +6,16 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-use crate::as_read::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSync, RecordGuard};
 use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
+use crate::keyed_record::{KeyedRecord, decode_keyed_record, host_address_diff_ops};
 use crate::lifecycle::{Lifecycle, RecordState};
 use crate::record::{encode, format_owner_mark};
-use crate::sharing::SharedOwnership;
-use crate::single::{KeyedRecord, decode_keyed_record, host_address_diff_ops};
+use crate::sharing::NetworkObjectCoOwners;
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
-    Encap, IfName, Mac, OvsdbRemote, PortVlans, StoreId, TopologyName, TunnelKind, VlanEdits,
+    EncapParams, IfName, Mac, OvsdbRemote, PortVlans, StoreId, TopologyName, TunnelKind, VlanEdits,
     VlanId,
 };
 use netpipe_store::{KeyValue, Op, Txn};
@@ -37,7 +37,7 @@ pub struct TunnelRecord {
     pub store: StoreId,
     #[serde(flatten)]
     #[serde(rename = "wire")]
-    pub encap: Encap,
+    pub encap: EncapParams,
     /// The local address that netpipe chose at first, if none was given: the tunnel then follows the
     /// host's address. Earlier releases did not record this, and their tunnels keep theirs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -82,8 +82,8 @@ pub struct TunnelRecord {
     pub replaces: Option<Box<Self>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "SharedOwnership::is_empty", default)]
-    pub sharing: SharedOwnership,
+    #[serde(skip_serializing_if = "NetworkObjectCoOwners::is_empty", default)]
+    pub sharing: NetworkObjectCoOwners,
 }
 
 impl TunnelRecord {

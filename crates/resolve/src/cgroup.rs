@@ -36,7 +36,7 @@ pub fn find_process_and_netns(name: &str) -> Result<(PinnedProcDir, Netns)> {
     // One container has a group in each hierarchy.
     let mut found: Vec<(PinnedProcDir, Netns, PathBuf)> = Vec::new();
     for group in groups {
-        if let Some((process, netns)) = find_first_process(&group)
+        if let Some((process, netns)) = find_container_process(&group)
             && !found.iter().any(|(_, other, _)| other.is_same(&netns))
         {
             found.push((process, netns, group));
@@ -71,7 +71,7 @@ fn path_matches_name(path: &Path, name: &str) -> bool {
 /// The first process in a group, or in one below it, where systemd in a container puts
 /// itself; and its network namespace. One with netpipe's own namespace only if there is no
 /// other: what manages a container may be in its group.
-fn find_first_process(group: &Path) -> Option<(PinnedProcDir, Netns)> {
+fn find_container_process(group: &Path) -> Option<(PinnedProcDir, Netns)> {
     let mut own = None;
     for group in cgroup::list_subtree(group) {
         let mut ids = cgroup::list_pids(&group);

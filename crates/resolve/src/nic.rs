@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use netpipe_base::{Error, Result, ResultExt};
-use netpipe_registry::on_nic::HostShim;
+use netpipe_registry::nic_link::HostShim;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind, VlanId, VlanProtocol};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;

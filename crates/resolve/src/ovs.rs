@@ -5,12 +5,14 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use netpipe_base::{Error, Result};
-use netpipe_spec::{Datapath, IfName, LinkKind, LinkSpec, OvsdbRemote, TunnelKind, has_ovs_prefix};
+use netpipe_spec::{
+    IfName, LinkKind, LinkSpec, OvsDatapath, OvsdbRemote, TunnelKind, has_ovs_prefix,
+};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeAndDatapaths, OvsBridgeRow, OvsInterfaceRow, OvsdbClient};
+use netpipe_sys::route_get;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::way;
 
 /// Where the sockets of Open vSwitch are (ovs-vsctl(8), `--db`).
 const DEFAULT_OVS_RUNDIR: &str = "/var/run/openvswitch";
@@ -25,7 +27,7 @@ pub fn resolve_db_address(given: Option<&OvsdbRemote>) -> OvsdbRemote {
     OvsdbRemote::Unix(directory.join("db.sock"))
 }
 
-pub fn is_db_present(given: Option<&OvsdbRemote>) -> bool {
+pub fn is_db_given_or_present(given: Option<&OvsdbRemote>) -> bool {
     match (given, resolve_db_address(given)) {
         (None, OvsdbRemote::Unix(path)) => path.exists(),
         _ => true,
@@ -53,7 +55,7 @@ pub struct OvsBridge {
 
 impl OvsBridge {
     pub fn is_userspace(&self) -> bool {
-        self.datapath_type.as_deref() == Some(Datapath::Netdev.as_str())
+        self.datapath_type.as_deref() == Some(OvsDatapath::Netdev.as_str())
     }
 }
 
@@ -65,7 +67,7 @@ fn may_be_ovs_bridge(
     match (spec.kind, found) {
         (Some(LinkKind::Ovs), _) => true,
         (None, None) => has_ovs_prefix(&spec.name),
-        (None, Some(link)) => may_be_internal_port(link) && is_db_present(access.given),
+        (None, Some(link)) => may_be_internal_port(link) && is_db_given_or_present(access.given),
         (Some(_), _) => false,
     }
 }
@@ -138,7 +140,7 @@ fn find_min_tunnel_mtu(
 pub fn compute_tunnel_mtu(netlink: &mut NetlinkSocket, interface: &OvsInterfaceRow) -> Option<u32> {
     let kind = parse_tunnel_kind(&interface.kind)?;
     let remote: IpAddr = interface.options.get("remote_ip")?.parse().ok()?;
-    let way = way::find_route(netlink, remote, None).ok()?;
+    let way = route_get::find_route(netlink, remote, None).ok()?;
     let below = link::get_by_index(netlink, way.link).ok()??;
     let keys = ["key", "in_key", "out_key"];
     let keyed = kind.is_gre() && keys.iter().any(|key| interface.options.contains_key(*key));
@@ -172,9 +174,9 @@ fn resolve_datapath_type(facts: &OvsBridgeAndDatapaths) -> Result<Option<String>
 /// is one.
 pub fn choose_datapath_type(
     facts: &OvsBridgeAndDatapaths,
-    asked: Option<Datapath>,
+    asked: Option<OvsDatapath>,
 ) -> Result<Option<String>> {
-    let has = |kind: Datapath| facts.datapath_types.iter().any(|has| has == kind.as_str());
+    let has = |kind: OvsDatapath| facts.datapath_types.iter().any(|has| has == kind.as_str());
     match asked {
         // A daemon that has never run has not said what it can do.
         _ if facts.datapath_types.is_empty() => Ok(asked.map(|kind| kind.as_str().to_owned())),
@@ -182,13 +184,13 @@ pub fn choose_datapath_type(
             "this Open vSwitch has no datapath of type {kind}"
         ))
         .with_hint(match kind {
-            Datapath::System => {
+            OvsDatapath::System => {
                 "kernel has no Open vSwitch support: modprobe openvswitch, and restart ovs-vswitchd"
             }
-            Datapath::Netdev => "see `ovs-vsctl get Open_vSwitch . datapath_types`",
+            OvsDatapath::Netdev => "see `ovs-vsctl get Open_vSwitch . datapath_types`",
         })),
         Some(kind) => Ok(Some(kind.as_str().to_owned())),
-        None if has(Datapath::System) => Ok(None),
-        None => Ok(Some(Datapath::Netdev.as_str().to_owned())),
+        None if has(OvsDatapath::System) => Ok(None),
+        None => Ok(Some(OvsDatapath::Netdev.as_str().to_owned())),
     }
 }

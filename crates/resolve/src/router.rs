@@ -5,17 +5,17 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use netpipe_base::{ErrorKind, Result, ResultExt as _};
-use netpipe_spec::{Encap, IfName, Mac, NETNS_DIR};
+use netpipe_spec::{EncapParams, IfName, Mac, NETNS_DIR};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::static_route::{self, StaticRoute};
-use netpipe_sys::{fdb, marked_route, neigh, tunnel};
+use netpipe_sys::{fdb, fwmark_route, neigh, tunnel};
 
 /// The router of a routed network, as an attachment needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RouterGateway {
+pub struct RouterAttachPoint {
     pub netns: String,
     /// The network's gateways.
     pub addresses: Vec<IpAddr>,
@@ -38,7 +38,7 @@ pub struct RouterNetlinkDump {
     pub addresses: Vec<InterfaceAddress>,
     pub routes: BTreeSet<StaticRoute<u32>>,
     /// The settings of its tunnels, by their indices.
-    pub encaps: HashMap<u32, Encap>,
+    pub encaps: HashMap<u32, EncapParams>,
     pub fdb: Vec<(u32, Mac, IpAddr)>,
     pub neighbours: Vec<(u32, IpAddr, Mac)>,
     /// The routes for packets with a mark.
@@ -110,7 +110,7 @@ impl OpenRouter {
                 .into_iter();
             all.encaps = tunnels.map(|one| (one.link.index, one.encap)).collect();
             all.fdb = fdb::list_permanent_vxlan_entries(&mut self.netlink).or_fail_with(cannot)?;
-            all.marked = marked_route::list(&mut self.netlink).or_fail_with(cannot)?;
+            all.marked = fwmark_route::list(&mut self.netlink).or_fail_with(cannot)?;
         }
         all.neighbours = neigh::list_permanent(&mut self.netlink).or_fail_with(cannot)?;
         Ok(all)

@@ -12,7 +12,7 @@ use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::tunnel::KernelTunnel;
-use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel, way};
+use netpipe_sys::{bridge_vlan, fdb, route, route_get, sysctl, tunnel};
 
 /// The state of a tunnel in the kernel.
 #[derive(Debug, Clone, Default)]
@@ -61,7 +61,7 @@ pub fn resolve_for_tunnel_spec(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -
     let way = match (spec.remote, spec.group) {
         (Some(remote), _) => Some(find_route_to_remote(netlink, remote, dev.as_ref())?),
         // A group is reached by the device; the way tells the address it is sent from.
-        (None, Some(group)) => way::find_route(netlink, group, dev_index).ok(),
+        (None, Some(group)) => route_get::find_route(netlink, group, dev_index).ok(),
         (None, None) => None,
     };
     let by_local = spec
@@ -86,7 +86,7 @@ pub fn resolve_for_tunnel_spec(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -
 }
 
 /// The path of a recorded tunnel to one host.
-pub fn find_path_to_peer(
+pub fn resolve_for_tunnel_peer(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
     host: IpAddr,
@@ -120,10 +120,10 @@ fn find_route_to_remote(
     netlink: &mut NetlinkSocket,
     remote: IpAddr,
     dev: Option<&Link>,
-) -> Result<way::RouteLookup> {
+) -> Result<route_get::RouteLookupResult> {
     let by = dev.map(|dev| format!(" dev {}", dev.name));
     let by = by.unwrap_or_default();
-    let found = way::find_route(netlink, remote, dev.map(|dev| dev.index))
+    let found = route_get::find_route(netlink, remote, dev.map(|dev| dev.index))
         .or_fail_with(|| format!("there is no route to {remote}{by}"))
         .map_err(|error| error.with_hint(format!("see `ip route get {remote}{by}`")))?;
     match found.is_own {
@@ -186,7 +186,7 @@ pub fn read_tunnel_state(
     if let Some(bridge) = &record.bridge {
         let found = link::find(netlink, bridge.as_str()).or_fail_with(cannot)?;
         have.bridge = found
-            .map(|found| require_bridge(bridge, found))
+            .map(|found| require_link_is_bridge(bridge, found))
             .transpose()?;
     }
     let Some(link) = link::find(netlink, name.as_str()).or_fail_with(cannot)? else {
@@ -217,7 +217,7 @@ pub fn read_tunnel_state(
     Ok(have)
 }
 
-fn require_bridge(bridge: &IfName, found: Link) -> Result<Link> {
+fn require_link_is_bridge(bridge: &IfName, found: Link) -> Result<Link> {
     if found.is_bridge() {
         return Ok(found);
     }
@@ -267,10 +267,10 @@ pub fn read_source_address_status(
     let way = record
         .encap
         .remote
-        .and_then(|to| way::find_route(netlink, to, dev).ok());
+        .and_then(|to| route_get::find_route(netlink, to, dev).ok());
     let way = way.filter(|way| !way.is_own && Some(way.link) != own);
     let routed = way.and_then(|way| way.source);
-    Ok(choose_source_address(
+    Ok(decide_source_address_change(
         local,
         record.chosen_local,
         &held,
@@ -280,7 +280,7 @@ pub fn read_source_address_status(
 
 /// Peers send to the address that the tunnel had at first, so it returns to that one when it can,
 /// and leaves any other only when it must.
-fn choose_source_address(
+fn decide_source_address_change(
     local: IpAddr,
     chosen: Option<IpAddr>,
     held: &[IpAddr],
@@ -299,30 +299,30 @@ fn choose_source_address(
 mod tests {
     use std::net::IpAddr;
 
-    use super::{SourceAddressStatus, choose_source_address};
+    use super::{SourceAddressStatus, decide_source_address_change};
 
     #[test]
     fn a_tunnel_follows_the_host_unless_its_address_was_given() {
         let [a, b] = [10, 11].map(|last| IpAddr::from([192, 0, 2, last]));
         let moved = |from, to| SourceAddressStatus::Moved { from, to };
         assert_eq!(
-            choose_source_address(a, Some(a), &[a, b], Some(b)),
+            decide_source_address_change(a, Some(a), &[a, b], Some(b)),
             SourceAddressStatus::Recorded
         );
         assert_eq!(
-            choose_source_address(a, Some(a), &[b], Some(b)),
+            decide_source_address_change(a, Some(a), &[b], Some(b)),
             moved(a, b)
         );
         assert_eq!(
-            choose_source_address(b, Some(a), &[a, b], Some(b)),
+            decide_source_address_change(b, Some(a), &[a, b], Some(b)),
             moved(b, a)
         );
         assert_eq!(
-            choose_source_address(a, Some(a), &[b], None),
+            decide_source_address_change(a, Some(a), &[b], None),
             SourceAddressStatus::Lost(a)
         );
         assert_eq!(
-            choose_source_address(a, None, &[b], Some(b)),
+            decide_source_address_change(a, None, &[b], Some(b)),
             SourceAddressStatus::Lost(a)
         );
     }

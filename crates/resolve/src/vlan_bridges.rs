@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::host::is_bridge_mark;
+use crate::attach_point::is_bridge_owner_mark;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, VlanSet};
 use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
@@ -58,7 +58,8 @@ impl VlanBridge {
                 continue;
             }
             tagged.insert_all(&member.vlans.tagged);
-            if bridge.alias.as_deref().is_some_and(is_bridge_mark) || marked.contains(&member.index)
+            if bridge.alias.as_deref().is_some_and(is_bridge_owner_mark)
+                || marked.contains(&member.index)
             {
                 of_netpipe.insert_all(&member.vlans.all_vlans());
             }
@@ -115,7 +116,7 @@ fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
 }
 
 /// Whether br_netfilter handles tagged frames too. The administrator then wants VLANs to pass the host's rules.
-pub fn is_vlan_br_netfilter_enabled() -> bool {
+pub fn is_br_netfilter_on_for_vlans() -> bool {
     sysctl::get("net/bridge/bridge-nf-filter-vlan-tagged").is_some_and(|value| value != "0")
 }
 
@@ -136,7 +137,7 @@ impl VlanConntrackState {
         let table = NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, true)
             .or_fail_with(|| format!("cannot read the table `{NOTRACK_TABLE}`"))?;
         let links = link::list(host).or_fail_with(|| "cannot list the host's links".into())?;
-        let bridges = read_bridges(host, &links)?;
+        let bridges = read_vlan_bridges(host, &links)?;
         Ok(Self {
             links,
             bridges,
@@ -145,7 +146,7 @@ impl VlanConntrackState {
     }
 }
 
-fn read_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<VlanBridge>> {
+fn read_vlan_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<VlanBridge>> {
     let filtering = Vec::from_iter(links.iter().filter(|link| link.vlan_filtering));
     if filtering.is_empty() {
         return Ok(Vec::new());
@@ -161,7 +162,7 @@ fn read_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<VlanBrid
     let mut probe = FirewallSimulator::open()?;
     for bridge in bridges.iter_mut().filter(|it| !it.ports.is_empty()) {
         for family in IpFamily::ALL {
-            if is_vlan_br_netfilter_enabled()
+            if is_br_netfilter_on_for_vlans()
                 || probe.has_stateful_rules(&bridge.link.name, family)?
             {
                 bridge.tracked.push(family);

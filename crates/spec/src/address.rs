@@ -47,9 +47,9 @@ impl FromStr for StaticAddress {
             Some((address, gateway)) => (address, Some(gateway)),
             None => (text, None),
         };
-        let ip = parse_host_address(address)?;
+        let ip = parse_assignable_address(address)?;
         let gateway = gateway
-            .map(|text| parse_ip_for_role(text, "gateway"))
+            .map(|text| parse_gateway_or_host_ip(text, "gateway"))
             .transpose()?;
         if let Some(gateway) = gateway {
             check_gateway_usable(ip, gateway)?;
@@ -59,7 +59,7 @@ impl FromStr for StaticAddress {
 }
 
 /// An address literal without a prefix; `role` names it in the error.
-fn parse_ip_for_role(text: &str, role: &str) -> Result<IpAddr> {
+fn parse_gateway_or_host_ip(text: &str, role: &str) -> Result<IpAddr> {
     let what = format_args!("an IP address, so not a {role}");
     let hint = "write it as 10.0.0.1 or fd00::1";
     text.parse()
@@ -67,14 +67,14 @@ fn parse_ip_for_role(text: &str, role: &str) -> Result<IpAddr> {
 }
 
 /// The address a host may have, with its prefix length.
-fn parse_host_address(text: &str) -> Result<IpNetwork> {
+fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
     let Some((ip, length)) = text.split_once('/') else {
-        let ip = parse_ip_for_role(text, "host address")?;
+        let ip = parse_gateway_or_host_ip(text, "host address")?;
         let usual = if ip.is_ipv4() { 24 } else { 64 };
         return Err(Error::usage(format!("`{ip}` has no prefix length"))
             .with_hint(format!("write `{ip}/{usual}` if its subnet is a /{usual}")));
     };
-    let ip = parse_ip_for_role(ip, "host address")?;
+    let ip = parse_gateway_or_host_ip(ip, "host address")?;
     let network = parse_prefix_length(ip, length).filter(|length| *length > 0);
     let network = network.and_then(|length| IpNetwork::new(ip, length).ok());
     let network = network.ok_or_else(|| {
@@ -88,7 +88,7 @@ fn parse_host_address(text: &str) -> Result<IpNetwork> {
             "for this family it is a number from 1 to {longest}{masks}"
         ))
     })?;
-    check_host_address(network)?;
+    check_assignable_address(network)?;
     Ok(network)
 }
 
@@ -97,7 +97,7 @@ fn parse_host_address(text: &str) -> Result<IpNetwork> {
 ///
 /// # Errors
 /// A usage error that names the reason.
-pub fn check_host_address(address: IpNetwork) -> Result<()> {
+pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
     const UNICAST_HINT: &str = "pick a unicast address";
     let (network, length) = (address.network(), address.prefix());
     let inside = || format!("pick a host address inside {network}/{length}");
@@ -154,7 +154,7 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
             ),
         );
     }
-    check_gateway_is_host_address(gateway, address.prefix())
+    check_gateway_is_assignable(gateway, address.prefix())
 }
 
 /// Whether a gateway is on the link without being in the subnet of the address: one that has no
@@ -177,14 +177,14 @@ pub fn check_gateway_usable(address: IpNetwork, gateway: GatewayIp) -> Result<()
     // Its subnet is not known. Almost none is longer than these, so their first and last
     // addresses are hardly ever a router's.
     let usual = if gateway.is_ipv4() { 24 } else { 64 };
-    check_gateway_is_host_address(gateway, usual)
+    check_gateway_is_assignable(gateway, usual)
 }
 
 /// Refuses a gateway that is no host's address in a subnet of that length.
-pub(super) fn check_gateway_is_host_address(gateway: GatewayIp, length: u8) -> Result<()> {
+pub(super) fn check_gateway_is_assignable(gateway: GatewayIp, length: u8) -> Result<()> {
     let as_host = IpNetwork::new(gateway, length)
         .map_err(|_| Error::usage(format!("gateway `{gateway}` is not usable")))?;
-    check_host_address(as_host).map_err(|error| error.with_prefix("bad gateway"))
+    check_assignable_address(as_host).map_err(|error| error.with_prefix("bad gateway"))
 }
 
 impl From<IpNetwork> for StaticAddress {

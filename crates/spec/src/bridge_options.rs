@@ -2,7 +2,7 @@
 
 use crate::topology::{BridgeItem, BridgePortItem, FilePosition};
 use crate::{
-    Datapath, IfName, LinkKind, LinkSpec, MacSpec, Mtu, StaticAddress, VlanProtocol,
+    IfName, LinkKind, LinkSpec, LiteralOrHashedMac, Mtu, OvsDatapath, StaticAddress, VlanProtocol,
     define_options, has_ovs_prefix,
 };
 use netpipe_base::{Error, Result};
@@ -16,7 +16,7 @@ define_options! {
         /// The datapath of Open vSwitch: `system` (kernel) or `netdev` (userspace) [default: system, if
         /// the kernel has it]
         #[arg(long, value_name = "TYPE")]
-        datapath: Option<Datapath>,
+        datapath: Option<OvsDatapath>,
         /// An IP address for the host on the bridge; repeatable
         #[arg(long = "address", value_name = "ADDRESS", value_delimiter = ',')]
         addresses: Vec<StaticAddress>,
@@ -25,7 +25,7 @@ define_options! {
         mtu: Option<Mtu>,
         /// The MAC address [default: a stable address derived from the host and the bridge name]
         #[arg(long)]
-        mac: Option<MacSpec>,
+        mac: Option<LiteralOrHashedMac>,
         /// Enable the Spanning Tree Protocol (STP)
         #[arg(long)]
         stp: bool,

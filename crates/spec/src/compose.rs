@@ -29,14 +29,14 @@ validated_string_type! {
 
 /// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReservationSpec {
+pub struct IpReservationSpec {
     /// Its label in the project.
     pub label: Option<String>,
     /// The address; the next free one of the network if none.
     pub ip: Option<IpAddr>,
 }
 
-impl FromStr for ReservationSpec {
+impl FromStr for IpReservationSpec {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -69,7 +69,7 @@ impl FromStr for ReservationSpec {
     }
 }
 
-impl fmt::Display for ReservationSpec {
+impl fmt::Display for IpReservationSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(label) = &self.label {
             write!(f, "{label}=")?;
@@ -112,7 +112,7 @@ pub struct ProviderRequest {
     pub vlan: Option<VlanId>,
     pub tunnel: Option<TunnelSpec>,
     /// The addresses to reserve.
-    pub addresses: Vec<ReservationSpec>,
+    pub addresses: Vec<IpReservationSpec>,
     /// All of it as it was written, `option=value`, sorted: what tells whether it changed.
     pub asked: Vec<String>,
 }
@@ -181,7 +181,7 @@ impl ProviderRequest {
                 _ => {}
             }
             // As it is in the name of a variable.
-            if let Some(label) = one.label.as_deref().map(label_to_env_name)
+            if let Some(label) = one.label.as_deref().map(reservation_label_to_env_name)
                 && !labels.insert(label.clone())
             {
                 return Err(Error::usage(format!("label `{label}` is given twice"))
@@ -203,7 +203,7 @@ impl ProviderRequest {
 }
 
 /// A label as it is in the name of an environment variable.
-pub fn label_to_env_name(label: &str) -> String {
+pub fn reservation_label_to_env_name(label: &str) -> String {
     label.to_ascii_uppercase().replace('-', "_")
 }
 
@@ -211,6 +211,6 @@ pub fn label_to_env_name(label: &str) -> String {
 mod tests {
     #[test]
     fn a_label_is_part_of_a_variable() {
-        assert_eq!(super::label_to_env_name("db-2"), "DB_2");
+        assert_eq!(super::reservation_label_to_env_name("db-2"), "DB_2");
     }
 }

@@ -11,7 +11,7 @@ use netpipe_base::{Error, Result};
 
 keyword_enum! {
     /// How the packets of tenants get from host to host.
-    Transport, "a transport", format!("the transports are: {}", join_with_commas(Self::ALL)),
+    FabricTransport, "a transport", format!("the transports are: {}", join_with_commas(Self::ALL)),
     {
         /// VXLAN between the hosts' addresses.
         Vxlan = "vxlan",
@@ -33,7 +33,7 @@ pub fn is_public_ip(ip: IpAddr) -> bool {
     }
 }
 
-impl Transport {
+impl FabricTransport {
     /// A warning if the traffic between hosts at these addresses could be read or forged on the internet.
     pub fn unencrypted_traffic_warning(self, hosts: &[IpAddr]) -> Option<String> {
         let public = hosts
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn each_transport_leaves_its_mtu() {
-        let left = |ipv6| Transport::ALL.map(|one| 1500 - one.total_overhead(ipv6));
+        let left = |ipv6| FabricTransport::ALL.map(|one| 1500 - one.total_overhead(ipv6));
         assert_eq!(left(false), [1450, 1422, 1390]);
         assert_eq!(left(true), [1430, 1402, 1370]);
     }
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn only_clear_text_at_a_public_address_is_exposed() {
-        use super::Transport::{Gre, Vxlan, Wireguard};
+        use super::FabricTransport::{Gre, Vxlan, Wireguard};
         for ip in [
             "10.0.0.1",
             "172.31.0.1",

@@ -3,7 +3,7 @@
 
 pub mod access;
 mod address;
-mod attachment;
+mod attach_request;
 mod bridge_options;
 mod compose;
 mod dhcp;
@@ -18,6 +18,7 @@ mod link;
 mod link_config;
 mod listed_name;
 mod mac;
+mod managed_network;
 mod network;
 mod network_options;
 mod nic;
@@ -28,7 +29,6 @@ mod ovsdb;
 pub mod pipework;
 mod publish;
 mod route;
-mod served;
 mod service;
 mod shape;
 mod shape_value;
@@ -44,43 +44,43 @@ mod vlan_edits;
 
 pub use access::{AccessLists, InboundList, OutboundList};
 pub use address::{
-    AddressSpec, GatewayIp, StaticAddress, check_gateway_in_subnet, check_host_address,
+    AddressSpec, GatewayIp, StaticAddress, check_assignable_address, check_gateway_in_subnet,
 };
-pub use attachment::{AttachRequest, VethPeerSpec, has_onlink_route_to};
+pub use attach_request::{AttachRequest, VethPeerSpec, has_onlink_route_to};
 pub use bridge_options::BridgeOptions;
 pub use compose::{
-    ComposeName, ProviderBridge, ProviderRequest, ReservationSpec, label_to_env_name,
+    ComposeName, IpReservationSpec, ProviderBridge, ProviderRequest, reservation_label_to_env_name,
 };
 pub use dhcp::{DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout};
 pub use exit::TenantExit;
-pub use fabric::{HexBytes32, Transport, is_public_ip};
+pub use fabric::{FabricTransport, HexBytes32, is_public_ip};
 pub use ifname::IfName;
 pub use ip::{default_route_prefix, parse_ip, parse_route_destination, parse_subnet};
 pub use ipoib::{IpoibMode, IpoibOptions, Pkey};
 pub use labels::{ComposeIdentity, ContainerLabels, ServicesAndPorts};
 pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, has_ovs_prefix};
-pub use link_config::{AttachLinkArgs, AttachmentDiff, LinkConfig, samples};
-pub use listed_name::{ListedName, TargetOrName};
-pub use mac::{Mac, MacSpec};
+pub use link_config::{AttachLinkArgs, AttachmentDiff, LinkConfig, option_samples};
+pub use listed_name::{AttachmentLookupName, TargetOrName};
+pub use mac::{LiteralOrHashedMac, Mac};
+pub use managed_network::{DnsAlias, NetworkRequest, TenantName, VlanChoice};
 pub use netpipe_base::escape_truncated;
 pub use network::{AddressRange, NetworkName, NetworkSpec, subnets_overlap};
 pub use network_options::NetworkAddOptions;
 pub use nic::{LinkMode, NicMode};
-pub use number::{IPV6_MIN_MTU, Mtu, Tos, Ttl, TunnelKey, UdpPort, Vni};
-pub use option_values::{OptionValues, format_options, list_options};
-pub use ovsdb::{Datapath, OvsdbRemote};
-pub use publish::{PortMapping, Protocol};
+pub use number::{IPV6_MIN_MTU, Mtu, TunnelKey, TunnelTos, TunnelTtl, UdpPort, Vni};
+pub use option_values::{OptionWithValues, format_as_shell_options, list_options};
+pub use ovsdb::{OvsDatapath, OvsdbRemote};
+pub use publish::{PortMapping, PortProtocol};
 pub use route::RouteSpec;
-pub use served::{Alias, NetworkRequest, TenantName, VlanChoice};
 pub use service::{AnnouncedPort, BackendHealth, ServiceLabel, ServiceName};
 pub use shape::TrafficShape;
 pub use shape_value::{ByteSize, Nanoseconds, Percent, Rate};
-pub use store_id::{OWNER_MARK_PREFIX, StoreId, creation_group_for_mark};
+pub use store_id::{OWNER_MARK_PREFIX, StoreId, link_creation_group_for_owner_mark};
 pub use sysctl::{Sysctl, sysctl_values_equal};
 pub use target::{HOST_KEYWORD, HOST_NETNS_PATH, NETNS_DIR, Target, TargetArg};
 pub use topology::{Topology, TopologyName};
-pub use tunnel::{Encap, TunnelKind};
-pub use tunnel_options::{TunnelLinkOptions, TunnelOptions};
+pub use tunnel::{EncapParams, TunnelKind};
+pub use tunnel_options::{TunnelBridgeAndIpOptions, TunnelEncapOptions};
 pub use tunnel_request::{TunnelSpec, check_tunnel_endpoint};
 pub use vlan::{PortVlanMode, PortVlans, Trunk, VlanId, VlanProtocol, VlanSet};
 pub use vlan_edits::VlanEdits;

@@ -13,10 +13,10 @@ use ipnetwork::IpNetwork;
 
 use crate::define_options;
 use crate::{
-    AddressSpec, Alias, AttachRequest, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout,
-    IfName, InboundList, IpoibOptions, LinkArg, LinkKind, LinkMode, Mac, MacSpec, Mtu, NetworkName,
-    NicMode, OutboundList, Pkey, PortMapping, PortVlanMode, RouteSpec, ServiceName, StaticAddress,
-    Sysctl, Trunk, VlanId, parse_ip, parse_subnet,
+    AddressSpec, AttachRequest, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, DnsAlias,
+    IfName, InboundList, IpoibOptions, LinkArg, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu,
+    NetworkName, NicMode, OutboundList, Pkey, PortMapping, PortVlanMode, RouteSpec, ServiceName,
+    StaticAddress, Sysctl, Trunk, VlanId, parse_ip, parse_subnet,
 };
 use netpipe_base::{Error, Result};
 
@@ -91,7 +91,7 @@ define_options! {
         peer_addresses: Vec<StaticAddress>,
         /// The MAC address of the other container's end, or U:STRING
         #[arg(long, value_name = "MAC")]
-        peer_mac: Option<MacSpec>,
+        peer_mac: Option<LiteralOrHashedMac>,
         /// Move the network interface even if the host's default route uses it
         #[arg(long)]
         take_default_route: bool,
@@ -110,7 +110,7 @@ define_options! {
         dhcp_timeout: Option<DhcpTimeout>,
         /// The MAC address in the container; U:STRING derives a stable address from STRING
         #[arg(long, value_name = "MAC")]
-        mac: Option<MacSpec>,
+        mac: Option<LiteralOrHashedMac>,
         /// The MTU of both ends in bytes [default: the bridge's]
         #[arg(long)]
         mtu: Option<Mtu>,
@@ -140,7 +140,7 @@ define_options! {
         /// An additional DNS name for the container; repeatable
         #[arg(long = "alias", value_name = "NAME")]
         #[arg(value_delimiter = ',')]
-        aliases: Vec<Alias>,
+        aliases: Vec<DnsAlias>,
         /// Make the container a backend of this service, which balances connections to one address
         /// across its backends in the tenant; repeatable
         #[arg(long = "service", value_name = "NAME")]
@@ -375,7 +375,7 @@ impl AttachmentDiff {
         message: &str,
     ) {
         self.conflicts
-            .extend(describe_set_difference(asked, has, message));
+            .extend(describe_items_only_in_first(asked, has, message));
     }
 
     /// An extra for each item that only the attachment has.
@@ -386,11 +386,11 @@ impl AttachmentDiff {
         message: &str,
     ) {
         self.extras
-            .extend(describe_set_difference(has, asked, message));
+            .extend(describe_items_only_in_first(has, asked, message));
     }
 }
 
-fn describe_set_difference<T: PartialEq + Display>(
+fn describe_items_only_in_first<T: PartialEq + Display>(
     items: &[T],
     others: &[T],
     message: &str,
@@ -402,7 +402,7 @@ fn describe_set_difference<T: PartialEq + Display>(
 /// One example of each option, for the tests of engines, topology files, records and comparison.
 #[doc(hidden)]
 #[allow(clippy::unwrap_used, reason = "only tests call it")]
-pub mod samples {
+pub mod option_samples {
     use clap::{Args, Command, FromArgMatches};
 
     use super::AttachLinkArgs;

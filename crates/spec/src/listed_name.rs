@@ -6,17 +6,18 @@ use std::str::FromStr;
 use ipnetwork::IpNetwork;
 
 use crate::{
-    Alias, IfName, LinkArg, Mac, NetworkName, PortMapping, Target, TargetArg, validated_string_type,
+    DnsAlias, IfName, LinkArg, Mac, NetworkName, PortMapping, Target, TargetArg,
+    validated_string_type,
 };
 use netpipe_base::{Error, Result};
 
 validated_string_type! {
     /// An attachment's interface, link, network, tenant, address, published port, alias or service.
     /// Only the records can tell which of these it is.
-    ListedName
+    AttachmentLookupName
 }
 
-impl ListedName {
+impl AttachmentLookupName {
     /// The address, if the name is one, with or without a prefix length.
     pub fn to_ip(&self) -> Option<IpAddr> {
         self.0.split('/').next()?.parse().ok()
@@ -35,7 +36,7 @@ impl ListedName {
     }
 }
 
-impl FromStr for ListedName {
+impl FromStr for AttachmentLookupName {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -46,7 +47,7 @@ impl FromStr for ListedName {
         let is_valid = is_veth_end
             || text.parse::<LinkArg>().is_ok()
             || text.parse::<NetworkName>().is_ok()
-            || text.parse::<Alias>().is_ok()
+            || text.parse::<DnsAlias>().is_ok()
             || text.parse::<IpNetwork>().is_ok()
             || text.parse::<Mac>().is_ok()
             || text.parse::<PortMapping>().is_ok();
@@ -65,7 +66,7 @@ pub enum TargetOrName {
     /// A target, or a bare word such as `br0`, which is a container if one has that name.
     Target(TargetArg),
     /// A name that no target can have, such as `net:shop` or `fd00::5`.
-    Name(ListedName),
+    Name(AttachmentLookupName),
 }
 
 impl FromStr for TargetOrName {

@@ -104,9 +104,9 @@ serde_as_text!(Mac);
 
 /// A MAC address as the user gives it: literal, or `U:string` for a stable one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MacSpec(pub Mac);
+pub struct LiteralOrHashedMac(pub Mac);
 
-impl FromStr for MacSpec {
+impl FromStr for LiteralOrHashedMac {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -122,17 +122,17 @@ impl FromStr for MacSpec {
     }
 }
 
-impl fmt::Display for MacSpec {
+impl fmt::Display for LiteralOrHashedMac {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-serde_as_text!(MacSpec);
+serde_as_text!(LiteralOrHashedMac);
 
 #[cfg(test)]
 mod tests {
-    use super::{Mac, MacSpec};
+    use super::{LiteralOrHashedMac, Mac};
 
     #[test]
     fn the_forms_of_other_systems_are_read() {
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn unique_strings_give_pipeworks_addresses() {
         // echo hello | md5sum = b1946ac92492d2347c6235b4d2611184
-        let MacSpec(mac) = "U:hello".parse().unwrap();
+        let LiteralOrHashedMac(mac) = "U:hello".parse().unwrap();
         assert_eq!(mac.to_string(), "02:b1:94:6a:c9:24");
     }
 }

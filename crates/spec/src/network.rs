@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-use crate::address::{check_gateway_in_subnet, check_gateway_is_host_address};
+use crate::address::{check_gateway_in_subnet, check_gateway_is_assignable};
 use crate::ip::is_ipv6_link_local;
 use crate::{
     IfName, InboundList, OutboundList, TenantExit, TenantName, VlanId, invalid_value_error,
@@ -228,7 +228,7 @@ impl NetworkSpec {
         let subnet = self.require_containing_subnet(gateway, "gateway")?;
         match before.iter().any(|other| subnet.contains(*other)) {
             true => Err(two_gateways_error(subnet)),
-            false => check_gateway_is_host_address(gateway, subnet.prefix()),
+            false => check_gateway_is_assignable(gateway, subnet.prefix()),
         }
     }
 

@@ -6,8 +6,8 @@ use ipnetwork::IpNetwork;
 
 use crate::{
     AccessLists, AddressRange, IfName, InboundList, NetworkName, NetworkRequest, NetworkSpec,
-    OptionValues, OutboundList, TenantExit, TenantName, VlanChoice, define_options, format_options,
-    list_options, parse_ip, parse_subnet,
+    OptionWithValues, OutboundList, TenantExit, TenantName, VlanChoice, define_options,
+    format_as_shell_options, list_options, parse_ip, parse_subnet,
 };
 use netpipe_base::Result;
 
@@ -131,7 +131,7 @@ impl From<NetworkSpec> for NetworkAddOptions {
 impl NetworkSpec {
     /// The command that adds this network.
     pub fn format_add_command(&self, name: &NetworkName) -> String {
-        let options = format_options(&NetworkAddOptions::from(self.clone()));
+        let options = format_as_shell_options(&NetworkAddOptions::from(self.clone()));
         format!("netpipe network add {name}{options}")
     }
 
@@ -157,7 +157,10 @@ impl NetworkSpec {
     }
 
     /// Each option of this network beside that of another. The access lists are left empty.
-    fn zip_options_with(&self, other: &Self) -> impl Iterator<Item = (OptionValues, OptionValues)> {
+    fn zip_options_with(
+        &self,
+        other: &Self,
+    ) -> impl Iterator<Item = (OptionWithValues, OptionWithValues)> {
         let list = |spec: &Self| {
             list_options(&NetworkAddOptions::from(
                 spec.with_access_lists(AccessLists::default()),

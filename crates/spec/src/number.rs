@@ -30,14 +30,14 @@ pub const IPV6_MIN_MTU: u32 = 1280;
 
 /// The TTL of a tunnel's own packets: 1 to 255, or 0, written `inherit`, for the inner one's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ttl(pub u8);
+pub struct TunnelTtl(pub u8);
 
 /// The type of service of a tunnel's own packets: 0 to 255, or 1, written `inherit`, for the
 /// inner one's (`INET_ECN_…` has the lowest bits, so 1 is no value of its own there).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tos(pub u8);
+pub struct TunnelTos(pub u8);
 
-impl FromStr for Ttl {
+impl FromStr for TunnelTtl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -49,7 +49,7 @@ impl FromStr for Ttl {
     }
 }
 
-impl FromStr for Tos {
+impl FromStr for TunnelTos {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -61,7 +61,7 @@ impl FromStr for Tos {
     }
 }
 
-impl Serialize for Ttl {
+impl Serialize for TunnelTtl {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self.0 {
             0 => out.serialize_str("inherit"),
@@ -70,7 +70,7 @@ impl Serialize for Ttl {
     }
 }
 
-impl Serialize for Tos {
+impl Serialize for TunnelTos {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self.0 {
             1 => out.serialize_str("inherit"),

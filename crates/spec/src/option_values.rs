@@ -8,7 +8,7 @@ use crate::join_with_commas;
 
 /// One option, with the values that it was given.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OptionValues {
+pub struct OptionWithValues {
     /// The option's name without the dashes.
     pub key: String,
     /// Empty if the option has its default. A switch that is on has the value `true`.
@@ -17,7 +17,7 @@ pub struct OptionValues {
 }
 
 /// Lists all options in the order of their declaration.
-pub fn list_options<T: Args + Serialize>(options: &T) -> Vec<OptionValues> {
+pub fn list_options<T: Args + Serialize>(options: &T) -> Vec<OptionWithValues> {
     let fields = json!(options);
     let command = T::augment_args(Command::new("netpipe"));
 
@@ -25,7 +25,7 @@ pub fn list_options<T: Args + Serialize>(options: &T) -> Vec<OptionValues> {
         let mut values = json_to_strings(&fields[arg.get_id().as_str()]);
         let defaults = arg.get_default_values();
         values.retain(|value| defaults.iter().all(|default| *default != value.as_str()));
-        OptionValues {
+        OptionWithValues {
             key: arg.get_long().unwrap_or_default().to_owned(),
             values,
             is_switch: !arg.get_action().takes_values(),
@@ -44,7 +44,7 @@ fn json_to_strings(value: &Value) -> Vec<String> {
 }
 
 /// Writes the options that are set for a shell, each after a blank.
-pub fn format_options(options: &(impl Args + Serialize)) -> String {
+pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
 
     let mut line = String::new();
@@ -64,7 +64,7 @@ pub fn format_options(options: &(impl Args + Serialize)) -> String {
     line
 }
 
-impl OptionValues {
+impl OptionWithValues {
     /// The values for a sentence.
     pub fn describe_values(&self) -> String {
         match self.values[..] {

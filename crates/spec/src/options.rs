@@ -59,11 +59,11 @@ macro_rules! impl_clap_value_parsers {
 }
 
 impl_clap_value_parsers! {
-    AddressRange AddressSpec ComposeName Datapath DhcpClientId DhcpHostname DhcpTimeout IfName
-    LinkArg LinkMode LinkSpec Mac MacSpec Mtu NetworkName OvsdbRemote Percent Pkey Rate ReservationSpec
-    RouteSpec ByteSize StaticAddress Sysctl Target Nanoseconds TopologyName Tos Trunk Ttl TunnelKey TunnelKind
-    Alias InboundList OutboundList PortMapping TenantName UdpPort VlanChoice VlanId VlanProtocol VlanSet Vni
-    TargetArg ListedName TargetOrName
+    AddressRange AddressSpec ComposeName OvsDatapath DhcpClientId DhcpHostname DhcpTimeout IfName
+    LinkArg LinkMode LinkSpec Mac LiteralOrHashedMac Mtu NetworkName OvsdbRemote Percent Pkey Rate IpReservationSpec
+    RouteSpec ByteSize StaticAddress Sysctl Target Nanoseconds TopologyName TunnelTos Trunk TunnelTtl TunnelKey TunnelKind
+    DnsAlias InboundList OutboundList PortMapping TenantName UdpPort VlanChoice VlanId VlanProtocol VlanSet Vni
+    TargetArg AttachmentLookupName TargetOrName
 }
 
 /// Defines a struct of options as `#[derive(Args)]` does, and implements [`SettableOptions`] for it.
@@ -353,7 +353,7 @@ mod tests {
     use clap::{Args, Command, FromArgMatches};
 
     use super::{DriverOptions, SettableOptions};
-    use crate::{LinkConfig, TunnelOptions, samples};
+    use crate::{LinkConfig, TunnelEncapOptions, option_samples};
 
     /// Checks that both ways read the same.
     fn assert_cli_and_driver_agree<T: SettableOptions + std::fmt::Debug>(line: &str) {
@@ -372,19 +372,19 @@ mod tests {
 
     #[test]
     fn engines_and_the_command_line_read_every_option_alike() {
-        for [needed, option, ..] in samples::sample_rows() {
+        for [needed, option, ..] in option_samples::sample_rows() {
             let options = needed.find("--").map_or("", |at| &needed[at..]);
             assert_cli_and_driver_agree::<LinkConfig>(&format!("{options} {option}"));
         }
         let line = "--local=10.0.0.1 --remote=10.0.0.2 --group=239.1.1.1 --key=7 --vni=8 --dev=eth0
             --ttl=inherit --port=4790 --mtu=1400";
-        let command = TunnelOptions::augment_args(Command::new("netpipe"));
+        let command = TunnelEncapOptions::augment_args(Command::new("netpipe"));
         for key in command.get_arguments().filter_map(|arg| arg.get_long()) {
             assert!(
                 line.contains(&format!("--{key}=")) || key == "tos",
                 "no --{key}"
             );
         }
-        assert_cli_and_driver_agree::<TunnelOptions>(line);
+        assert_cli_and_driver_agree::<TunnelEncapOptions>(line);
     }
 }

@@ -38,7 +38,7 @@ impl FromStr for OvsdbRemote {
             )
         };
         if let Some(rest) = text.strip_prefix("tcp:") {
-            return parse_tcp_remote(rest).map_err(bad);
+            return parse_loopback_tcp_remote(rest).map_err(bad);
         }
         let path = match text.split_once(':') {
             Some(("unix", path)) => path.strip_prefix("//").unwrap_or(path),
@@ -61,7 +61,7 @@ impl FromStr for OvsdbRemote {
     }
 }
 
-fn parse_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
+fn parse_loopback_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     let address = match (text.parse::<SocketAddr>(), bare.parse::<IpAddr>()) {
         (Ok(address), _) => address,
@@ -87,7 +87,7 @@ serde_as_text!(OvsdbRemote);
 
 keyword_enum! {
     /// The type of an Open vSwitch's datapath (ovs-vswitchd.conf.db(5), `datapath_type`).
-    Datapath, "a type of datapath",
+    OvsDatapath, "a type of datapath",
     "write `system` for the kernel's, or `netdev` for the daemon's own",
     {
         /// The kernel's, of its module openvswitch.

@@ -42,7 +42,7 @@ fn parse_or_assert_usage_error<T>(text: &str, grammar: fn(&str) -> Result<T>) ->
     grammar(text).inspect_err(refused).ok()
 }
 
-fn assert_round_trips<T: FromStr<Err = Error> + Display + Debug + PartialEq>(value: &T) {
+fn assert_display_parses_back<T: FromStr<Err = Error> + Display + Debug + PartialEq>(value: &T) {
     let printed = value.to_string();
     assert_printable(&printed.replace('\t', " "));
     assert!(!printed.contains('\n'), "{printed:?}");
@@ -57,7 +57,7 @@ where
 {
     let value = parse_or_assert_usage_error(text, T::from_str)?;
     assert!(is_bounded(&value), "{value:?}");
-    assert_round_trips(&value);
+    assert_display_parses_back(&value);
     Some(value)
 }
 
@@ -86,7 +86,7 @@ fn is_safe_path_component(name: &str, longest: usize) -> bool {
 }
 
 #[test]
-fn names() {
+fn names_are_bounded_and_round_trip() {
     fuzz_with_samples(&|text| {
         assert_json_round_trip::<IfName>(text, |name| is_safe_path_component(name.as_str(), 15));
         assert_json_round_trip::<NetworkName>(text, |name| {
@@ -98,7 +98,7 @@ fn names() {
         assert_json_round_trip::<TenantName>(text, |name| {
             is_safe_path_component(name.as_str(), 63)
         });
-        assert_json_round_trip::<Alias>(text, |name| {
+        assert_json_round_trip::<DnsAlias>(text, |name| {
             let fits = |label: &str| (1..=63).contains(&label.len());
             is_safe_path_component(name.as_str(), 253) && name.as_str().split('.').all(fits)
         });
@@ -124,23 +124,23 @@ fn names() {
             setting.key.starts_with("net/") && setting.key.split('/').all(|part| part != "..")
         });
         if let Some(LinkArg::Link(link)) = parse_or_assert_usage_error(text, LinkArg::from_str) {
-            assert_round_trips(&link);
+            assert_display_parses_back(&link);
         }
         if let Some(service) = parse_or_assert_usage_error(text, AnnouncedPort::from_str) {
             assert!(AnnouncedPort::is_valid_name(&service.name) && service.port != 0);
         }
         // Names that netpipe derives go into records too.
-        DhcpHostname::from_text_lossy(text).inspect(assert_round_trips);
+        DhcpHostname::from_text_lossy(text).inspect(assert_display_parses_back);
         if let Ok(link) = text.parse::<IfName>() {
             let network = NetworkName::default_for_link(&link, VlanId::new(4094));
-            assert_round_trips(&network.with_host_suffix(&text.repeat(64)));
-            assert_round_trips(&NetworkName::default_for_link(&link, None));
+            assert_display_parses_back(&network.with_host_suffix(&text.repeat(64)));
+            assert_display_parses_back(&NetworkName::default_for_link(&link, None));
         }
     });
 }
 
 #[test]
-fn addresses() {
+fn addresses_are_valid_and_round_trip() {
     fuzz_with_samples(&|text| {
         assert_json_round_trip::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
             let is_other = |to: GatewayIp| to != ip.ip() && to.is_ipv4() == ip.is_ipv4();
@@ -148,7 +148,7 @@ fn addresses() {
             ip.prefix() > 0 && !is_special && gateway.is_none_or(is_other)
         });
         assert_text_round_trip::<AddressSpec>(text, |_| true);
-        assert_text_round_trip::<ReservationSpec>(text, |_| true);
+        assert_text_round_trip::<IpReservationSpec>(text, |_| true);
         assert_json_round_trip::<AddressRange>(text, |range| range.contains(range.last));
         assert_json_round_trip::<RouteSpec>(text, |route| {
             let to = route.destination;
@@ -163,8 +163,10 @@ fn addresses() {
                 && ports.conflicting_host_port(ports) == Some(ports.host)
         });
         assert_json_round_trip::<Mac>(text, |mac| mac.0[0] & 1 == 0 && mac.0 != [0; 6]);
-        if let Some(MacSpec(mac)) = parse_or_assert_usage_error(text, MacSpec::from_str) {
-            assert_round_trips(&mac);
+        if let Some(LiteralOrHashedMac(mac)) =
+            parse_or_assert_usage_error(text, LiteralOrHashedMac::from_str)
+        {
+            assert_display_parses_back(&mac);
         }
         assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
             OvsdbRemote::Unix(path) => path.is_absolute() && path.as_os_str().len() < 108,
@@ -184,7 +186,7 @@ fn addresses() {
 }
 
 #[test]
-fn numbers_and_words() {
+fn numbers_and_keywords_round_trip() {
     fuzz_with_samples(&|text| {
         assert_json_round_trip::<Vni>(text, |vni| (1..1 << 24).contains(&vni.0));
         assert_json_round_trip::<TunnelKey>(text, |_| true);
@@ -215,20 +217,20 @@ fn numbers_and_words() {
         // The kernel's number for `inherit` has no other spelling.
         let inherits = text == "inherit";
         assert!(
-            parse_or_assert_usage_error(text, Ttl::from_str)
+            parse_or_assert_usage_error(text, TunnelTtl::from_str)
                 .is_none_or(|ttl| (ttl.0 == 0) == inherits)
         );
         assert!(
-            parse_or_assert_usage_error(text, Tos::from_str)
+            parse_or_assert_usage_error(text, TunnelTos::from_str)
                 .is_none_or(|tos| (tos.0 == 1) == inherits)
         );
         assert_json_round_trip::<VlanProtocol>(text, |_| true);
-        assert_json_round_trip::<Protocol>(text, |_| true);
+        assert_json_round_trip::<PortProtocol>(text, |_| true);
         assert_json_round_trip::<LinkKind>(text, |_| true);
         assert_json_round_trip::<LinkMode>(text, |_| true);
         assert_json_round_trip::<NicMode>(text, |_| true);
         assert_json_round_trip::<IpoibMode>(text, |_| true);
-        assert_json_round_trip::<Datapath>(text, |_| true);
+        assert_json_round_trip::<OvsDatapath>(text, |_| true);
         assert_json_round_trip::<BridgeFlag>(text, |_| true);
         assert_json_round_trip::<TunnelKind>(text, |_| true);
     });
@@ -236,7 +238,7 @@ fn numbers_and_words() {
 
 /// A line means a request that `attach` could have got, whatever the host has under the name.
 #[test]
-fn pipework_lines() {
+fn pipework_lines_give_valid_requests() {
     let samples = [
         "br1|-i|eth2|-l|app1|web|10.0.0.5/24@10.0.1.1|02:00:00:00:00:01@10",
         "--direct-phys|mac:02:00:00:00:00:01|-a|6|pid:1|fd00::5/64@fe80::1|U:web@10|more",
@@ -269,12 +271,21 @@ fn pipework_lines() {
             let meaning = plug.clone().into_attach_request(&name, |_| Ok(found));
             if let Ok(meaning) = meaning.inspect_err(assert_error_printable) {
                 let request = meaning.request;
-                assert_round_trips(&request.target);
-                assert_round_trips(&request.link);
-                request.addresses.iter().for_each(assert_round_trips);
-                request.routes.iter().for_each(assert_round_trips);
-                request.dhcp_timeout.iter().for_each(assert_round_trips);
-                request.dhcp_client_id.iter().for_each(assert_round_trips);
+                assert_display_parses_back(&request.target);
+                assert_display_parses_back(&request.link);
+                request
+                    .addresses
+                    .iter()
+                    .for_each(assert_display_parses_back);
+                request.routes.iter().for_each(assert_display_parses_back);
+                request
+                    .dhcp_timeout
+                    .iter()
+                    .for_each(assert_display_parses_back);
+                request
+                    .dhcp_client_id
+                    .iter()
+                    .for_each(assert_display_parses_back);
                 request.validated().unwrap();
             }
         }

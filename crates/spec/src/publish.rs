@@ -14,7 +14,7 @@ const MAX_PUBLISHED_PORTS: usize = 65_535;
 
 keyword_enum! {
     /// The transport protocol of a published port.
-    Protocol, "a protocol whose ports can be published", "write tcp or udp",
+    PortProtocol, "a protocol whose ports can be published", "write tcp or udp",
     {
         Tcp = "tcp",
         Udp = "udp",
@@ -35,7 +35,7 @@ pub struct PortMapping {
     pub port: u16,
     /// The number of consecutive ports.
     pub count: u16,
-    pub protocol: Protocol,
+    pub protocol: PortProtocol,
     /// Whether every host of the fabric opens it, for all backends of the container's service. It then has no address.
     pub fabric: bool,
 }
@@ -55,7 +55,7 @@ impl PortMapping {
 
     /// Joins consecutive ports into ranges, which engines split.
     pub fn merge_into_ranges(mut all: Vec<Self>) -> Vec<Self> {
-        all.sort_by_key(|port| (port.protocol == Protocol::Udp, port.address, port.host));
+        all.sort_by_key(|port| (port.protocol == PortProtocol::Udp, port.address, port.host));
         all.dedup();
         all.dedup_by(|next, range| {
             let goes_on = (next.protocol, next.address, next.fabric)

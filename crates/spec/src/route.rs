@@ -89,7 +89,7 @@ impl RouteSpec {
 }
 
 /// `default` as the destination in a table of its own, of the gateway's family.
-fn parse_default_route_in_table(to: &str, text: &str) -> Option<IpNetwork> {
+fn parse_default_destination_for_table(to: &str, text: &str) -> Option<IpNetwork> {
     let part = |key: &str| text.split(',').find_map(|part| part.strip_prefix(key));
     if to != "default" || part("table=").is_none() {
         return None;
@@ -134,7 +134,7 @@ impl FromStr for RouteSpec {
     fn from_str(text: &str) -> Result<Self> {
         let mut parts = text.split(',');
         let to = parts.next().unwrap_or_default();
-        let to = match parse_default_route_in_table(to, text) {
+        let to = match parse_default_destination_for_table(to, text) {
             Some(default) => default,
             None => parse_destination(to, text.contains(",table="))?,
         };

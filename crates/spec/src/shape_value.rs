@@ -101,7 +101,7 @@ fn parse_bounded_quantity<T: TryFrom<u64>>(
 }
 
 /// Both meanings of a rate whose unit is bits to most people and bytes to tc(8), such as `10Mbps`.
-fn parse_ambiguous_rate(text: &str) -> Option<(Rate, Rate)> {
+fn parse_rate_as_bits_and_bytes(text: &str) -> Option<(Rate, Rate)> {
     let text = text.to_ascii_lowercase();
     let mut endings = ["bps", "b/s", "b"].into_iter();
     let number = endings.find_map(|ending| text.strip_suffix(ending))?;
@@ -113,7 +113,7 @@ impl FromStr for Rate {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some((bits, bytes)) = parse_ambiguous_rate(text) {
+        if let Some((bits, bytes)) = parse_rate_as_bits_and_bytes(text) {
             let text = escape_truncated(text);
             return Err(
                 Error::usage(format!("`{text}` is ambiguous: bits or bytes a second"))

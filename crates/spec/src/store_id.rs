@@ -36,7 +36,7 @@ impl StoreId {
 /// whose it is: the kernel takes a group with the message that makes a link, and an alias
 /// only with another (`rtnl_create_link` in net/core/rtnetlink.c). Its own when it is marked
 /// is the default, 0.
-pub fn creation_group_for_mark(mark: &str) -> u32 {
+pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
     let digest = Md5::digest(mark.as_bytes());
     // Above those that people write into /etc/iproute2/group.
     0x8000_0000 | u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])

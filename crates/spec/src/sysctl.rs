@@ -28,7 +28,7 @@ impl Sysctl {
     /// A setting as it was found, for the record: its key is one that a user could give, but
     /// the kernel may have had any value for it, an empty one or a long list too.
     pub fn parse_saved(text: &str) -> Result<Self> {
-        let (key, value) = parse_key_and_value(text)?;
+        let (key, value) = split_and_check_assignment(text)?;
         if value.contains('\0') {
             return Err(invalid_sysctl_error(text, "the value has a NUL"));
         }
@@ -61,7 +61,7 @@ fn invalid_sysctl_error(text: &str, why: &str) -> Error {
 }
 
 /// The key in its slash form, checked, and the value as it stands.
-fn parse_key_and_value(text: &str) -> Result<(String, &str)> {
+fn split_and_check_assignment(text: &str) -> Result<(String, &str)> {
     let (key, value) = text
         .split_once('=')
         .ok_or_else(|| invalid_sysctl_error(text, "there is no `=`"))?;
@@ -84,7 +84,7 @@ impl FromStr for Sysctl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let (key, value) = parse_key_and_value(text)?;
+        let (key, value) = split_and_check_assignment(text)?;
         if value.is_empty()
             || value.len() > 256
             || value.chars().any(|c| c.is_control() && c != '\t')

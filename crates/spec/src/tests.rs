@@ -132,13 +132,13 @@ fn addresses() {
         &[],
     );
     assert_rejects::<AddressRange>("10.0.0.9-10.0.0.1 10.0.0.1-fd00::1 x-y 10.0.0.1-", &[]);
-    assert_round_trips::<ReservationSpec>("10.0.0.5 web=10.0.0.5 auto db-2=auto v6=fd00::5");
-    assert_rejects::<ReservationSpec>(
+    assert_round_trips::<IpReservationSpec>("10.0.0.5 web=10.0.0.5 auto db-2=auto v6=fd00::5");
+    assert_rejects::<IpReservationSpec>(
         "=10.0.0.5 web= 10.0.0.5/24 1=10.0.0.5 a=b=10.0.0.5 web=10.0.0.256",
         &["a b=auto"],
     );
     assert_normalizes::<Mac>(&[("02:AB:cd:00:00:01", "02:ab:cd:00:00:01")]);
-    assert_rejects::<MacSpec>(
+    assert_rejects::<LiteralOrHashedMac>(
         "02:00:00:00:00 02:00:00:00:00:00:00 01:00:5e:00:00:01 ff:ff:ff:ff:ff:ff 00:00:00:00:00:00
          02:00:00:00:00:0g 2:0:0:0:0:1 01-00-5e-00-00-01 U: +2:00:00:00:00:01",
         &[],
@@ -228,10 +228,10 @@ fn numbers() {
     assert_eq!("4294967295".parse::<TunnelKey>().unwrap().0, u32::MAX);
     assert_rejects::<TunnelKey>("4294967296", &[]);
     assert_rejects::<UdpPort>("0 65536", &[]);
-    assert_eq!("inherit".parse::<Ttl>().unwrap().0, 0);
-    assert_rejects::<Ttl>("0 256 +1 0x -1", &[]);
-    assert_eq!("0x10".parse::<Tos>().unwrap().0, 16);
-    assert_rejects::<Tos>("256 1", &[]);
+    assert_eq!("inherit".parse::<TunnelTtl>().unwrap().0, 0);
+    assert_rejects::<TunnelTtl>("0 256 +1 0x -1", &[]);
+    assert_eq!("0x10".parse::<TunnelTos>().unwrap().0, 16);
+    assert_rejects::<TunnelTos>("256 1", &[]);
     assert_rejects::<Mtu>("67 65536 +1500 1500x -1", &[]);
     assert_eq!("3600".parse::<DhcpTimeout>().unwrap(), DhcpTimeout(3600));
     assert_eq!("1m30s".parse::<DhcpTimeout>().unwrap(), DhcpTimeout(90));

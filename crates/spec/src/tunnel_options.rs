@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::{
-    IfName, Mtu, StaticAddress, Tos, Trunk, Ttl, TunnelKey, TunnelKind, TunnelSpec, UdpPort,
-    VlanEdits, VlanId, Vni, define_options, parse_ip, parse_route_destination,
+    IfName, Mtu, StaticAddress, Trunk, TunnelKey, TunnelKind, TunnelSpec, TunnelTos, TunnelTtl,
+    UdpPort, VlanEdits, VlanId, Vni, define_options, parse_ip, parse_route_destination,
 };
 
 // The ends and the encapsulation. Docker's networks have these options too.
 define_options! {
     #[derive(serde::Serialize)]
-    pub struct TunnelOptions {
+    pub struct TunnelEncapOptions {
         /// The address of this host [default: the source address of the route to the other host]
         #[arg(long, value_name = "IP")]
         local: Option<IpAddr> = parse_ip,
@@ -34,10 +34,10 @@ define_options! {
         dev: Option<IfName>,
         /// The TTL of the tunnel's packets, 1 to 255, or `inherit` from the inner packet
         #[arg(long, value_name = "TTL", default_value = "64")]
-        ttl: Ttl,
+        ttl: TunnelTtl,
         /// The type of service of the tunnel's packets, 0 to 255, or `inherit`
         #[arg(long, value_name = "TOS", default_value = "0")]
-        tos: Tos,
+        tos: TunnelTos,
         /// vxlan, geneve: the UDP port [default: 4789 for vxlan, 6081 for geneve]
         #[arg(long, value_name = "N")]
         port: Option<UdpPort>,
@@ -47,7 +47,7 @@ define_options! {
     }
 }
 
-impl TunnelOptions {
+impl TunnelEncapOptions {
     /// A tunnel with these options, and without a bridge or addresses.
     pub fn into_spec(self, kind: TunnelKind, name: IfName) -> TunnelSpec {
         TunnelSpec {
@@ -77,7 +77,7 @@ impl TunnelOptions {
 // The use of the tunnel's link on this host.
 define_options! {
     #[derive(serde::Serialize)]
-    pub struct TunnelLinkOptions {
+    pub struct TunnelBridgeAndIpOptions {
         /// vxlan: do not learn MACs from received frames
         #[arg(long)]
         no_learning: bool,
@@ -99,7 +99,7 @@ define_options! {
     }
 }
 
-impl TunnelLinkOptions {
+impl TunnelBridgeAndIpOptions {
     pub fn merge_into_spec(self, spec: TunnelSpec) -> TunnelSpec {
         TunnelSpec {
             learning: !self.no_learning,

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use crate::ip::is_ipv6_link_local;
 use crate::{
-    Encap, IPV6_MIN_MTU, IfName, Mtu, StaticAddress, Trunk, TunnelKey, TunnelKind, UdpPort,
+    EncapParams, IPV6_MIN_MTU, IfName, Mtu, StaticAddress, Trunk, TunnelKey, TunnelKind, UdpPort,
     VlanEdits, VlanId, Vni,
 };
 use netpipe_base::{Error, Result};
@@ -70,9 +70,9 @@ impl TunnelSpec {
     }
 
     /// The parameters for the kernel, with the host's own address.
-    pub fn encap(&self, local: Option<IpAddr>) -> Encap {
+    pub fn encap(&self, local: Option<IpAddr>) -> EncapParams {
         let usual = self.kind.default_udp_port();
-        Encap {
+        EncapParams {
             kind: self.kind,
             local,
             remote: self.remote.or(self.group),

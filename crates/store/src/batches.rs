@@ -7,7 +7,7 @@ use crate::state::MAX_REQUEST_BYTES;
 const MAX_BATCH_VALUE_BYTES: usize = MAX_REQUEST_BYTES / 2;
 
 /// Splits `all` into parts of at most `most` items, whose values of `size` bytes fit into one request.
-pub fn split_into_batches<T>(
+pub fn split_into_txn_batches<T>(
     mut all: &[T],
     most: usize,
     size: impl Fn(&T) -> usize,
@@ -36,12 +36,12 @@ impl Op {
 
 #[cfg(test)]
 mod tests {
-    use super::{MAX_BATCH_VALUE_BYTES, split_into_batches};
+    use super::{MAX_BATCH_VALUE_BYTES, split_into_txn_batches};
 
     #[test]
     fn a_part_ends_at_its_count_or_its_size() {
         let lengths = |sizes: &[usize]| {
-            Vec::from_iter(split_into_batches(sizes, 3, |it| *it).map(<[_]>::len))
+            Vec::from_iter(split_into_txn_batches(sizes, 3, |it| *it).map(<[_]>::len))
         };
         assert_eq!(lengths(&[1; 7]), [3, 3, 1]);
         assert_eq!(

@@ -7,7 +7,7 @@ pub const DER_TAG_SEQUENCE: u8 = 0x30;
 const DER_TAG_VERSION: u8 = 0xa0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CertificateSummary {
+pub struct CertNamesAndExpiry {
     /// The encoded names, which only serve to find a certificate's CA.
     pub issuer: Vec<u8>,
     pub subject: Vec<u8>,
@@ -15,7 +15,7 @@ pub struct CertificateSummary {
     pub expires_at: u64,
 }
 
-impl CertificateSummary {
+impl CertNamesAndExpiry {
     pub fn from_der(der: &[u8]) -> Option<Self> {
         let (certificate, _) = split_der_element(der, &[DER_TAG_SEQUENCE])?;
         let (fields, _) = split_der_element(certificate, &[DER_TAG_SEQUENCE])?;
@@ -32,30 +32,30 @@ impl CertificateSummary {
         Some(Self {
             issuer: issuer.into(),
             subject: subject.into(),
-            expires_at: parse_time(end)?,
+            expires_at: parse_asn1_time(end)?,
         })
     }
 }
 
 /// The certificates of a PEM file, without those that are damaged.
 #[cfg(feature = "etcd")]
-pub fn parse_certificates(pem: Vec<u8>) -> Vec<CertificateSummary> {
+pub fn parse_certificates(pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
     use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
     CertificateDer::pem_slice_iter(&netpipe_base::strip_bom(pem))
         .map_while(Result::ok)
-        .filter_map(|der| CertificateSummary::from_der(&der))
+        .filter_map(|der| CertNamesAndExpiry::from_der(&der))
         .collect()
 }
 
 /// A build without the client uses no certificates.
 #[cfg(not(feature = "etcd"))]
-pub fn parse_certificates(_pem: Vec<u8>) -> Vec<CertificateSummary> {
+pub fn parse_certificates(_pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
     Vec::new()
 }
 
 /// A chain expires with the first of its certificates.
-pub fn find_chain_expiry(chain: &[CertificateSummary]) -> Option<u64> {
+pub fn earliest_expiry(chain: &[CertNamesAndExpiry]) -> Option<u64> {
     chain.iter().map(|it| it.expires_at).min()
 }
 
@@ -81,7 +81,7 @@ pub fn split_der_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'
 }
 
 /// Converts `[YY]YYMMDDHHMMSSZ` to seconds since 1970. An earlier time counts as 1970.
-fn parse_time(text: &[u8]) -> Option<u64> {
+fn parse_asn1_time(text: &[u8]) -> Option<u64> {
     let parse_pair = |pair| str::from_utf8(pair).ok()?.parse::<u64>().ok();
     let pairs = text.strip_suffix(b"Z")?.chunks(2).map(parse_pair);
     let pairs = pairs.collect::<Option<Vec<_>>>()?;
@@ -103,14 +103,14 @@ fn parse_time(text: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_time;
+    use super::parse_asn1_time;
 
     #[test]
     fn both_forms_of_a_time_are_read() {
-        assert_eq!(parse_time(b"700101000001Z"), Some(1));
-        assert_eq!(parse_time(b"240229120000Z"), Some(1_709_208_000));
-        assert_eq!(parse_time(b"99991231235959Z"), Some(253_402_300_799));
-        assert_eq!(parse_time(b"2402291200Z"), None);
-        assert_eq!(parse_time(b"00000000000000Z"), None);
+        assert_eq!(parse_asn1_time(b"700101000001Z"), Some(1));
+        assert_eq!(parse_asn1_time(b"240229120000Z"), Some(1_709_208_000));
+        assert_eq!(parse_asn1_time(b"99991231235959Z"), Some(253_402_300_799));
+        assert_eq!(parse_asn1_time(b"2402291200Z"), None);
+        assert_eq!(parse_asn1_time(b"00000000000000Z"), None);
     }
 }

@@ -5,24 +5,24 @@
 //! them: it knows redb transactions, but neither files nor locks, so that other backends can
 //! share it. [`KvCache`] keeps ranges of either store in memory, by a [`watch`].
 
-pub mod access;
 mod batches;
 #[cfg(feature = "etcd")]
 pub mod bolt;
 mod cache;
 pub mod certificate;
-#[cfg(feature = "etcd")]
-pub mod convert;
+pub mod client_config;
+mod error;
 #[cfg(feature = "etcd")]
 pub mod etcd;
 mod key_range;
 pub mod local;
+pub mod local_member;
 mod location;
-pub mod own_member;
 pub mod prometheus;
 #[cfg(feature = "etcd")]
 pub mod proto;
-mod refusal;
+#[cfg(feature = "etcd")]
+pub mod proto_convert;
 pub mod server_flags;
 pub mod state;
 mod txn;
@@ -30,13 +30,13 @@ pub mod types;
 mod url;
 pub mod watch;
 
-pub use access::KvClientConfig;
-pub use batches::split_into_batches;
+pub use batches::split_into_txn_batches;
 pub use cache::{CacheContents, KvCache, KvCacheEvent};
+pub use client_config::KvClientConfig;
+pub use error::{KvError, STORE_FULL_HINT, damaged_store_error, format_free_space_commands};
 pub use key_range::KeyRange;
 pub use local::LocalKv;
 pub use location::StoreLocation;
-pub use refusal::{KvError, STORE_FULL_HINT, damaged_store_error, format_free_space_commands};
 pub use txn::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Op, OpResponse, PutRequest,
     PutResponse, Txn, TxnResponse,

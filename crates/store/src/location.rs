@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use crate::local::{STORE_FILE_NAME, taken};
+use crate::local::{STORE_FILE_NAME, takeover};
 use crate::watch::WatchableKv;
-use crate::{KvClientConfig, KvError, KvResult, KvUrl, LocalKv, own_member};
+use crate::{KvClientConfig, KvError, KvResult, KvUrl, LocalKv, local_member};
 use netpipe_base::{Error, lock_ignoring_poison};
 
 /// Where a store is. `mark` is the key that each change of a shared store writes: see
@@ -41,9 +41,12 @@ impl LazyStoreHandle {
     /// The store. A missing embedded one reads as empty, and stays missing.
     pub(crate) fn get_or_open(&self) -> KvResult<Arc<dyn WatchableKv>> {
         let own = match &self.location {
-            StoreLocation::Host { state_dir, .. } if taken::is_taken_over_by_member(state_dir) => {
-                let access =
-                    own_member::load_client_config(&own_member::takeover_socket_path(state_dir));
+            StoreLocation::Host { state_dir, .. }
+                if takeover::is_taken_over_by_member(state_dir) =>
+            {
+                let access = local_member::load_client_config(
+                    &local_member::host_store_socket_path(state_dir),
+                );
                 Some(access.unwrap_or_else(|| KvClientConfig::new([])))
             }
             _ => None,

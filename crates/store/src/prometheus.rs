@@ -50,9 +50,9 @@ impl MetricLabels {
 }
 
 #[derive(Default)]
-pub struct MetricsText(String);
+pub struct MetricsTextBuilder(String);
 
-impl MetricsText {
+impl MetricsTextBuilder {
     /// Writes a metric's header. All its samples must follow directly.
     pub fn write_header(&mut self, kind: MetricKind, name: &str, help: &str) {
         let kind = match kind {
@@ -114,11 +114,11 @@ impl MetricsText {
 
 #[cfg(test)]
 mod tests {
-    use super::{MetricKind, MetricLabels, MetricsText};
+    use super::{MetricKind, MetricLabels, MetricsTextBuilder};
 
     #[test]
     fn strangers_text_stays_in_its_label() {
-        let mut text = MetricsText::default();
+        let mut text = MetricsTextBuilder::default();
         text.write_header(MetricKind::Gauge, "up", "Whether it is up.");
         let labels =
             MetricLabels::from_pairs(&[("name", "a\"} 1\n\\"), ("empty", ""), ("id", "/")]);

@@ -11,7 +11,7 @@ pub enum FlagValueKind {
 
 /// The effect of an etcd flag on netpipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FlagSupport {
+pub enum EtcdFlagSupport {
     /// The same effect as in etcd.
     Meant,
     /// No effect: netpipe lacks the feature, and warns about a value other than the default.
@@ -26,7 +26,7 @@ pub struct ServerFlag {
     pub own: Option<&'static str>,
     pub kind: FlagValueKind,
     pub default: &'static str,
-    pub meaning: FlagSupport,
+    pub meaning: EtcdFlagSupport,
     /// The help text; empty for flags that the help does not list.
     pub help: &'static str,
 }
@@ -71,7 +71,7 @@ const fn value_flag(
         own: None,
         kind: FlagValueKind::Value(word),
         default,
-        meaning: FlagSupport::Meant,
+        meaning: EtcdFlagSupport::Meant,
         help,
     }
 }
@@ -82,7 +82,7 @@ const fn bool_flag(name: &'static str, default: &'static str, help: &'static str
         own: None,
         kind: FlagValueKind::Switch,
         default,
-        meaning: FlagSupport::Meant,
+        meaning: EtcdFlagSupport::Meant,
         help,
     }
 }
@@ -93,14 +93,14 @@ const fn hidden_flag(name: &'static str, default: &'static str) -> ServerFlag {
 
 const fn ignored_flag(name: &'static str, default: &'static str) -> ServerFlag {
     ServerFlag {
-        meaning: FlagSupport::Ignored,
+        meaning: EtcdFlagSupport::Ignored,
         ..hidden_flag(name, default)
     }
 }
 
 const fn ignored_bool_flag(name: &'static str, default: &'static str) -> ServerFlag {
     ServerFlag {
-        meaning: FlagSupport::Ignored,
+        meaning: EtcdFlagSupport::Ignored,
         ..bool_flag(name, default, "")
     }
 }

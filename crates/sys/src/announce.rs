@@ -8,7 +8,7 @@ use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{Icmpv6Type, PacketBuilder};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-use crate::neighbour::{build_arp_request, send_frame};
+use crate::arp_probe::{build_arp_request, send_frame};
 use crate::netlink::KernelResult;
 use netpipe_spec::Mac;
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use sha2::{Digest as _, Sha256};
 
 use crate::procfile;
-use crate::verbatim::to_hex;
+use crate::raw_ip_config::to_hex;
 use netpipe_base::{Result, ResultExt};
 
 /// The kernel's random id of this boot (random(4)): what a record made under another

@@ -52,7 +52,7 @@ pub fn get_port_vlans(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<P
 /// takes the wish and does nothing (`br_changelink` in net/bridge/br_netlink.c).
 pub fn set_filtering(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
     let message = LinkBridge::new(bridge.as_str()).vlan_filtering(on).build();
-    change_bridge_and_verify(netlink, bridge, message, |link| link.vlan_filtering == on)
+    set_bridge_option_and_verify(netlink, bridge, message, |link| link.vlan_filtering == on)
 }
 
 pub fn set_protocol(
@@ -62,10 +62,10 @@ pub fn set_protocol(
 ) -> KernelResult<()> {
     let builder = LinkBridge::new(bridge.as_str()).vlan_protocol(to.ethertype().into());
     let is_set = |link: &link::Link| link.vlan_protocol == to;
-    change_bridge_and_verify(netlink, bridge, builder.build(), is_set)
+    set_bridge_option_and_verify(netlink, bridge, builder.build(), is_set)
 }
 
-fn change_bridge_and_verify(
+fn set_bridge_option_and_verify(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
     message: LinkMessage,

@@ -164,7 +164,9 @@ fn tuple_socket_addr(tuple: AttributeReader<'_>, nth: u16) -> Option<SocketAddr>
 
 /// Deletes the stale ones among this network namespace's connections of TCP and UDP, so that their next
 /// packets meet today's translations. Returns how many there were.
-pub fn delete_stale_flows(mut is_stale: impl FnMut(&ConntrackFlow) -> bool) -> KernelResult<usize> {
+pub fn delete_matching_tcp_udp_flows(
+    mut is_stale: impl FnMut(&ConntrackFlow) -> bool,
+) -> KernelResult<usize> {
     delete_matching_flows(&DUMP_ALL_FILTER, ConntrackFlow::parse, |flow| {
         is_stale(&flow).then_some(flow.name)
     })
@@ -179,9 +181,9 @@ fn build_family_filter(family: IpFamily) -> AttributeWriter {
     AttributeWriter::with_header(&[family as u8, 0, 0, 0])
 }
 
-/// Like [`delete_stale_flows`], for the UDP flows of one family. Since Linux 5.8 the kernel lists no others, so the many connections of
+/// Like [`delete_matching_tcp_udp_flows`], for the UDP flows of one family. Since Linux 5.8 the kernel lists no others, so the many connections of
 /// TCP cost little.
-pub fn delete_stale_udp_flows(
+pub fn delete_matching_udp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
 ) -> KernelResult<usize> {
@@ -202,7 +204,7 @@ pub fn delete_stale_udp_flows(
     })
 }
 
-/// Like [`delete_stale_flows`], for the unanswered TCP connections of servers that have an overdue one. Those of other servers
+/// Like [`delete_matching_tcp_udp_flows`], for the unanswered TCP connections of servers that have an overdue one. Those of other servers
 /// stay, because their answers may be on the way. Since Linux 5.15 the kernel lists no answered connections.
 pub fn delete_unreplied_tcp_flows(
     family: IpFamily,
@@ -246,7 +248,7 @@ pub fn delete_flows_by_address(all: &BTreeSet<IpAddr>) -> KernelResult<usize> {
 
 /// Deletes the connections of all protocols from each of these addresses, except those whose source is translated to
 /// the second address, and those whose destination is translated.
-pub fn delete_stale_outbound_flows(
+pub fn delete_flows_with_stale_snat(
     sources: &BTreeMap<IpAddr, Option<IpAddr>>,
 ) -> KernelResult<usize> {
     let read = |body: &[u8]| {

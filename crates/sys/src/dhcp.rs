@@ -11,13 +11,13 @@ use std::time::Duration;
 use mozim::{DhcpError, DhcpV4Client, DhcpV4Config, DhcpV4Lease, DhcpV4State};
 use tokio::time::{Instant, sleep_until};
 
+use crate::arp_probe::{self, ProbeSourceInterface, open_packet_socket, send_frame};
 use crate::dhcp_message::{
     DHCPDECLINE, DHCPRELEASE, OPTION_REQUESTED_IP, OPTION_SERVER_ID, build_client_message,
     build_ethernet_frame,
 };
-use crate::dhcp_tap::DhcpSniffer;
+use crate::dhcp_sniffer::DhcpSniffer;
 use crate::dhcp6::Dhcp6Lease;
-use crate::neighbour::{self, ProbeLink, open_packet_socket, send_frame};
 use crate::process::close_sockets_in_background;
 use crate::signal::Interrupt;
 use crate::watch::{new_current_thread_runtime, register_async_fd};
@@ -51,8 +51,8 @@ pub struct Dhcp4ClientConfig {
 }
 
 impl Dhcp4ClientConfig {
-    pub const fn probe_link(&self) -> ProbeLink {
-        ProbeLink::new(self.link, self.mac)
+    pub const fn probe_source_interface(&self) -> ProbeSourceInterface {
+        ProbeSourceInterface::new(self.link, self.mac)
     }
 }
 
@@ -126,10 +126,10 @@ fn build_init_reboot_lease(address: Ipv4Addr) -> DhcpV4Lease {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AcquiredLease {
+pub enum DhcpOrSlaacResult {
     V4(Dhcp4Lease),
     V6(Dhcp6Lease),
-    Routers(Vec<crate::router::SlaacAddress>),
+    Routers(Vec<crate::slaac::SlaacAddress>),
 }
 
 fn build_mozim_config(asking: &Dhcp4ClientConfig) -> Result<DhcpV4Config> {
@@ -262,15 +262,19 @@ fn no_lease_error(asking: &Dhcp4ClientConfig, tap: &DhcpSniffer, patience: Durat
 /// forwarded. They are netpipe's own, so the address need not be on the link, and who sends them
 /// knows that they have left.
 pub fn send_release(asking: &Dhcp4ClientConfig, held: &Dhcp4Binding, next: Ipv4Addr) -> Result<()> {
-    let question = neighbour::NeighbourQuery {
+    let question = arp_probe::NeighbourQuery {
         neighbour: next.into(),
         source: held.address.into(),
     };
     // Also while what a signal stopped is taken back.
     let uninterrupted = Interrupt::default();
     let end = Instant::now().into_std() + NEXT_HOP_ARP_TIMEOUT;
-    let answers =
-        neighbour::query_neighbours(asking.probe_link(), &[question], end, &uninterrupted)?;
+    let answers = arp_probe::query_neighbours(
+        asking.probe_source_interface(),
+        &[question],
+        end,
+        &uninterrupted,
+    )?;
     close_sockets_in_background(answers.spent);
     let next = answers.macs.first().copied().unwrap_or(BROADCAST_MAC);
     let options = [(OPTION_SERVER_ID, held.server)];

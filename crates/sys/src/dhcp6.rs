@@ -9,7 +9,7 @@ use mozim::{
 use tokio::time::{Instant, sleep_until};
 
 use crate::dhcp::{RETRY_DELAY, SERVER_SILENCE_TIMEOUT, dhcp_client_error, wait_for_interrupt};
-use crate::dhcp_keep::DhcpClientEvent;
+use crate::dhcp_renewal::DhcpClientEvent;
 use crate::signal::Interrupt;
 use crate::watch::new_current_thread_runtime;
 use netpipe_base::{Error, Result};

@@ -11,12 +11,12 @@ use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
 
-use crate::elsewhere;
 use crate::firewall::XtablesLockWatcher;
 use crate::link::{self, Link};
 use crate::netlink::NetlinkSocket;
 use crate::netlink::attribute::{find_attribute, parse_u32};
 use crate::netns::Netns;
+use crate::other_netns;
 use crate::socket::{self, bpf_instruction};
 
 /// The length of `struct nlmsghdr`.
@@ -80,7 +80,7 @@ pub struct RtnetlinkSubscription {
 fn get_own_nsid() -> io::Result<Option<i32>> {
     let here = Netns::current().map_err(io::Error::other)?;
     let number =
-        NetlinkSocket::open().and_then(|mut it| elsewhere::get_nsid(&mut it, here.as_fd()));
+        NetlinkSocket::open().and_then(|mut it| other_netns::get_nsid(&mut it, here.as_fd()));
     number.map_err(io::Error::other)
 }
 
@@ -154,7 +154,7 @@ impl RtnetlinkSubscription {
                     number,
                     parse_changed_ifindex(&self.datagram[..length]),
                 )),
-                None => parse_host_event(&self.datagram[..length]),
+                None => parse_host_netns_event(&self.datagram[..length]),
             });
         }
         Ok(events)
@@ -204,7 +204,7 @@ fn parse_changed_ifindex(datagram: &[u8]) -> Option<u32> {
 }
 
 /// A notification has one message, or several about the same thing.
-fn parse_host_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
+fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
     let length = parse_u32(datagram.get(..4)?)? as usize;
     let body = datagram.get(NLMSGHDR_BYTES..length)?;
     let link = || link::parse_link_message(body).map(Box::new);

@@ -57,7 +57,7 @@ pub fn delete_flood_entry(
 
 /// A second flood entry for a host. The kernel tells entries apart by their UDP port, and takes port 0 for the link's
 /// own (`vxlan_xmit_one` in drivers/net/vxlan/vxlan_core.c).
-fn build_backup_flood_entry(link: u32, host: IpAddr) -> NeighbourMessage {
+fn build_duplicate_flood_entry(link: u32, host: IpAddr) -> NeighbourMessage {
     let mut entry = build_fdb_message(link, Some((Mac(FLOOD_MAC), host)));
     let port = DefaultNla::new(NDA_PORT, vec![0; 2]);
     entry.attributes.push(NeighbourAttribute::Other(port));
@@ -65,22 +65,22 @@ fn build_backup_flood_entry(link: u32, host: IpAddr) -> NeighbourMessage {
 }
 
 /// Keeps flooded frames going to a host while its usual entry is missing. With both entries, it gets them twice.
-pub fn add_backup_flood_entry(
+pub fn add_duplicate_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
     host: IpAddr,
 ) -> KernelResult<()> {
-    let message = RouteNetlinkMessage::NewNeighbour(build_backup_flood_entry(link, host));
+    let message = RouteNetlinkMessage::NewNeighbour(build_duplicate_flood_entry(link, host));
     netlink.send_change(&message, NLM_F_CREATE | NLM_F_APPEND)
 }
 
-pub fn delete_backup_flood_entry(
+pub fn delete_duplicate_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
     host: IpAddr,
 ) -> KernelResult<bool> {
     netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(
-        build_backup_flood_entry(link, host),
+        build_duplicate_flood_entry(link, host),
     ))
 }
 

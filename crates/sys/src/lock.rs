@@ -13,8 +13,8 @@ use md5::{Digest, Md5};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
-use crate::patience;
 use crate::signal::Interrupt;
+use crate::wait_notice;
 use netpipe_base::{
     Error, Result, ResultExt, create_private_dir, lock_ignoring_poison, private_open_options,
 };
@@ -28,7 +28,7 @@ pub struct FileLock {
 
 /// Takes the lock of one host object, `class` being `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`, `cni`, `ports`, `change`,
 /// `target`, `tunnel`, `bridge`, `routes`, `services`, `ca`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
-/// in this order, and several of a class by [`name_to_bucket`], so none can wait in a circle.
+/// in this order, and several of a class by [`hash_name_to_lock_bucket`], so none can wait in a circle.
 pub fn acquire_exclusive(
     state_dir: &Path,
     class: &str,
@@ -59,7 +59,7 @@ fn acquire(
         true => (FlockArg::LockSharedNonblock, FlockArg::LockShared),
         false => (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive),
     };
-    let (file, path) = open_bucket_file(state_dir, class, name)?;
+    let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
     let held = match Flock::lock(file, at_once) {
         Ok(held) => held,
         Err((file, Errno::EWOULDBLOCK)) => {
@@ -75,7 +75,7 @@ pub fn try_acquire_exclusive(
     class: &str,
     name: &str,
 ) -> Result<Option<FileLock>> {
-    let (file, path) = open_bucket_file(state_dir, class, name)?;
+    let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(held) => Ok(Some(FileLock { _held: held })),
         Err((_, Errno::EWOULDBLOCK)) => Ok(None),
@@ -98,7 +98,7 @@ impl Drop for PidFileLock {
 }
 
 pub fn pid_lock_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
-    let hex = crate::verbatim::to_hex(&Md5::digest(name.as_bytes()));
+    let hex = crate::raw_ip_config::to_hex(&Md5::digest(name.as_bytes()));
     state_dir.join("locks").join(format!("{class}-{hex}"))
 }
 
@@ -148,7 +148,7 @@ pub fn read_pid_lock_holder(state_dir: &Path, class: &str, name: &str) -> Option
 
 /// The file that a name shares with 1 in 256 others; who takes several locks of a class
 /// takes them in this order, and each file once.
-pub fn name_to_bucket(name: &str) -> u8 {
+pub fn hash_name_to_lock_bucket(name: &str) -> u8 {
     Md5::digest(name.as_bytes())[0]
 }
 
@@ -156,10 +156,14 @@ fn lock_failed_error(path: &Path, errno: Errno) -> Error {
     Error::failed(format!("cannot lock `{}`", path.display())).with_cause(errno)
 }
 
-fn open_bucket_file(state_dir: &Path, class: &str, name: &str) -> Result<(File, PathBuf)> {
+fn open_or_create_bucket_lock_file(
+    state_dir: &Path,
+    class: &str,
+    name: &str,
+) -> Result<(File, PathBuf)> {
     let path = state_dir
         .join("locks")
-        .join(format!("{class}-{:02x}", name_to_bucket(name)));
+        .join(format!("{class}-{:02x}", hash_name_to_lock_bucket(name)));
     Ok((open_or_create_lock_file(&path)?, path))
 }
 
@@ -207,7 +211,7 @@ fn acquire_with_timeout(
             }
         }
     });
-    if !interrupt.wait_readable(&done, patience::NOTICE_DELAY)? {
+    if !interrupt.wait_readable(&done, wait_notice::NOTICE_DELAY)? {
         report_holder_and_wait(&done, inode, name, interrupt)?;
     }
     match thread.join() {
@@ -227,19 +231,19 @@ fn report_holder_and_wait(
     interrupt: &Interrupt,
 ) -> Result<()> {
     let holder = netpipe_base::lock_holder::find_lock_holder_pid(inode);
-    let shown = holder.map_or_else(|| "another netpipe".into(), patience::describe_process);
+    let shown = holder.map_or_else(|| "another netpipe".into(), wait_notice::describe_process);
     // Not kept while it waits: others of this process may have to wait for less.
     let stuck = || lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS);
     let is_stuck = holder.is_some_and(|pid| stuck().contains(&pid));
     if !is_stuck {
         // The agent often does the same work as a command, which is no news unless it takes long.
         if shown.starts_with("`netpipe agent`")
-            && interrupt.wait_readable(done, 4 * patience::NOTICE_DELAY)?
+            && interrupt.wait_readable(done, 4 * wait_notice::NOTICE_DELAY)?
         {
             return Ok(());
         }
         if holder != Some(std::process::id()) {
-            patience::print(&format!("waiting for {shown}, which works on `{name}`"));
+            wait_notice::print(&format!("waiting for {shown}, which works on `{name}`"));
         }
         if interrupt.wait_readable(done, LOCK_WAIT_TIMEOUT)? {
             return Ok(());

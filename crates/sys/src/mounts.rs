@@ -62,7 +62,11 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
 }
 
 /// Calls `find` after each change of a process's mounts, until it finds something or the time is over.
-pub fn wait_for_mount<T>(pid: i32, timeout: Duration, find: impl Fn() -> Option<T>) -> Option<T> {
+pub fn retry_lookup_on_mount_changes<T>(
+    pid: i32,
+    timeout: Duration,
+    find: impl Fn() -> Option<T>,
+) -> Option<T> {
     let mounts = File::open(format!("/proc/{pid}/mountinfo")).ok()?;
     let end = Instant::now() + timeout;
     loop {

@@ -17,7 +17,7 @@ use rtnetlink::{LinkDummy, LinkIpVlan, LinkMacVlan, LinkMessageBuilder, LinkUnsp
 use crate::netlink::attribute::AttributeWriter;
 use crate::netlink::{KernelResult, NetlinkSocket};
 use netpipe_spec::{
-    IfName, IpoibOptions, Mac, NicMode, VlanId, VlanProtocol, creation_group_for_mark,
+    IfName, IpoibOptions, Mac, NicMode, VlanId, VlanProtocol, link_creation_group_for_owner_mark,
 };
 
 #[derive(Debug, Clone, Copy)]
@@ -45,7 +45,7 @@ impl NewLinkParams<'_> {
             builder = builder.address(mac.0.to_vec());
         }
         if let Some(mark) = self.birth {
-            builder = builder.link_group(creation_group_for_mark(mark));
+            builder = builder.link_group(link_creation_group_for_owner_mark(mark));
         }
         if let Some(netns) = self.netns {
             builder = builder.setns_by_fd(netns.as_raw_fd());
@@ -163,7 +163,7 @@ pub fn set_or_clear_owner_mark(
 ) -> KernelResult<()> {
     let (alias, group) = match on {
         true => (mark, 0),
-        false => ("", creation_group_for_mark(mark)),
+        false => ("", link_creation_group_for_owner_mark(mark)),
     };
     let message: LinkMessage = LinkUnspec::new_with_name(name.as_str())
         .alias(alias)

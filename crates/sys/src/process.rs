@@ -26,7 +26,7 @@ pub fn spawn_self_detached(
     arguments: &[OsString],
     variable: Option<(&str, &str)>,
 ) -> std::io::Result<Child> {
-    let mut command = self_command(ParentDeathPolicy::None)?;
+    let mut command = build_own_binary_command(ParentDeathPolicy::None)?;
     command.args(arguments).envs(variable);
     command
         .stdout(Stdio::piped())
@@ -43,12 +43,12 @@ pub enum ParentDeathPolicy {
 
 /// A command for this very program in a session of its own, with nothing of the caller's: no directory, no
 /// descriptor, and no word to systemd.
-pub fn self_command(tie: ParentDeathPolicy) -> std::io::Result<Command> {
+pub fn build_own_binary_command(tie: ParentDeathPolicy) -> std::io::Result<Command> {
     set_cloexec_on_open_fds()?;
     // By its name, as `ps` and `pgrep` show it, unless another program has that place by now.
     let path = std::env::current_exe()
         .ok()
-        .filter(|path| is_own_executable(path));
+        .filter(|path| is_path_of_own_executable(path));
     let mut command = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()));
     command
         .arg0("netpipe")
@@ -73,7 +73,7 @@ pub fn self_command(tie: ParentDeathPolicy) -> std::io::Result<Command> {
 
 /// Whether a process listens at a Unix socket whose path ends so, which others may have open too; none
 /// if that cannot be told.
-pub fn is_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
+pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     // The list of sockets grows with the containers, so the descriptor that was found last is tried first.
     static LAST_FOUND_LISTENER_FD: Mutex<Option<(u32, String, PathBuf, PathBuf)>> =
         Mutex::new(None);
@@ -113,7 +113,7 @@ pub fn is_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     }
 }
 
-fn is_own_executable(path: &Path) -> bool {
+fn is_path_of_own_executable(path: &Path) -> bool {
     crate::mounts::is_same_file(path, Path::new("/proc/self/exe"))
 }
 

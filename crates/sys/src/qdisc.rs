@@ -343,7 +343,7 @@ pub fn set_tbf(netlink: &mut NetlinkSocket, link: u32, below: bool, tbf: &Tbf) -
 }
 
 /// Gives a link an empty ingress qdisc (`TC_H_INGRESS` in linux/pkt_sched.h).
-pub fn set_ingress(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
+pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
     let place = build_tc_message(link, 0xffff_0000, 0xffff_fff1);
     replace(netlink, place, "ingress", Vec::new())
 }

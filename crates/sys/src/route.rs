@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, parse_u32};
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::verbatim::{
+use crate::raw_ip_config::{
     PreservedAttribute, default_metric, from_hex, preserved_attributes_to_nlas, to_hex,
 };
 use netpipe_spec::{IfName, RouteSpec};
@@ -358,7 +358,7 @@ pub(super) fn build_route_message(route: &Route) -> RouteMessage {
 }
 
 /// Moves a route's message to another table, whose number may not fit into the header.
-pub(super) fn message_with_table(mut message: RouteMessage, table: u32) -> RouteMessage {
+pub(super) fn message_with_table_id(mut message: RouteMessage, table: u32) -> RouteMessage {
     message.header.table = RouteHeader::RT_TABLE_UNSPEC;
     message.attributes.push(RouteAttribute::Table(table));
     message

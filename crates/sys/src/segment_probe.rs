@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use libc::{BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, ETH_P_ALL};
 use nix::sys::socket::{LinkAddr, recvfrom};
 
+use crate::arp_probe::{build_arp_request, open_packet_socket, parse_reply_sender, send_frame};
 use crate::link::Link;
-use crate::neighbour::{build_arp_request, open_packet_socket, parse_reply_sender, send_frame};
 use crate::process::close_sockets_in_background;
 use crate::signal::Interrupt;
 use crate::socket::bpf_instruction;
@@ -33,13 +33,13 @@ const NEAREST_BRIDGE_GROUP_MAC: [u8; 6] = [1, 0x80, 0xc2, 0, 0, 0x0e];
 
 /// The link that sends a frame, and the frame's tag.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct ProbeEgressPort<'a> {
+pub struct ProbeLinkAndVlanTag<'a> {
     pub link: &'a Link,
     pub tag: Option<VlanId>,
     pub protocol: VlanProtocol,
 }
 
-impl ProbeEgressPort<'_> {
+impl ProbeLinkAndVlanTag<'_> {
     fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
         let tag = self.tag.map(|id| [self.protocol.ethertype(), id.get()]);
         frame.splice(12..12, tag.into_iter().flatten().flat_map(u16::to_be_bytes));
@@ -51,7 +51,7 @@ impl ProbeEgressPort<'_> {
 /// Sends a broadcast by each outlet, and returns the position of the first whose link sees the same frame twice more.
 /// Once is no loop: two VLANs may be joined somewhere. `expects_storm` allows a long wait on a busy segment.
 pub fn probe_for_loop(
-    outlets: &[ProbeEgressPort<'_>],
+    outlets: &[ProbeLinkAndVlanTag<'_>],
     expects_storm: bool,
     interrupt: &Interrupt,
 ) -> Option<usize> {
@@ -88,9 +88,9 @@ pub fn probe_for_loop(
             .then(|| wait_for_matching_frame(&socket, LATE_PROBE_TIMEOUT, interrupt, is_back));
         let link = taps
             .iter()
-            .find_map(find_broadcast_storm_link)
+            .find_map(find_link_with_looped_broadcast)
             .filter(|_| !was_seen);
-        let is_on_link = |it: &ProbeEgressPort<'_>| Some(it.link.index as usize) == link;
+        let is_on_link = |it: &ProbeLinkAndVlanTag<'_>| Some(it.link.index as usize) == link;
         late.flatten().or(outlets.iter().position(is_on_link))
     });
     taps.push(socket);
@@ -99,7 +99,7 @@ pub fn probe_for_loop(
 }
 
 /// The link on which one broadcast has passed in both directions. That shows a storm whose full queues drop the probes.
-fn find_broadcast_storm_link(tap: &OwnedFd) -> Option<usize> {
+fn find_link_with_looped_broadcast(tap: &OwnedFd) -> Option<usize> {
     let (mut seen, mut frame) = (BTreeMap::new(), [0; 64]);
     for _ in 0..1000 {
         frame.fill(0);
@@ -119,7 +119,7 @@ fn find_broadcast_storm_link(tap: &OwnedFd) -> Option<usize> {
 /// Whether anybody answers an ARP probe for one of the addresses; none if nobody was asked. All outlets have one link.
 /// The probe for `host` goes only to the port at the other end, where Linux answers for any of its addresses.
 pub fn probe_for_arp_reply(
-    asked: &[(ProbeEgressPort<'_>, Ipv4Addr)],
+    asked: &[(ProbeLinkAndVlanTag<'_>, Ipv4Addr)],
     host: Option<Ipv4Addr>,
     interrupt: &Interrupt,
 ) -> Option<bool> {

@@ -32,13 +32,13 @@ pub struct Interrupt {
 
 /// Paces the attempts at something that no event announces: `while !is_done() && deadline.wait()? {}`.
 #[derive(Debug)]
-pub struct RetryDeadline {
+pub struct InterruptibleRetryTimer {
     interrupt: Interrupt,
     end: Instant,
     interval: Duration,
 }
 
-impl RetryDeadline {
+impl InterruptibleRetryTimer {
     /// Sleeps until the next attempt is due, or returns false at once if the time is up. Fails after a signal.
     pub fn sleep_before_retry(&self) -> Result<bool> {
         match self.end.checked_duration_since(Instant::now()) {
@@ -150,8 +150,8 @@ impl Interrupt {
         }
     }
 
-    pub fn retry_deadline(&self, timeout: Duration, interval: Duration) -> RetryDeadline {
-        RetryDeadline {
+    pub fn retry_timer(&self, timeout: Duration, interval: Duration) -> InterruptibleRetryTimer {
+        InterruptibleRetryTimer {
             interrupt: self.clone(),
             end: Instant::now() + timeout,
             interval,
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn a_deadline_cuts_its_last_interval_short() {
         let (began, timeout) = (Instant::now(), Duration::from_millis(20));
-        let deadline = Interrupt::default().retry_deadline(timeout, Duration::from_hours(1));
+        let deadline = Interrupt::default().retry_timer(timeout, Duration::from_hours(1));
         while deadline.sleep_before_retry().unwrap() {}
         assert!(began.elapsed() >= timeout);
     }
@@ -274,7 +274,7 @@ mod tests {
                 .unwrap_err();
             let minute = Duration::from_mins(1);
             interrupt
-                .retry_deadline(minute, minute)
+                .retry_timer(minute, minute)
                 .sleep_before_retry()
                 .unwrap_err();
             Interrupt::default().fail_if_interrupted().unwrap();

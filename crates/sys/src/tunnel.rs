@@ -15,10 +15,10 @@ use crate::netlink::attribute::{
     strip_trailing_nul,
 };
 use crate::netlink::{KernelResult, NetlinkSocket};
-use netpipe_spec::{Encap, IfName, Mac, TunnelKind};
+use netpipe_spec::{EncapParams, IfName, Mac, TunnelKind};
 
 /// IFLA_GRE_* (linux/if_tunnel.h).
-mod gre {
+mod ifla_gre {
     pub const LINK: u16 = 1;
     pub const IFLAGS: u16 = 2;
     pub const OFLAGS: u16 = 3;
@@ -42,7 +42,7 @@ mod gre {
 }
 
 /// IFLA_VXLAN_* (linux/if_link.h).
-mod vxlan {
+mod ifla_vxlan {
     pub const ID: u16 = 1;
     pub const GROUP: u16 = 2;
     pub const LINK: u16 = 3;
@@ -57,7 +57,7 @@ mod vxlan {
 }
 
 /// IFLA_GENEVE_* (linux/if_link.h).
-mod geneve {
+mod ifla_geneve {
     pub const ID: u16 = 1;
     pub const REMOTE: u16 = 2;
     pub const TTL: u16 = 3;
@@ -70,7 +70,7 @@ mod geneve {
 #[derive(Debug)]
 pub struct NewTunnelParams<'a> {
     pub name: &'a IfName,
-    pub encap: &'a Encap,
+    pub encap: &'a EncapParams,
     pub dev: Option<u32>,
     pub mac: Option<Mac>,
     pub mtu: u32,
@@ -85,7 +85,7 @@ pub struct NewTunnelParams<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelTunnel {
     pub link: Link,
-    pub encap: Encap,
+    pub encap: EncapParams,
     pub dev: Option<u32>,
     pub fragments: bool,
 }
@@ -121,16 +121,26 @@ pub fn set_remote(
     tunnel: &KernelTunnel,
     remote: IpAddr,
 ) -> KernelResult<()> {
-    let encap = Encap {
+    let encap = EncapParams {
         remote: Some(remote),
         ..tunnel.encap.clone()
     };
     let mut builder = LinkUnspec::new_with_index(tunnel.link.index);
     let mut data = AttributeWriter::default();
     match encap.kind {
-        TunnelKind::Vxlan => put_ip_attribute(&mut data, vxlan::GROUP, vxlan::GROUP6, encap.remote),
+        TunnelKind::Vxlan => put_ip_attribute(
+            &mut data,
+            ifla_vxlan::GROUP,
+            ifla_vxlan::GROUP6,
+            encap.remote,
+        ),
         TunnelKind::Geneve => {
-            put_ip_attribute(&mut data, geneve::REMOTE, geneve::REMOTE6, encap.remote);
+            put_ip_attribute(
+                &mut data,
+                ifla_geneve::REMOTE,
+                ifla_geneve::REMOTE6,
+                encap.remote,
+            );
         }
         // GRE resets what the message omits (`ipgre_netlink_parms` in net/ipv4/ip_gre.c).
         _ => {
@@ -148,11 +158,11 @@ pub fn set_remote(
 }
 
 fn put_ignore_df_attributes(data: &mut AttributeWriter) {
-    data.put(gre::PMTUDISC, &[0]);
-    data.put(gre::IGNORE_DF, &[1]);
+    data.put(ifla_gre::PMTUDISC, &[0]);
+    data.put(ifla_gre::IGNORE_DF, &[1]);
 }
 
-fn build_link_info(encap: &Encap, data: AttributeWriter) -> LinkAttribute {
+fn build_link_info(encap: &EncapParams, data: AttributeWriter) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
         LinkInfo::Data(InfoData::Other(data.0)),
@@ -177,7 +187,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().build();
     let mut all =
         netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)?;
-    let nowhere = |encap: &Encap| encap.local.is_none() && encap.remote.is_none();
+    let nowhere = |encap: &EncapParams| encap.local.is_none() && encap.remote.is_none();
     all.retain(|found| !(found.encap.kind.is_gre() && nowhere(&found.encap)));
     Ok(all)
 }
@@ -188,7 +198,7 @@ fn put_ip_attribute(data: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpA
     }
 }
 
-pub(super) fn encode_info_data(encap: &Encap, dev: Option<u32>) -> AttributeWriter {
+pub(super) fn encode_info_data(encap: &EncapParams, dev: Option<u32>) -> AttributeWriter {
     let mut data = AttributeWriter::default();
     match encap.kind {
         TunnelKind::Vxlan => put_vxlan_attributes(&mut data, encap, dev),
@@ -198,60 +208,74 @@ pub(super) fn encode_info_data(encap: &Encap, dev: Option<u32>) -> AttributeWrit
     data
 }
 
-fn put_gre_attributes(data: &mut AttributeWriter, encap: &Encap, dev: Option<u32>) {
+fn put_gre_attributes(data: &mut AttributeWriter, encap: &EncapParams, dev: Option<u32>) {
     if let Some(dev) = dev {
-        data.put(gre::LINK, &dev.to_ne_bytes());
+        data.put(ifla_gre::LINK, &dev.to_ne_bytes());
     }
-    put_ip_attribute(data, gre::LOCAL, gre::LOCAL, encap.local);
-    put_ip_attribute(data, gre::REMOTE, gre::REMOTE, encap.remote);
-    data.put(gre::TTL, &[encap.ttl]);
+    put_ip_attribute(data, ifla_gre::LOCAL, ifla_gre::LOCAL, encap.local);
+    put_ip_attribute(data, ifla_gre::REMOTE, ifla_gre::REMOTE, encap.remote);
+    data.put(ifla_gre::TTL, &[encap.ttl]);
     if let Some(key) = encap.id {
-        for (flags, of) in [(gre::IFLAGS, gre::IKEY), (gre::OFLAGS, gre::OKEY)] {
-            data.put(flags, &gre::GRE_KEY_FLAG.to_be_bytes());
+        for (flags, of) in [
+            (ifla_gre::IFLAGS, ifla_gre::IKEY),
+            (ifla_gre::OFLAGS, ifla_gre::OKEY),
+        ] {
+            data.put(flags, &ifla_gre::GRE_KEY_FLAG.to_be_bytes());
             data.put(of, &key.to_be_bytes());
         }
     }
     if !encap.is_over_ipv6() {
-        return data.put(gre::TOS, &[encap.tos]);
+        return data.put(ifla_gre::TOS, &[encap.tos]);
     }
     let (class, flag) = match encap.tos {
-        1 => (0, gre::IP6_TNL_F_USE_ORIG_TCLASS),
+        1 => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
     };
-    data.put(gre::FLOWINFO, &(u32::from(class) << 20).to_be_bytes());
+    data.put(ifla_gre::FLOWINFO, &(u32::from(class) << 20).to_be_bytes());
     data.put(
-        gre::FLAGS,
-        &(gre::IP6_TNL_F_IGN_ENCAP_LIMIT | flag).to_ne_bytes(),
+        ifla_gre::FLAGS,
+        &(ifla_gre::IP6_TNL_F_IGN_ENCAP_LIMIT | flag).to_ne_bytes(),
     );
 }
 
-fn put_vxlan_attributes(data: &mut AttributeWriter, encap: &Encap, dev: Option<u32>) {
-    data.put(vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
-    put_ip_attribute(data, vxlan::GROUP, vxlan::GROUP6, encap.remote);
-    put_ip_attribute(data, vxlan::LOCAL, vxlan::LOCAL6, encap.local);
+fn put_vxlan_attributes(data: &mut AttributeWriter, encap: &EncapParams, dev: Option<u32>) {
+    data.put(ifla_vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
+    put_ip_attribute(data, ifla_vxlan::GROUP, ifla_vxlan::GROUP6, encap.remote);
+    put_ip_attribute(data, ifla_vxlan::LOCAL, ifla_vxlan::LOCAL6, encap.local);
     if let Some(dev) = dev {
-        data.put(vxlan::LINK, &dev.to_ne_bytes());
+        data.put(ifla_vxlan::LINK, &dev.to_ne_bytes());
     }
     match encap.ttl {
         // A flag, without a value.
-        0 => data.put(vxlan::TTL_INHERIT, &[]),
-        ttl => data.put(vxlan::TTL, &[ttl]),
+        0 => data.put(ifla_vxlan::TTL_INHERIT, &[]),
+        ttl => data.put(ifla_vxlan::TTL, &[ttl]),
     }
-    data.put(vxlan::TOS, &[encap.tos]);
-    data.put(vxlan::LEARNING, &[u8::from(encap.learning)]);
+    data.put(ifla_vxlan::TOS, &[encap.tos]);
+    data.put(ifla_vxlan::LEARNING, &[u8::from(encap.learning)]);
     // The kernel's own default is 8472, from before the port was assigned.
-    data.put(vxlan::PORT, &encap.port.unwrap_or_default().to_be_bytes());
+    data.put(
+        ifla_vxlan::PORT,
+        &encap.port.unwrap_or_default().to_be_bytes(),
+    );
 }
 
-fn put_geneve_attributes(data: &mut AttributeWriter, encap: &Encap) {
-    data.put(geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
-    put_ip_attribute(data, geneve::REMOTE, geneve::REMOTE6, encap.remote);
+fn put_geneve_attributes(data: &mut AttributeWriter, encap: &EncapParams) {
+    data.put(ifla_geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
+    put_ip_attribute(
+        data,
+        ifla_geneve::REMOTE,
+        ifla_geneve::REMOTE6,
+        encap.remote,
+    );
     match encap.ttl {
-        0 => data.put(geneve::TTL_INHERIT, &[1]),
-        ttl => data.put(geneve::TTL, &[ttl]),
+        0 => data.put(ifla_geneve::TTL_INHERIT, &[1]),
+        ttl => data.put(ifla_geneve::TTL, &[ttl]),
     }
-    data.put(geneve::TOS, &[encap.tos]);
-    data.put(geneve::PORT, &encap.port.unwrap_or_default().to_be_bytes());
+    data.put(ifla_geneve::TOS, &[encap.tos]);
+    data.put(
+        ifla_geneve::PORT,
+        &encap.port.unwrap_or_default().to_be_bytes(),
+    );
 }
 
 pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
@@ -268,7 +292,7 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
         _ => return None,
     };
     let dev = dev.filter(|index| *index != 0);
-    let fragments = encap.kind.is_gre() && find_attribute(data, gre::IGNORE_DF) == Some(&[1]);
+    let fragments = encap.kind.is_gre() && find_attribute(data, ifla_gre::IGNORE_DF) == Some(&[1]);
     Some(KernelTunnel {
         link,
         encap,
@@ -278,8 +302,8 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
 }
 
 /// The encapsulation of a tunnel of which only the kind is known.
-pub const fn empty_encap(kind: TunnelKind) -> Encap {
-    Encap {
+pub const fn empty_encap(kind: TunnelKind) -> EncapParams {
+    EncapParams {
         kind,
         local: None,
         remote: None,
@@ -291,61 +315,61 @@ pub const fn empty_encap(kind: TunnelKind) -> Encap {
     }
 }
 
-fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (Encap, Option<u32>) {
+fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (EncapParams, Option<u32>) {
     let mut encap = empty_encap(kind);
     let (mut dev, mut keyed, mut class, mut flags) = (None, false, None, 0);
     for (kind, value) in AttributeReader(data) {
         match kind {
-            gre::LINK => dev = parse_u32(value),
-            gre::LOCAL => encap.local = parse_nonzero_ip(value),
-            gre::REMOTE => encap.remote = parse_nonzero_ip(value),
-            gre::TTL => encap.ttl = parse_u8(value),
-            gre::TOS => encap.tos = parse_u8(value),
-            gre::IFLAGS => {
-                keyed = parse_be16(value).is_some_and(|bits| bits & gre::GRE_KEY_FLAG != 0);
+            ifla_gre::LINK => dev = parse_u32(value),
+            ifla_gre::LOCAL => encap.local = parse_nonzero_ip(value),
+            ifla_gre::REMOTE => encap.remote = parse_nonzero_ip(value),
+            ifla_gre::TTL => encap.ttl = parse_u8(value),
+            ifla_gre::TOS => encap.tos = parse_u8(value),
+            ifla_gre::IFLAGS => {
+                keyed = parse_be16(value).is_some_and(|bits| bits & ifla_gre::GRE_KEY_FLAG != 0);
             }
-            gre::IKEY => encap.id = parse_u32(value).map(u32::from_be),
-            gre::FLOWINFO => class = parse_u32(value).map(u32::from_be),
-            gre::FLAGS => flags = parse_u32(value).unwrap_or_default(),
+            ifla_gre::IKEY => encap.id = parse_u32(value).map(u32::from_be),
+            ifla_gre::FLOWINFO => class = parse_u32(value).map(u32::from_be),
+            ifla_gre::FLAGS => flags = parse_u32(value).unwrap_or_default(),
             _ => {}
         }
     }
     if let Some(class) = class {
-        let inner = flags & gre::IP6_TNL_F_USE_ORIG_TCLASS != 0;
+        let inner = flags & ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS != 0;
         encap.tos = if inner { 1 } else { (class >> 20) as u8 };
     }
     encap.id = encap.id.filter(|_| keyed);
     (encap, dev)
 }
 
-fn parse_vxlan_attributes(data: &[u8]) -> (Encap, Option<u32>) {
+fn parse_vxlan_attributes(data: &[u8]) -> (EncapParams, Option<u32>) {
     let mut encap = empty_encap(TunnelKind::Vxlan);
     let mut dev = None;
     for (kind, value) in AttributeReader(data) {
         match kind {
-            vxlan::ID => encap.id = parse_u32(value),
-            vxlan::GROUP | vxlan::GROUP6 => encap.remote = parse_nonzero_ip(value),
-            vxlan::LOCAL | vxlan::LOCAL6 => encap.local = parse_nonzero_ip(value),
-            vxlan::LINK => dev = parse_u32(value),
-            vxlan::TTL => encap.ttl = parse_u8(value),
-            vxlan::TOS => encap.tos = parse_u8(value),
-            vxlan::LEARNING => encap.learning = parse_u8(value) != 0,
-            vxlan::PORT => encap.port = parse_be16(value),
+            ifla_vxlan::ID => encap.id = parse_u32(value),
+            ifla_vxlan::GROUP | ifla_vxlan::GROUP6 => encap.remote = parse_nonzero_ip(value),
+            ifla_vxlan::LOCAL | ifla_vxlan::LOCAL6 => encap.local = parse_nonzero_ip(value),
+            ifla_vxlan::LINK => dev = parse_u32(value),
+            ifla_vxlan::TTL => encap.ttl = parse_u8(value),
+            ifla_vxlan::TOS => encap.tos = parse_u8(value),
+            ifla_vxlan::LEARNING => encap.learning = parse_u8(value) != 0,
+            ifla_vxlan::PORT => encap.port = parse_be16(value),
             _ => {}
         }
     }
     (encap, dev)
 }
 
-fn parse_geneve_attributes(data: &[u8]) -> (Encap, Option<u32>) {
+fn parse_geneve_attributes(data: &[u8]) -> (EncapParams, Option<u32>) {
     let mut encap = empty_encap(TunnelKind::Geneve);
     for (kind, value) in AttributeReader(data) {
         match kind {
-            geneve::ID => encap.id = parse_u32(value),
-            geneve::REMOTE | geneve::REMOTE6 => encap.remote = parse_nonzero_ip(value),
-            geneve::TTL => encap.ttl = parse_u8(value),
-            geneve::TOS => encap.tos = parse_u8(value),
-            geneve::PORT => encap.port = parse_be16(value),
+            ifla_geneve::ID => encap.id = parse_u32(value),
+            ifla_geneve::REMOTE | ifla_geneve::REMOTE6 => encap.remote = parse_nonzero_ip(value),
+            ifla_geneve::TTL => encap.ttl = parse_u8(value),
+            ifla_geneve::TOS => encap.tos = parse_u8(value),
+            ifla_geneve::PORT => encap.port = parse_be16(value),
             _ => {}
         }
     }
@@ -371,11 +395,11 @@ mod tests {
     use super::{
         encode_info_data, parse_geneve_attributes, parse_gre_attributes, parse_vxlan_attributes,
     };
-    use netpipe_spec::{Encap, TunnelKind};
+    use netpipe_spec::{EncapParams, TunnelKind};
 
-    fn sample_encap(kind: TunnelKind, local: &str, remote: &str) -> Encap {
+    fn sample_encap(kind: TunnelKind, local: &str, remote: &str) -> EncapParams {
         let udp = !kind.is_gre();
-        Encap {
+        EncapParams {
             kind,
             local: local.parse().ok(),
             remote: remote.parse().ok(),

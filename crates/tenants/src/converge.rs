@@ -7,25 +7,27 @@
 //! an uplink, which they keep from the host's services, and are removed after the last one.
 //!
 //! Nothing here has a record of its own, so each comparison also finishes what a crash has left. Only stale
-//! connections need [notes](flow_notes) for that.
+//! connections need [notes](flow_cleanup_journal) for that.
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
 
-use crate::change::{ConvergePlan, FatalErrorNetworkFilter, PlannedChange};
+use crate::address_reuse;
+use crate::change_plan::{ConvergePlan, NetworksWithFatalErrors, PlannedChange};
+use crate::managed_network::{ManagedNetworks, NamedNetworkSpec};
 use crate::mesh::model::MeshChange;
-use crate::nat::uplinks;
-use crate::ports::wanted::has_published_ports;
-use crate::ports::{bound, every_host};
-use crate::reused;
-use crate::router::compare::RouterPlanMode;
-use crate::router::leg;
-use crate::served::{ManagedNetworks, NamedNetworkSpec};
-use crate::{access, flow_notes, host_member, hub, lookup, nat, router, services, tables};
+use crate::nat::uplink_addressing;
+use crate::ports::desired::has_published_ports;
+use crate::ports::{fabric_ports, reservation_sockets};
+use crate::router::compare::RouterCreateOrRemovePolicy;
+use crate::router::vlan_link;
+use crate::{
+    access, flow_cleanup_journal, host_member, hub, lookup, nat, nft_diff, router, services,
+};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_exec::overlay;
-use netpipe_host::lent;
+use netpipe_host::nat_undo;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, TenantName};
@@ -108,15 +110,15 @@ pub fn plan_convergence_to_depth(
     depth: ComparisonDepth,
 ) -> Result<ConvergePlan> {
     let leeway = match depth {
-        ComparisonDepth::Frame => RouterPlanMode::Frame,
-        ComparisonDepth::Whole => RouterPlanMode::None,
+        ComparisonDepth::Frame => RouterCreateOrRemovePolicy::Frame,
+        ComparisonDepth::Whole => RouterCreateOrRemovePolicy::None,
     };
     let served = || lookup::read_managed_networks(ctx);
     Ok(match part {
         ConvergeComponent::Hub => hub::compare::plan_hub_changes(ctx)?.into(),
         ConvergeComponent::Nat => {
             let mut plan = nat::compare::plan_nat_changes(ctx, &served()?, true)?;
-            if flow_notes::has_abandoned_entries(ctx) {
+            if flow_cleanup_journal::has_abandoned_entries(ctx) {
                 let line = "an interrupted command has left connections with their old translation";
                 plan.changes
                     .push(PlannedChange::new(line.into(), Vec::new()));
@@ -136,11 +138,11 @@ pub fn plan_convergence_to_depth(
 /// those of links only with [`Scope::NewAttachments`], [`Scope::Linked`] and [`Scope::Attachments`].
 pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     // This comes first, so that no freed address or port is used again while flows still lead there.
-    let has_cleaned_up = flow_notes::finish_abandoned_cleanups(ctx)?;
-    Ok(converge_scope(ctx, scope)? || has_cleaned_up)
+    let has_cleaned_up = flow_cleanup_journal::finish_abandoned_cleanups(ctx)?;
+    Ok(converge_without_flow_cleanup(ctx, scope)? || has_cleaned_up)
 }
 
-fn converge_scope(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
+fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     match scope {
         ConvergeScope::Host => converge_whole_host(ctx),
         ConvergeScope::Part(ConvergeComponent::Hub) => ctx
@@ -151,7 +153,7 @@ fn converge_scope(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
             host_member::compare::converge_host_member(ctx)
         }
         ConvergeScope::Part(ConvergeComponent::Router(name)) => {
-            converge_nat_and_router(ctx, Some(name), None, &[], RouterPlanMode::None)
+            converge_nat_and_router(ctx, Some(name), None, &[], RouterCreateOrRemovePolicy::None)
         }
         ConvergeScope::Leftovers => Ok(converge_routers(
             ctx,
@@ -163,11 +165,12 @@ fn converge_scope(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
         ConvergeScope::UnusedNat => {
             let served = lookup::read_managed_networks(ctx)?;
             let is_left = !served.nat_config().is_needed() && has_nat_drift(ctx, &served)?;
-            Ok(is_left && converge_nat_and_router(ctx, None, None, &[], RouterPlanMode::None)?)
+            Ok(is_left
+                && converge_nat_and_router(ctx, None, None, &[], RouterCreateOrRemovePolicy::None)?)
         }
         ConvergeScope::ForRequest(request) => ensure_gateway_for_request(ctx, request),
         ConvergeScope::ForRecord(record) => converge_for_attachment(ctx, record),
-        ConvergeScope::HostRouting if lent::state_file_exists(ctx) => {
+        ConvergeScope::HostRouting if nat_undo::state_file_exists(ctx) => {
             Ok(converge_host_nat(ctx, Some(&[]))? | access::converge_host_address_sets(ctx)?)
         }
         ConvergeScope::HostRouting => Ok(ctx.fabric_overlay().is_some()
@@ -178,7 +181,7 @@ fn converge_scope(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
             let changed =
                 create_missing_routers(ctx, all)? | converge_host_member_if_affected(ctx, all)?;
             let changed = changed
-                | reused::block_reused_addresses(ctx, all)?
+                | address_reuse::block_for_lagging_hosts(ctx, all)?
                 | access::converge_attachments(ctx, all, true)?;
             Ok(changed
                 | services::converge_attachments(ctx, all)?
@@ -197,7 +200,7 @@ fn converge_scope(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
         }
         ConvergeScope::Renamed(before, after) => {
             Ok(access::converge_renamed_attachment(ctx, before, after)?
-                | reused::unblock_if_same_owner(ctx, after)?)
+                | address_reuse::unblock_if_same_owner(ctx, after)?)
         }
         ConvergeScope::Backends(all) => services::converge_attachments(ctx, all),
         ConvergeScope::Leaving(record) => services::withdraw_backend(ctx, record),
@@ -276,7 +279,13 @@ fn converge_host_gateway(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bo
 fn converge_routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
     let mut changed = false;
     for tenant in tenants {
-        match converge_nat_and_router(ctx, Some(&tenant), None, &[], RouterPlanMode::None) {
+        match converge_nat_and_router(
+            ctx,
+            Some(&tenant),
+            None,
+            &[],
+            RouterCreateOrRemovePolicy::None,
+        ) {
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 ctx.warn(format!("router of {tenant}: {error}"));
             }
@@ -291,9 +300,9 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
     let served = lookup::read_managed_networks(ctx)?;
     if !served.tenants.contains_key(tenant) {
         let leeway = if force {
-            RouterPlanMode::Force
+            RouterCreateOrRemovePolicy::Force
         } else {
-            RouterPlanMode::None
+            RouterCreateOrRemovePolicy::None
         };
         return converge_nat_and_router(ctx, Some(tenant), None, &[], leeway);
     }
@@ -309,16 +318,21 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
     if let Some((router, number)) =
         lookup::open_router_netns(ctx, tenant)?.zip(served.tenants.remove(tenant))
     {
-        router::limit::save_drop_history(&router, number);
+        router::connection_limit::remember_if_limit_was_hit(&router, number);
     }
-    let changes =
-        router::compare::plan_router_changes(ctx, &served, tenant, &gone, RouterPlanMode::None)?;
+    let changes = router::compare::plan_router_changes(
+        ctx,
+        &served,
+        tenant,
+        &gone,
+        RouterCreateOrRemovePolicy::None,
+    )?;
     // A container without a record is on the router, or one whose namespace is about to end.
     if changes.iter().any(|change| change.steps.is_err()) {
         return Ok(false);
     }
     ConvergePlan::from(changes).apply(ctx, None)?;
-    leg::delete_unused_bridges(ctx, &gone).map(|()| true)
+    vlan_link::delete_unused_bridges(ctx, &gone).map(|()| true)
 }
 
 /// If the gateway is there, a few requests to the kernel tell so, however many containers and tenants there are.
@@ -327,7 +341,7 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
     let named = |name: &NetworkName| Some((name.clone(), registry.network(name).ok()??));
     let candidates = match &request.network {
         Some(name) => Vec::from_iter(named(name)),
-        None if lent::state_file_exists(ctx) => registry.readable_networks()?,
+        None if nat_undo::state_file_exists(ctx) => registry.readable_networks()?,
         None => Vec::new(),
     };
     let is_meant = |spec: &NetworkSpec| {
@@ -342,8 +356,13 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
             router::compare::looks_fully_created(ctx, &served, name)
         })?;
         if !has_router || has_nat_drift(ctx, &served)? {
-            changed |=
-                converge_nat_and_router(ctx, tenant, Some(&[name]), &[], RouterPlanMode::Make)?;
+            changed |= converge_nat_and_router(
+                ctx,
+                tenant,
+                Some(&[name]),
+                &[],
+                RouterCreateOrRemovePolicy::Make,
+            )?;
         }
     }
     Ok(changed)
@@ -351,7 +370,8 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
 
 fn converge_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let (tenant, network) = (record.tenant.as_ref(), record.network.as_ref());
-    let Some(name) = network.filter(|_| tenant.is_some() || lent::state_file_exists(ctx)) else {
+    let Some(name) = network.filter(|_| tenant.is_some() || nat_undo::state_file_exists(ctx))
+    else {
         return Ok(false);
     };
     let spec = ctx.registry()?.network(name)?;
@@ -369,7 +389,7 @@ fn converge_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<b
             tenant,
             Some(from_ref(name)),
             &[],
-            RouterPlanMode::Repair,
+            RouterCreateOrRemovePolicy::Repair,
         )?;
     Ok(changed | converge(ctx, ConvergeScope::Attachments(&[record]))?)
 }
@@ -391,7 +411,7 @@ fn converge_changed_networks(
             old.tenant.as_ref(),
             Some(&[]),
             &gone,
-            RouterPlanMode::Force,
+            RouterCreateOrRemovePolicy::Force,
         )?;
         gone.clear();
     }
@@ -402,7 +422,7 @@ fn converge_changed_networks(
             tenant.as_ref(),
             Some(&names),
             &gone,
-            RouterPlanMode::Force,
+            RouterCreateOrRemovePolicy::Force,
         )?;
     }
     let is_tenants = before
@@ -432,9 +452,9 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
                 &lookup::read_managed_networks(ctx)?,
                 tenant,
                 &[],
-                RouterPlanMode::Make,
+                RouterCreateOrRemovePolicy::Make,
             )?;
-            changed |= apply_tenant_changes(ctx, tenant, changes, Some(&[]))?;
+            changed |= apply_tenant_router_changes(ctx, tenant, changes, Some(&[]))?;
         }
     }
     Ok(changed)
@@ -456,7 +476,7 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     let (forwards, mut changes) = (served.build_port_forwards(&published), Vec::new());
     for tenant in tenants.into_iter().flatten() {
         if records.iter().any(|record| record.has_fabric_ports()) {
-            changes.extend(every_host::plan_router_ingress_changes(
+            changes.extend(fabric_ports::plan_router_ingress_changes(
                 ctx, &served, tenant,
             )?);
         }
@@ -464,13 +484,13 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
             ctx, &served, tenant, &forwards,
         )?);
     }
-    bound::sync_bound_sockets(ctx, &published)?;
-    if tables::read_table(host_member::wanted::TABLE_NAME, false)?.is_some() {
+    reservation_sockets::sync_bound_sockets(ctx, &published)?;
+    if nft_diff::read_table(host_member::desired::TABLE_NAME, false)?.is_some() {
         changes.extend(host_member::compare::plan_host_gateway_changes(ctx, &[])?.changes);
     }
     // A router's new rules may depend on those of the host.
     let changed = if changes.iter().any(PlannedChange::writes_nft_table) {
-        apply_hub_and_router_changes(ctx, changes, None)?
+        converge_hub_then_apply_changes(ctx, changes, None)?
     } else {
         ConvergePlan::from(changes).apply(ctx, None)?
     };
@@ -483,12 +503,12 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
 fn converge_nat_and_router(
     ctx: &Context,
     tenant: Option<&TenantName>,
-    focus: FatalErrorNetworkFilter<'_>,
+    focus: NetworksWithFatalErrors<'_>,
     gone: &[NamedNetworkSpec],
-    leeway: RouterPlanMode,
+    leeway: RouterCreateOrRemovePolicy,
 ) -> Result<bool> {
     let (mut served, _locks) = lock_and_read_networks(ctx, tenant, gone)?;
-    let has_moved = uplinks::choose_and_store_range(ctx, &mut served)?;
+    let has_moved = uplink_addressing::choose_and_store_range(ctx, &mut served)?;
     let new = focus.unwrap_or_default();
     for name in new.iter().filter(|name| served.is_host_local_vlan(name)) {
         ctx.warn(format!(
@@ -497,11 +517,11 @@ fn converge_nat_and_router(
     }
     let nat = || -> Result<bool> {
         Ok((has_moved || has_nat_drift(ctx, &served)?)
-            && apply_hub_and_nat_changes(ctx, &served, Some(new))?)
+            && converge_hub_and_nat(ctx, &served, Some(new))?)
     };
     let router = |name| {
         let changes = router::compare::plan_router_changes(ctx, &served, name, gone, leeway)?;
-        apply_tenant_changes(ctx, name, changes, focus)
+        apply_tenant_router_changes(ctx, name, changes, focus)
     };
     let changed = match tenant {
         None => nat()?,
@@ -510,20 +530,20 @@ fn converge_nat_and_router(
         }
         Some(name) => router(name)? | nat()?,
     };
-    uplinks::release_range_if_unused(ctx, &served)?;
-    leg::delete_unused_bridges(ctx, gone)?;
+    uplink_addressing::release_range_if_unused(ctx, &served)?;
+    vlan_link::delete_unused_bridges(ctx, gone)?;
     for bridge in gone.iter().filter_map(|(_, spec)| spec.bridge.as_ref()) {
-        netpipe_host::bridge::owner::delete_if_auto_bridge_gone(ctx, bridge)?;
+        netpipe_host::bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
     }
     Ok(changed)
 }
 
 /// Converges the host's NAT with all published ports.
-fn converge_host_nat(ctx: &Context, focus: FatalErrorNetworkFilter<'_>) -> Result<bool> {
+fn converge_host_nat(ctx: &Context, focus: NetworksWithFatalErrors<'_>) -> Result<bool> {
     let (mut served, locks) = lock_and_read_networks(ctx, None, &[])?;
-    let has_moved = uplinks::choose_and_store_range(ctx, &mut served)?;
-    let changed = apply_hub_and_nat_changes(ctx, &served, focus)?;
-    uplinks::release_range_if_unused(ctx, &served)?;
+    let has_moved = uplink_addressing::choose_and_store_range(ctx, &mut served)?;
+    let changed = converge_hub_and_nat(ctx, &served, focus)?;
+    uplink_addressing::release_range_if_unused(ctx, &served)?;
     drop(locks);
     if has_moved {
         converge_routers(ctx, lookup::list_tenants_with_router(ctx)?)?;
@@ -557,22 +577,22 @@ fn has_nat_drift(ctx: &Context, served: &ManagedNetworks) -> Result<bool> {
     Ok(!nat::compare::plan_nat_changes(ctx, served, false)?.has_nothing_to_apply())
 }
 
-fn apply_tenant_changes(
+fn apply_tenant_router_changes(
     ctx: &Context,
     tenant: &TenantName,
     changes: Vec<PlannedChange>,
-    focus: FatalErrorNetworkFilter<'_>,
+    focus: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
     let creates_lists = changes.iter().any(PlannedChange::creates_access_table);
-    let changed = apply_hub_and_router_changes(ctx, changes, focus);
+    let changed = converge_hub_then_apply_changes(ctx, changes, focus);
     let caught_up = creates_lists.then(|| access::reconverge_new_table(ctx, tenant));
     changed.and_then(|changed| caught_up.transpose().map(|_| changed))
 }
 
-fn apply_hub_and_router_changes(
+fn converge_hub_then_apply_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,
-    focus: FatalErrorNetworkFilter<'_>,
+    focus: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
     if ctx.fabric_overlay().is_some() && !changes.is_empty() {
         hub::compare::converge_hub(ctx)?;
@@ -580,10 +600,10 @@ fn apply_hub_and_router_changes(
     ConvergePlan::from(changes).apply(ctx, focus)
 }
 
-fn apply_hub_and_nat_changes(
+fn converge_hub_and_nat(
     ctx: &Context,
     served: &ManagedNetworks,
-    focus: FatalErrorNetworkFilter<'_>,
+    focus: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
     let mut changed = ctx.fabric_overlay().is_some() && hub::compare::converge_hub(ctx)?;
     changed |= nat::compare::plan_nat_changes(ctx, served, true)?.apply(ctx, focus)?;

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use crate::managed_network;
+use crate::managed_network::ManagedNetworks;
 use crate::mesh::port_claims;
-use crate::served;
-use crate::served::ManagedNetworks;
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, links, uplink_range};
-use netpipe_host::firewall::sample_address;
-use netpipe_plan::kind::DEFAULT_MTU;
+use netpipe_context::{Context, links, tenant_snat_range};
+use netpipe_host::firewall_check::sample_external_address;
+use netpipe_plan::link_kind::DEFAULT_MTU;
 use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentRecord, is_auto_bridge_mark};
-use netpipe_resolve::router::{RouterGateway, RouterNetlinkDump, find_netns};
+use netpipe_resolve::router::{RouterAttachPoint, RouterNetlinkDump, find_netns};
 use netpipe_spec::{IPV6_MIN_MTU, IfName, NetworkName, TenantName};
 use netpipe_sys::firewall::ConntrackHelper;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{conntrack, link, netns_file, way};
+use netpipe_sys::{conntrack, link, named_netns, route_get};
 
 /// The served networks. Those of a newer netpipe that cannot be read are left out.
 pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
@@ -27,7 +27,7 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
     };
     if !served.tenants.is_empty() {
         served.table_size = conntrack::read_max_entries();
-        served.uplinks = uplink_range::read_or_default(ctx);
+        served.uplinks = tenant_snat_range::read_or_default(ctx);
         served.helpers = ConntrackHelper::list_loaded();
     }
     for (name, spec) in &served.networks {
@@ -46,7 +46,7 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
 
 /// The tenants that have a router on this host, with or without networks.
 pub fn list_tenants_with_router(ctx: &Context) -> Result<BTreeSet<TenantName>> {
-    let all = netns_file::list_names()?;
+    let all = named_netns::list_names()?;
     if !all.iter().any(|name| name.starts_with("netpipe-")) {
         return Ok(BTreeSet::new());
     }
@@ -69,14 +69,14 @@ pub fn open_router_netns(ctx: &Context, tenant: &TenantName) -> Result<Option<Ne
 }
 
 /// Whether the host should have a tenant's router now.
-pub fn needs_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+pub fn host_needs_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     Ok(ctx.fabric_overlay().is_none()
-        || needs_router_for_networks(ctx, &read_managed_networks(ctx)?, tenant)?)
+        || host_needs_router_for_networks(ctx, &read_managed_networks(ctx)?, tenant)?)
 }
 
 /// Whether this host needs a tenant's router. In a fabric that is so only with the tenant's containers, with its
 /// ports on every host, or with a bridge of somebody's choice that may have its machines behind it.
-pub(crate) fn needs_router_for_networks(
+pub(crate) fn host_needs_router_for_networks(
     ctx: &Context,
     served: &ManagedNetworks,
     tenant: &TenantName,
@@ -136,7 +136,7 @@ pub(crate) fn is_router_unused(
 ) -> Result<bool> {
     Ok(served.overlay.is_some()
         && open_router_netns(ctx, tenant)?.is_some()
-        && !needs_router_for_networks(ctx, served, tenant)?)
+        && !host_needs_router_for_networks(ctx, served, tenant)?)
 }
 
 pub fn open_hub_netns(ctx: &Context) -> Result<Option<Netns>> {
@@ -145,7 +145,7 @@ pub fn open_hub_netns(ctx: &Context) -> Result<Option<Netns>> {
 
 /// Whether the host is in a fabric, or has something left of one.
 pub fn has_or_needs_hub(ctx: &Context) -> Result<bool> {
-    let all = netns_file::list_names()?;
+    let all = named_netns::list_names()?;
     let has_any = all.iter().any(|name| name.starts_with("netpipe."));
     Ok(ctx.fabric_overlay().is_some()
         || has_any && all.contains(&names::hub_netns_name(ctx.store_id()?)))
@@ -155,17 +155,21 @@ pub fn has_or_needs_hub(ctx: &Context) -> Result<bool> {
 pub fn find_routed_network_gateway(
     ctx: &Context,
     network: Option<&NetworkName>,
-) -> Result<(IfName, RouterGateway)> {
+) -> Result<(IfName, RouterAttachPoint)> {
     if let Some(name) = network
         && let Some(record) = ctx.registry()?.network_record(name)?
         && let Some(number) = record.router.filter(|_| record.spec.is_routed())
-        && let Some(gateway) =
-            served::build_gateway_info(name, record.spec, ctx.store_id()?, ctx.fabric_overlay())
+        && let Some(gateway) = managed_network::network_to_router_gateway(
+            name,
+            record.spec,
+            ctx.store_id()?,
+            ctx.fabric_overlay(),
+        )
     {
-        let mtu = gateway.mtu.or_else(|| reduced_default_route_mtu(ctx));
+        let mtu = gateway.mtu.or_else(|| host_route_mtu_if_below_1500(ctx));
         return Ok((
             names::host_uplink_ifname(number),
-            RouterGateway { mtu, ..gateway },
+            RouterAttachPoint { mtu, ..gateway },
         ));
     }
     Err(
@@ -176,10 +180,10 @@ pub fn find_routed_network_gateway(
 
 /// The MTU of the host's default route, if that is below Ethernet's. Many clouds drop larger packets without an
 /// error, so a container has to announce a segment size that fits.
-fn reduced_default_route_mtu(ctx: &Context) -> Option<u32> {
+fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
     let mut host = ctx.open_host_netlink().ok()?;
-    let mut ways = [false, true].into_iter().map(sample_address);
-    let way = ways.find_map(|to| way::find_route(&mut host, to, None).ok())?;
+    let mut ways = [false, true].into_iter().map(sample_external_address);
+    let way = ways.find_map(|to| route_get::find_route(&mut host, to, None).ok())?;
     let link = link::get_by_index(&mut host, way.link).ok()??;
     let mtu = way.mtu.map_or(link.mtu, |own| own.min(link.mtu));
     (mtu < DEFAULT_MTU).then_some(mtu.max(IPV6_MIN_MTU))

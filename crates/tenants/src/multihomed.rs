@@ -9,12 +9,13 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::served;
+use crate::managed_network;
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{
-    AttachRequest, IfName, NetworkSpec, RouteSpec, creation_group_for_mark, default_route_prefix,
+    AttachRequest, IfName, NetworkSpec, RouteSpec, default_route_prefix,
+    link_creation_group_for_owner_mark,
 };
 
 /// The routing table for answers from published ports: `np` as a number.
@@ -61,7 +62,7 @@ pub fn build_backend_reply_routes(
         return Vec::new();
     }
     let table = (REPLY_ROUTING_TABLE << 16)
-        | (creation_group_for_mark(&format!("{name} {first}")) & 0xffff);
+        | (link_creation_group_for_owner_mark(&format!("{name} {first}")) & 0xffff);
     build_default_routes_for_table(record.addresses.iter().copied(), network, table)
 }
 
@@ -142,8 +143,8 @@ pub(crate) fn update_derived_routes_in_record(
     }
 
     let addresses = &updated.addresses;
-    let old_inside = served::ipv6_subnet_routes_via_gateway(old);
-    let mut inside = served::ipv6_subnet_routes_via_gateway(new);
+    let old_inside = managed_network::ipv6_subnet_routes_via_gateway(old);
+    let mut inside = managed_network::ipv6_subnet_routes_via_gateway(new);
     inside.retain(|route| {
         addresses
             .iter()
@@ -181,7 +182,7 @@ fn build_default_routes_for_table(
         }
     }
     if routes.iter().any(|route| route.destination.is_ipv6()) {
-        routes.extend(served::ipv6_subnet_routes_via_gateway(network));
+        routes.extend(managed_network::ipv6_subnet_routes_via_gateway(network));
     }
     let table = Some(table);
     Vec::from_iter(routes.into_iter().map(|one| RouteSpec { table, ..one }))
@@ -192,7 +193,7 @@ fn build_default_routes_for_table(
 pub const BACKUP_DEFAULT_ROUTE_METRIC: u32 = 1536;
 
 /// The interfaces of a target whose ports depend on the main table's default route.
-pub fn attachments_needing_default_route(
+pub fn port_publishers_without_reply_table(
     records: &[AttachmentRecord],
 ) -> impl Iterator<Item = &AttachmentRecord> {
     let has_table = |one: &AttachmentRecord| one.routes.iter().any(|route| route.table.is_some());
@@ -207,17 +208,22 @@ pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentR
         || request.static_addresses().any(|one| one.gateway.is_some());
     !is_asked
         && request.publish.is_empty()
-        && attachments_needing_default_route(records).next().is_some()
+        && port_publishers_without_reply_table(records)
+            .next()
+            .is_some()
 }
 
 /// A warning if these steps take the default route from another interface's ports.
-pub fn lost_default_route_warning(steps: &[Step], records: &[AttachmentRecord]) -> Option<String> {
+pub fn ports_lose_default_route_warning(
+    steps: &[Step],
+    records: &[AttachmentRecord],
+) -> Option<String> {
     let loses = |ifname: &IfName| {
         steps.iter().any(
             |step| matches!(step, Step::DelRoute(it) if it.route.is_default() && it.dev == *ifname),
         )
     };
-    let mut all = attachments_needing_default_route(records).map(|one| &one.owner.ifname);
+    let mut all = port_publishers_without_reply_table(records).map(|one| &one.owner.ifname);
     all.find(|ifname| loses(ifname)).map(|ifname| {
         format!(
             "the published ports of `{ifname}` lose their default route, and cannot answer: attach \

@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
+use crate::managed_network::ManagedNetworks;
 use crate::mesh::model::Mesh;
-use crate::ports::wanted::PortForwardMaps;
-use crate::served::ManagedNetworks;
-use netpipe_plan::router::{LocalOverlayConfig, NetnsObject, PortForward, choose, names};
+use crate::ports::desired::PortForwardMaps;
+use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, PortForward, allocation, names};
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_registry::numbers::UsedTenantNumbers;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_spec::{NetworkName, StoreId, Transport};
+use netpipe_registry::tenant_numbers::UsedTenantNumbers;
+use netpipe_spec::{FabricTransport, NetworkName, StoreId};
 
 fn network_records_from_json(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
     let record = |(name, fields): &(&str, Value)| {
@@ -45,7 +45,7 @@ fn sample_store_id() -> StoreId {
 
 fn sample_overlay(mtu: u32) -> LocalOverlayConfig {
     LocalOverlayConfig {
-        transport: Transport::Vxlan,
+        transport: FabricTransport::Vxlan,
         port: Some(4789),
         fabric_port: Some(4789),
         number: 1,
@@ -92,7 +92,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
     assert_eq!(items.len(), 50_000 + 2 * 4999);
     // One container's route needs only its own host, and is the same.
     let (ip, name) = place(49_999);
-    assert!(items.contains(&NetnsObject::Route(
+    assert!(items.contains(&NetnsConfigObject::Route(
         overlay.remote_container_route(ip, &mesh.hosts.0[&name])
     )));
 }
@@ -202,7 +202,7 @@ fn uplinks_stay_in_their_range() {
 fn a_chosen_subnet_avoids_all_that_is_used() {
     let chosen = |used: &[&str]| {
         let used: Vec<IpNetwork> = used.iter().map(|text| text.parse().unwrap()).collect();
-        choose::find_free_subnet(false, &used, "").map(|subnet| subnet.to_string())
+        allocation::find_free_subnet(false, &used, "").map(|subnet| subnet.to_string())
     };
     assert_eq!(
         chosen(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),
@@ -213,10 +213,10 @@ fn a_chosen_subnet_avoids_all_that_is_used() {
         chosen(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]),
         None
     );
-    let first = choose::find_free_subnet(true, &[], "seed").unwrap();
+    let first = allocation::find_free_subnet(true, &[], "seed").unwrap();
     assert!(first.to_string().starts_with("fd") && first.ip() == first.network());
     assert_ne!(
-        choose::find_free_subnet(true, &[first], "seed"),
+        allocation::find_free_subnet(true, &[first], "seed"),
         Some(first)
     );
 }
@@ -228,8 +228,12 @@ fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
         ("c", routed_network_json("c", 3, 0)),
     ]);
     let number = |name: &str| {
-        choose::choose_tenant_number(&name.parse().unwrap(), &all, &UsedTenantNumbers::default())
-            .unwrap()
+        allocation::choose_tenant_number(
+            &name.parse().unwrap(),
+            &all,
+            &UsedTenantNumbers::default(),
+        )
+        .unwrap()
     };
     assert_eq!([number("c"), number("new")], [3, 2]);
 }
@@ -245,7 +249,7 @@ fn an_uplink_has_a_fabrics_jumbo_frames_and_never_less_than_usual() {
             )]))
         };
         let router = served.build_desired_router(&"acme".parse().unwrap(), StoreId::random());
-        let wanted = NetnsObject::Mtu(names::host_uplink_ifname(1), uplink);
+        let wanted = NetnsConfigObject::Mtu(names::host_uplink_ifname(1), uplink);
         assert!(router.unwrap().outside.contains(&wanted));
     }
 }

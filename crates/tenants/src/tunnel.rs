@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use crate::{nat, sync_nat_with_host_routing};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::lent;
+use netpipe_host::nat_undo;
 use netpipe_host::tunnel::{self, TunnelAddOutcome};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec};
@@ -48,14 +48,14 @@ pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
 }
 
 /// Finishes a killed command, and guards the tunnel before a repair recreates it.
-pub fn resume_and_guard_before_repair(ctx: &Context, record: &TunnelRecord) -> Result<()> {
+pub fn resume_command_and_write_guard(ctx: &Context, record: &TunnelRecord) -> Result<()> {
     tunnel::resume_interrupted_command(ctx, record, write_tunnel_guard_rules)?;
     write_tunnel_guard_rules(ctx)
 }
 
 fn write_tunnel_guard_rules(ctx: &Context) -> Result<()> {
     // Without NAT, no container sends from the host's address.
-    if !lent::state_file_exists(ctx) {
+    if !nat_undo::state_file_exists(ctx) {
         return Ok(());
     }
     let _lock = ctx.lock_routes()?;
@@ -69,7 +69,7 @@ fn write_tunnel_guard_rules(ctx: &Context) -> Result<()> {
 fn update_nat_after_change<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
         sync_nat_with_host_routing(ctx);
-    } else if lent::state_file_exists(ctx) {
+    } else if nat_undo::state_file_exists(ctx) {
         // The error carries the signal, which would stop this part of the undo.
         ctx.interrupt.clear_received_signal();
         if let Err(error) = write_tunnel_guard_rules(ctx) {

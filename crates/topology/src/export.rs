@@ -4,27 +4,28 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
-use netpipe_attach::attach::served;
+use netpipe_attach::attach::managed_network;
 use netpipe_attach::link::names;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::host_bridge::default_mac;
-use netpipe_host::bridge::ovs_owner::{PORT_OWNER_MARK, is_netpipe_bridge};
+use netpipe_host::bridge::linux_bridge::default_mac;
+use netpipe_host::bridge::ovs_port_owner::{PORT_OWNER_MARK, is_netpipe_bridge};
 use netpipe_host::bridge::{self, LinuxBridge, ovs_bridge, port};
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
-use netpipe_registry::port::PortRecord;
+use netpipe_registry::port::NicPortRecord;
 use netpipe_registry::record::{
     AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark,
 };
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::topology::{MappingBuilder, OutputNode, add_link_config_keys};
+use netpipe_spec::topology::{MappingBuilder, OutputNode, add_link_config_to_yaml};
 use netpipe_spec::{
-    AttachRequest, BridgeOptions, Datapath, HOST_KEYWORD, HOST_NETNS_PATH, IfName, LinkConfig,
-    LinkKind, LinkMode, LinkSpec, MacSpec, Mtu, NetworkAddOptions, NetworkName, NetworkSpec,
-    NicMode, Target, TopologyName, Tos, TrafficShape, Ttl, TunnelKey, TunnelKind,
-    TunnelLinkOptions, TunnelOptions, UdpPort, VlanEdits, VlanProtocol, Vni, has_ovs_prefix,
+    AttachRequest, BridgeOptions, HOST_KEYWORD, HOST_NETNS_PATH, IfName, LinkConfig, LinkKind,
+    LinkMode, LinkSpec, LiteralOrHashedMac, Mtu, NetworkAddOptions, NetworkName, NetworkSpec,
+    NicMode, OvsDatapath, Target, TopologyName, TrafficShape, TunnelBridgeAndIpOptions,
+    TunnelEncapOptions, TunnelKey, TunnelKind, TunnelTos, TunnelTtl, UdpPort, VlanEdits,
+    VlanProtocol, Vni, has_ovs_prefix,
 };
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
@@ -113,7 +114,7 @@ impl Exporter<'_> {
             // An automatic bridge needs an entry only for what its attachments and tunnels do not bring.
             let own = found.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
                 || found.is_owned_by_netpipe()
-                    && (bridge::owner::find(ctx, &name)?
+                    && (bridge::bridge_record::find(ctx, &name)?
                         .is_some_and(|it| !it.port_vlans.is_empty())
                         || !port::list_records(ctx, &name)?.is_empty());
             if own && self.select_if_in_topology(notes.get(&name)) {
@@ -267,7 +268,7 @@ fn linux_bridge_to_yaml(
         .map(|it| it.addresses)
         .unwrap_or_default();
     let networks = registry.networks()?;
-    let mut lent = netpipe_tenants::served::nat_gateways_on_bridge(
+    let mut lent = netpipe_tenants::managed_network::nat_gateways_on_bridge(
         networks.iter().map(|(_, spec)| spec),
         name,
     );
@@ -284,7 +285,7 @@ fn linux_bridge_to_yaml(
         datapath: None,
         addresses: own.map(Into::into).collect(),
         mtu: (link.mtu != DEFAULT_MTU).then_some(Mtu(link.mtu)),
-        mac: mac.filter(|_| moved.is_empty()).map(MacSpec),
+        mac: mac.filter(|_| moved.is_empty()).map(LiteralOrHashedMac),
         stp: link.stp,
         vlan_filtering: link.vlan_filtering,
         vlan_protocol: protocol.unwrap_or_default(),
@@ -296,14 +297,14 @@ fn linux_bridge_to_yaml(
 }
 
 /// The ports without netpipe's mark or a record: those of `bridge add --port`.
-fn list_unrecorded_ports<'f>(found: &'f LinuxBridge, records: &[PortRecord]) -> Vec<&'f str> {
+fn list_unrecorded_ports<'f>(found: &'f LinuxBridge, records: &[NicPortRecord]) -> Vec<&'f str> {
     let is_recorded = |port: &Link| records.iter().any(|one| one.nic.as_str() == port.name);
     let plain = found.ports.iter();
     let plain = plain.filter(|port| !links::has_owner_mark(port) && !is_recorded(port));
     plain.map(|port| port.name.as_str()).collect()
 }
 
-fn add_ports_to_yaml(out: &mut MappingBuilder, records: &[PortRecord], plain: Vec<&str>) {
+fn add_ports_to_yaml(out: &mut MappingBuilder, records: &[NicPortRecord], plain: Vec<&str>) {
     let plain = plain
         .into_iter()
         .map(|name| OutputNode::Text(name.to_owned()));
@@ -325,7 +326,7 @@ fn ovs_bridge_to_yaml(
     found: &ovs_bridge::OvsBridgeState,
 ) -> Result<MappingBuilder> {
     // The link's own MTU may come from its ports.
-    let made = bridge::owner::find(ctx, name)?.and_then(|record| record.made);
+    let made = bridge::bridge_record::find(ctx, name)?.and_then(|record| record.made);
     let mac = found.link.as_ref().and_then(|link| link.mac);
     let own = found.bridge.ports_except_local();
     let own = own.filter(|port| port.owner_mark() == Some(PORT_OWNER_MARK));
@@ -336,12 +337,12 @@ fn ovs_bridge_to_yaml(
         datapath: found
             .bridge
             .has_userspace_datapath()
-            .then_some(Datapath::Netdev),
+            .then_some(OvsDatapath::Netdev),
         addresses: found.addresses.iter().map(|one| one.ip.into()).collect(),
         mtu: made.and_then(|made| made.mtu).map(Mtu),
         mac: mac
             .filter(|mac| *mac != default_mac(ctx, name))
-            .map(MacSpec),
+            .map(LiteralOrHashedMac),
         stp: found.bridge.stp,
         vlan_filtering: false,
         vlan_protocol: VlanProtocol::default(),
@@ -370,7 +371,7 @@ fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
 
     let mut out = MappingBuilder::new();
     out.add_value("kind", encap.kind);
-    out.add_options(&TunnelOptions {
+    out.add_options(&TunnelEncapOptions {
         // With the address that netpipe chose, the file would pin it.
         local: encap.local.filter(|_| record.chosen_local.is_none()),
         remote: remotes.filter(|ip| !ip.is_multicast()).collect(),
@@ -378,14 +379,14 @@ fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         key: encap.id.filter(|_| encap.kind.is_gre()).map(TunnelKey),
         vni: encap.id.filter(|_| !encap.kind.is_gre()).map(Vni),
         dev: record.dev.clone(),
-        ttl: Ttl(encap.ttl),
-        tos: Tos(encap.tos),
+        ttl: TunnelTtl(encap.ttl),
+        tos: TunnelTos(encap.tos),
         port: encap.port.filter(|_| !has_usual_port).map(UdpPort),
         mtu: (!record.ovs).then_some(Mtu(record.mtu)),
     });
     out.sort_keys("kind local remote group key vni ttl tos port");
 
-    out.add_options(&TunnelLinkOptions {
+    out.add_options(&TunnelBridgeAndIpOptions {
         no_learning: encap.kind == TunnelKind::Vxlan && !encap.learning,
         bridge: record.bridge.clone(),
         vlan: record.vlan,
@@ -406,9 +407,13 @@ fn attachment_to_yaml(
     let mut all = networks.iter();
     let own = all.find(|(name, _)| record.network.as_ref() == Some(name));
     let specs = networks.iter().map(|(_, spec)| spec);
-    let asked =
-        served::copy_without_network_defaults(ctx, record, own.map(|(_, spec)| spec), specs);
-    let own = own.filter(|(_, spec)| served::is_on_gateway_link(record, spec));
+    let asked = managed_network::copy_without_network_defaults(
+        ctx,
+        record,
+        own.map(|(_, spec)| spec),
+        specs,
+    );
+    let own = own.filter(|(_, spec)| managed_network::is_on_gateway_link(record, spec));
     let (kind, name) = (None, record.link.clone());
     let link = LinkSpec { kind, name };
     let mut request = AttachRequest::new(record.owner.target.clone(), link, Vec::new());
@@ -439,7 +444,7 @@ fn attachment_to_yaml(
     out.add_section("shape", shape_to_yaml(record.shape));
     let far = record.peer.as_ref();
     out.add_section("peer-shape", shape_to_yaml(far.and_then(|peer| peer.shape)));
-    add_link_config_keys(&mut out, &config);
+    add_link_config_to_yaml(&mut out, &config);
     Ok(out)
 }
 

@@ -51,7 +51,7 @@ fn format_node(node: &GraphNode, palette: &NetworkPalette<'_>) -> String {
         NodeKind::Peer => "ellipse",
         NodeKind::Service => "trapezium",
     };
-    let look = format_style(&palette.colour_for(node.network.as_deref()), node.state);
+    let look = format_style_for_state(&palette.colour_for(node.network.as_deref()), node.state);
     let (id, text) = (
         quote_string(&node.id),
         quote_string(&format_node_label(node)),
@@ -59,7 +59,7 @@ fn format_node(node: &GraphNode, palette: &NetworkPalette<'_>) -> String {
     format!("{id} [label={text}, shape={shape}, {look}];")
 }
 
-fn format_style(colour: &str, state: GraphElementState) -> String {
+fn format_style_for_state(colour: &str, state: GraphElementState) -> String {
     match state {
         GraphElementState::Missing => format!("color=\"{ERROR_RED}\", style=dashed"),
         GraphElementState::Down => format!("color=\"{WARNING_AMBER}\", style=dotted"),
@@ -73,7 +73,7 @@ fn format_edge(
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,
 ) -> String {
-    let mut look = format_style(
+    let mut look = format_style_for_state(
         &palette.colour_for(edge_network_name(graph, edge)),
         edge.state,
     );

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::colour::NetworkPalette;
-use super::host::{self, HostDrawing, new_label};
-use super::picture::{BoxStyle, ConnectorLine, Diagram, DiagramBox, Rect, TextLabel};
-use super::text::{FontStyle, compare_natural_order};
+use super::host_layout::{self, HostDrawing, new_text_label};
+use super::shapes::{ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel};
+use super::text_metrics::{FontStyle, compare_natural_order};
 use super::{compare_by_y_then_name, edges_of_kind, nodes_of_kind};
 use crate::cli::status::format_count_with_noun;
 use netpipe_observe::graph::model::{
@@ -22,7 +22,7 @@ fn draw_hosts(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<HostDra
     let names = nodes_of_kind(graph, NodeKind::Host).map(|node| node.name.as_str());
     let mut names: Vec<&str> = names.collect();
     names.sort_by(|one, other| compare_natural_order(one, other));
-    let draw = |name: &&str| host::draw_host(graph, palette, name);
+    let draw = |name: &&str| host_layout::draw_host(graph, palette, name);
     names.iter().map(draw).collect()
 }
 
@@ -44,7 +44,7 @@ pub fn compute_layout(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Dia
         let x = match nth % 2 {
             0 => MARGIN_PX + left - host.picture.width,
             _ => {
-                host::mirror_horizontally(&mut host);
+                host_layout::mirror_horizontally(&mut host);
                 MARGIN_PX + left + lane
             }
         };
@@ -142,10 +142,10 @@ fn mean_tunnel_anchor_y(graph: &NetworkGraph, peer: &GraphNode, doors: &TunnelAn
 
 fn build_peer_box(peer: &GraphNode, place: Rect, palette: &NetworkPalette<'_>) -> DiagramBox {
     let text = |face: FontStyle, y: i32, text: &str, faint| {
-        new_label(place.x + 12, place.y + y, face, text.to_owned(), faint)
+        new_text_label(place.x + 12, place.y + y, face, text.to_owned(), faint)
     };
     DiagramBox {
-        look: BoxStyle::Peer,
+        look: DiagramBoxKind::Peer,
         place,
         colour: palette.colour_for(None),
         state: GraphElementState::Recorded,
@@ -214,7 +214,7 @@ fn draw_title_and_legend(
     let mut put =
         |place: Rect, labels: Vec<TextLabel>, colour: String, state: GraphElementState| {
             picture.blocks.push(DiagramBox {
-                look: BoxStyle::Key,
+                look: DiagramBoxKind::Key,
                 place,
                 colour,
                 state,
@@ -225,8 +225,8 @@ fn draw_title_and_legend(
     let x = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
     let place = Rect::new(MARGIN_PX, 16, 0, 0);
     let labels = vec![
-        new_label(MARGIN_PX, 30, FontStyle::Name, "netpipe".into(), false),
-        new_label(x, 30, FontStyle::Plain, what, true),
+        new_text_label(MARGIN_PX, 30, FontStyle::Name, "netpipe".into(), false),
+        new_text_label(x, 30, FontStyle::Plain, what, true),
     ];
     put(
         place,
@@ -243,7 +243,7 @@ fn draw_title_and_legend(
             y += 22;
         }
         let place = Rect::new(x, y + 3, 16, 11);
-        let text = new_label(x + 22, y + 13, FontStyle::Plain, text, false);
+        let text = new_text_label(x + 22, y + 13, FontStyle::Plain, text, false);
         put(place, vec![text], colour, state);
         x += w + 16;
     }

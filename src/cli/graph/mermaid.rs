@@ -30,7 +30,8 @@ pub fn render(graph: &NetworkGraph) -> String {
             drawn += 1;
         }
         if node.kind != NodeKind::Host {
-            let look = format_style(&palette.colour_for(node.network.as_deref()), node.state);
+            let look =
+                format_style_for_state(&palette.colour_for(node.network.as_deref()), node.state);
             let _ = writeln!(styles, "  style {} {look}", ids[node.id.as_str()]);
         }
     }
@@ -39,7 +40,7 @@ pub fn render(graph: &NetworkGraph) -> String {
             continue;
         };
         let _ = writeln!(out, "  {line}");
-        let look = format_style(
+        let look = format_style_for_state(
             &palette.colour_for(edge_network_name(graph, edge)),
             edge.state,
         );
@@ -101,7 +102,7 @@ fn format_node(node: &GraphNode, ids: &HashMap<&str, String>) -> String {
     format!("{id}{open}{text}{close}")
 }
 
-fn format_style(colour: &str, state: GraphElementState) -> String {
+fn format_style_for_state(colour: &str, state: GraphElementState) -> String {
     match state {
         GraphElementState::Missing => format!("stroke:{ERROR_RED},stroke-dasharray:5 3"),
         GraphElementState::Down => format!("stroke:{WARNING_AMBER},stroke-dasharray:2 2"),

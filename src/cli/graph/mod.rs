@@ -3,16 +3,16 @@
 mod access;
 mod colour;
 mod dot;
-mod host;
+mod host_layout;
 mod layout;
 mod mermaid;
-mod picture;
-#[cfg(test)]
-mod sample;
+mod shapes;
 mod svg;
 #[cfg(test)]
+mod test_data;
+#[cfg(test)]
 mod tests;
-mod text;
+mod text_metrics;
 
 use std::cmp::Ordering;
 
@@ -21,7 +21,7 @@ use clap::{Args, ValueEnum};
 use super::RunCommand;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::access::DeniedTraffic;
 use netpipe_observe::graph;
 use netpipe_observe::graph::model::{EdgeKind, GraphEdge, GraphNode, NetworkGraph, NodeKind};
@@ -77,7 +77,7 @@ enum OutputFormat {
 }
 
 impl RunCommand for GraphCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if self.access {
@@ -192,6 +192,6 @@ fn edge_network_name<'g>(graph: &'g NetworkGraph, edge: &'g GraphEdge) -> Option
 
 /// The order of things that want to be at a height: by that, then by name.
 fn compare_by_y_then_name(one: &(i32, &GraphNode), other: &(i32, &GraphNode)) -> Ordering {
-    let by_name = || text::compare_natural_order(&one.1.name, &other.1.name);
+    let by_name = || text_metrics::compare_natural_order(&one.1.name, &other.1.name);
     one.0.cmp(&other.0).then_with(by_name)
 }

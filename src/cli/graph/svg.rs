@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 
 use super::colour::{ERROR_RED, NetworkPalette, WARNING_AMBER};
 use super::layout::compute_layout;
-use super::picture::{BoxStyle, ConnectorLine, Diagram, DiagramBox, TextLabel};
-use super::text::FontStyle;
+use super::shapes::{ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, TextLabel};
+use super::text_metrics::FontStyle;
 use netpipe_observe::graph::model::{GraphElementState, NetworkGraph};
 
 const STYLESHEET: &str = "\
@@ -34,7 +34,8 @@ fn diagram_to_svg(picture: &Diagram) -> String {
     let mut out = String::new();
     // Hosts and bridges are behind the lines, all else is before them, and their ends are
     // before everything.
-    let is_behind = |block: &&DiagramBox| matches!(block.look, BoxStyle::Host | BoxStyle::Parent);
+    let is_behind =
+        |block: &&DiagramBox| matches!(block.look, DiagramBoxKind::Host | DiagramBoxKind::Parent);
     let (behind, before): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
         picture.blocks.iter().partition(is_behind);
     behind.into_iter().for_each(|one| draw_box(&mut out, one));
@@ -61,18 +62,18 @@ fn format_stroke_attributes(colour: &str, state: GraphElementState) -> String {
 fn draw_box(out: &mut String, block: &DiagramBox) {
     let (look, place, colour) = (block.look, block.place, &block.colour);
     let (radius, fill, opacity, width) = match look {
-        BoxStyle::Host => (10, "#f6f8fa", "1", "1"),
-        BoxStyle::Parent | BoxStyle::Port => (6, "#ffffff", "1", "1.5"),
-        BoxStyle::Segment | BoxStyle::Key => (4, colour.as_str(), "0.16", "1"),
-        BoxStyle::Container => (6, "#ffffff", "1", "1.25"),
-        BoxStyle::Peer => (19, "#ffffff", "1", "1.5"),
+        DiagramBoxKind::Host => (10, "#f6f8fa", "1", "1"),
+        DiagramBoxKind::Parent | DiagramBoxKind::Port => (6, "#ffffff", "1", "1.5"),
+        DiagramBoxKind::Segment | DiagramBoxKind::Key => (4, colour.as_str(), "0.16", "1"),
+        DiagramBoxKind::Container => (6, "#ffffff", "1", "1.25"),
+        DiagramBoxKind::Peer => (19, "#ffffff", "1", "1.5"),
     };
     out.push_str("<g>");
     if !block.title.is_empty() {
         let _ = write!(out, "<title>{}</title>", escape_xml(&block.title));
     }
     let stroke = match look {
-        BoxStyle::Host => "stroke=\"#d1d9e0\"".to_owned(),
+        DiagramBoxKind::Host => "stroke=\"#d1d9e0\"".to_owned(),
         _ => format_stroke_attributes(colour, block.state),
     };
     if place.w > 0 {

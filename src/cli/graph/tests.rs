@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::colour::NetworkPalette;
 use super::layout::compute_layout;
-use super::picture::{BoxStyle, Diagram, DiagramBox, Rect};
-use super::sample::{sample_attachment_edge, sample_graph, sample_node};
+use super::shapes::{Diagram, DiagramBox, DiagramBoxKind, Rect};
+use super::test_data::{sample_attachment_edge, sample_graph, sample_node};
 use super::{dot, mermaid, nodes_of_kind, svg};
 use netpipe_observe::graph::model::{
     EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind,
@@ -34,13 +34,15 @@ fn assert_no_overlaps(graph: &NetworkGraph) {
     let whole = Rect::new(0, 0, picture.width, picture.height);
     let all = picture.blocks.iter();
     let (keys, blocks): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
-        all.partition(|one| one.look == BoxStyle::Key);
+        all.partition(|one| one.look == DiagramBoxKind::Key);
     for (nth, one) in blocks.iter().enumerate() {
         assert!(is_inside(one.place, whole), "{one:?}");
         for other in &blocks[nth + 1..] {
             let holds = |outer: &DiagramBox, inner: &DiagramBox| match (outer.look, inner.look) {
-                (BoxStyle::Host, look) => !matches!(look, BoxStyle::Host | BoxStyle::Peer),
-                (BoxStyle::Parent, BoxStyle::Segment) => true,
+                (DiagramBoxKind::Host, look) => {
+                    !matches!(look, DiagramBoxKind::Host | DiagramBoxKind::Peer)
+                }
+                (DiagramBoxKind::Parent, DiagramBoxKind::Segment) => true,
                 _ => false,
             };
             let nested = holds(one, other) && is_inside(other.place, one.place)

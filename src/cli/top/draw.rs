@@ -7,7 +7,7 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line as Text;
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 
-use super::screen::{
+use super::screen_state::{
     CPU_HISTORY_SAMPLES, ContainerSortKey, ContainerTableRow, ScreenState,
     container_network_labels, total_traffic_rate,
 };
@@ -51,7 +51,7 @@ pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
         frame.render_widget(Paragraph::new(lines), head);
     }
     draw_container_table(screen, frame, body);
-    frame.render_widget(Paragraph::new(format_key_help(screen)), foot);
+    frame.render_widget(Paragraph::new(format_shortcut_footer(screen)), foot);
     if let Some(note) = &screen.note {
         draw_trace_popup(note, frame, body);
     }
@@ -93,7 +93,7 @@ fn format_service_health(screen: &ScreenState) -> Option<Text<'static>> {
     (!all.is_empty()).then(|| Text::raw(format!("healthy backends: {texts}")))
 }
 
-fn format_key_help(screen: &ScreenState) -> String {
+fn format_shortcut_footer(screen: &ScreenState) -> String {
     if screen.types {
         return format!("show names with: {}_", screen.filter);
     }
@@ -267,7 +267,7 @@ mod tests {
     use super::{
         CPU_HISTORY_SAMPLES, SAMPLES_PER_BAR, ScreenState, draw_screen, format_cpu_sparkline,
     };
-    use crate::cli::top::screen::KeyPressAction;
+    use crate::cli::top::screen_state::KeyPressAction;
     use netpipe_observe::stats::{
         ContainerLoad, ContainerStats, InterfaceStats, StatsReport, TrafficStats,
     };

@@ -1,7 +1,7 @@
 //! `netpipe top`
 
 mod draw;
-mod screen;
+mod screen_state;
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -16,12 +16,12 @@ use super::status::format_count_with_noun;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
 use netpipe_console::seconds_parser;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::service::ServiceOverview;
 use netpipe_observe::stats::StatsSampler;
 use netpipe_observe::trace::{self, TraceEndpointArg, TraceResult};
-use screen::{KeyPressAction, ScreenState};
+use screen_state::{KeyPressAction, ScreenState};
 
 /// Each judgement has all hosts examine themselves.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ pub struct TopCommand {
 }
 
 impl RunCommand for TopCommand {
-    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if out.is_json() || !Output::is_terminal() {
@@ -86,7 +86,7 @@ fn exit_on_terminal_hangup() {
 }
 
 /// Judges the health of all hosts again and again, on a thread of its own because a dead host makes that slow.
-fn spawn_health_checker(ctx: &Context) -> mpsc::Receiver<String> {
+fn spawn_host_health_poller(ctx: &Context) -> mpsc::Receiver<String> {
     let (settings, (tell, verdicts)) = (ctx.settings.clone(), mpsc::channel());
     let host = ctx.host.clone();
     std::thread::spawn(move || {
@@ -116,7 +116,7 @@ impl TopCommand {
         let cannot = || "cannot draw on this terminal".to_owned();
         let mut screen =
             ScreenState::new(std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()));
-        let verdicts = spawn_health_checker(ctx);
+        let verdicts = spawn_host_health_poller(ctx);
         loop {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
             sampler.set_detailed_containers(screen.containers_near_selection(height));
@@ -154,7 +154,7 @@ impl TopCommand {
                 match screen.handle_key(key) {
                     KeyPressAction::Leave => return Ok(()),
                     KeyPressAction::Trace(target) => {
-                        screen.note = Some(trace_to_container(ctx, &screen, &target));
+                        screen.note = Some(trace_from_host_to_container(ctx, &screen, &target));
                     }
                     KeyPressAction::Nothing => {}
                 }
@@ -164,7 +164,7 @@ impl TopCommand {
 }
 
 /// How a container is connected, and the way from this host to it, in lines.
-fn trace_to_container(ctx: &Context, screen: &ScreenState, target: &str) -> Vec<String> {
+fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &str) -> Vec<String> {
     let mut all = screen.containers().iter();
     let found = all.find(|one| one.target == target);
     let wires = found

@@ -7,8 +7,8 @@ use std::{fs, thread};
 
 use super::judge::{DifferencesTable, Placement};
 use crate::checkout::{self, require_env_var};
+use crate::command_output::RunOutput;
 use crate::machine::Machine;
-use crate::run::RunOutput;
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/boot/compose");
 /// Each group of probes with a wrong answer waits two minutes for the right one.

@@ -4,10 +4,10 @@ use std::thread;
 
 use super::state::HostStateBaseline;
 use super::{RUNS_INSTALLED_PROGRAMS, on_each_host, set_hostnames, set_up_ssh};
+use crate::command_output::RunOutput;
 use crate::fabric::boot_hosts;
 use crate::machine::Machine;
 use crate::release::{Release, VERSION};
-use crate::run::RunOutput;
 
 /// A part of carol's password that no quoting changes.
 const MARK: &str = "horse-battery";

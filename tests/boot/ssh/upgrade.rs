@@ -2,10 +2,10 @@
 
 use super::state::HostStateBaseline;
 use super::{RUNS_INSTALLED_PROGRAMS, on_each_host, set_hostnames, set_up_ssh};
+use crate::command_output::RunOutput;
 use crate::fabric::{JoinMethod, boot_hosts, find_block_commands, run_hosts_page};
 use crate::machine::Machine;
 use crate::release::{Release, VERSION};
-use crate::run::RunOutput;
 
 const PAGE: &str = include_str!("../../../docs/hosts.md");
 

@@ -3,8 +3,8 @@
 use std::net::Ipv6Addr;
 
 use crate::converge::agent::Agent;
+use crate::support::fixtures::set_stale_boot_id_in_records;
 use crate::support::poll::until;
-use crate::support::scene::simulate_reboot;
 use crate::support::{Host, needs};
 use crate::tenants::site::{TenantFixture, publish_tcp_udp_args};
 
@@ -263,7 +263,7 @@ fn the_membership_outlasts_boots_and_damage() {
     host.sh(&format!(
         "ip link del {link}; ip netns del {router}; nft flush ruleset"
     ));
-    simulate_reboot(host);
+    set_stale_boot_id_in_records(host);
     host.netpipe("check --host --repair").status(0);
     assert!(host.sh("ip route get 10.2.0.5").contains(&link));
     host.netpipe("check --repair").status(0);

@@ -1,7 +1,7 @@
 //! Ports of bridges and routes to other hosts' containers.
 
 use super::{BadInputCase, assert_all_rejected, bad};
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 /// `bridge port` with further words.
 macro_rules! port {
@@ -365,7 +365,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
 
 fn with_lan() -> Host {
     let host: Host = super::new_test_host();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe("bridge add stp0 --stp").status(0);
     host.netpipe("bridge add both0 --address 192.168.7.2/24")

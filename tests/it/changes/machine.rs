@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::object::TestObjectSpec;
 use super::table::{ChangeCaseGroup, RequiredDaemon};
 use crate::dhcp::server::{self, LoggingProcess};
-use crate::support::{Host, Snapshot, TestCommand, TestEtcd, routers, scene};
+use crate::support::{Host, Snapshot, TestCommand, TestEtcd, fixtures, routers};
 
 #[derive(Debug, Clone, Copy)]
 pub enum ChangeMethod {
@@ -160,7 +160,7 @@ impl<'a> ChangeFixture<'a> {
             let pairs = lines.chunks(2).map(|pair| (pair[0].into(), pair[1].into()));
             etcd.put(&Vec::from_iter(pairs));
         } else {
-            scene::simulate_reboot(&copy.host);
+            fixtures::set_stale_boot_id_in_records(&copy.host);
             // Records name the socket of Open vSwitch.
             let [old, new] = [self, &copy].map(|it| it.host.directory().display().to_string());
             copy.host

@@ -1,6 +1,6 @@
 //! Which addresses are given, and which are refused because of what is there.
 
-use crate::support::{Host, TestCommand, needs, scene};
+use crate::support::{Host, TestCommand, fixtures, needs};
 
 #[test]
 fn several_of_both_families_at_once() {
@@ -95,7 +95,7 @@ fn an_address_that_was_set_aside_is_refused() {
 #[test]
 fn an_address_of_a_subnet_that_another_interface_has_is_refused() {
     let host = Host::new();
-    scene::add_default_uplink(&host.add_container("blue"));
+    fixtures::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
     for (address, what) in [
         (

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::support::{Host, RunOutput, Snapshot, routers, scene};
+use crate::support::{Host, RunOutput, Snapshot, fixtures, routers};
 
 /// `back` and `out` leave their subnets open, and `first` has the one that netpipe would choose.
 const FILE: &str = "\
@@ -28,7 +28,7 @@ const NOTHING: &str = "0 added, 0 changed, 0 removed, 9 unchanged\n";
 
 fn host() -> Host {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     for name in ["web", "twin", "plain"] {
         host.add_container(name);
     }

@@ -8,7 +8,7 @@ use super::gc_races::remove_matching_keys;
 use crate::checkout;
 use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
-use crate::support::{Host, routers, scene};
+use crate::support::{Host, fixtures, routers};
 
 #[track_caller]
 fn all(host: &Host, lines: &[&str]) {
@@ -165,7 +165,7 @@ fn links_without_a_record_stay_and_are_adopted() {
     for name in ["web", "db", "new"] {
         host.add_container(name);
     }
-    scene::add_docker_firewall(&host);
+    fixtures::add_docker_firewall(&host);
     host.sh(
         "ip link add nic0 type veth peer name far0 && ip link set nic0 up && ip link set far0 up",
     );

@@ -1,6 +1,6 @@
 //! Bridges that were made by hand come back as they were, and are missed when something is.
 
-use crate::support::{Host, Snapshot, needs, scene};
+use crate::support::{Host, Snapshot, fixtures, needs};
 
 const ADD: &str = "bridge add lan0 --address 10.0.0.1/24 --address fd00::1/64 --mtu 1400 --stp \
     --port port0";
@@ -22,7 +22,7 @@ fn plugged() -> (Host, Snapshot) {
 fn after_a_boot_it_is_made_again_before_what_is_on_it() {
     let (host, before) = plugged();
     host.sh("ip link del lan0");
-    scene::simulate_reboot(&host);
+    fixtures::set_stale_boot_id_in_records(&host);
     let blue = host.add_container("blue");
     host.netpipe("check")
         .status(1)
@@ -51,7 +51,7 @@ fn after_a_boot_it_is_made_again_before_what_is_on_it() {
 fn one_target_is_repaired_with_its_bridge() {
     let (host, _) = plugged();
     host.sh("ip link del lan0");
-    scene::simulate_reboot(&host);
+    fixtures::set_stale_boot_id_in_records(&host);
     host.add_container("blue");
     host.netpipe("check netns:blue --repair")
         .status(0)
@@ -66,7 +66,7 @@ fn one_target_is_repaired_with_its_bridge() {
 fn who_is_plugged_in_after_a_boot_finds_it_as_it_was() {
     let (host, _) = plugged();
     host.sh("ip link del lan0");
-    scene::simulate_reboot(&host);
+    fixtures::set_stale_boot_id_in_records(&host);
     host.add_container("red");
     host.netpipe("attach netns:red bridge:lan0 10.0.0.6/24")
         .status(0);

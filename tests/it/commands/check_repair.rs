@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{Container, Host, RunOutput, lock, scene};
+use crate::support::{Container, Host, RunOutput, fixtures, lock};
 
 const ATTACH: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64 \
     --route 10.9.0.0/16,via=10.0.0.2";
@@ -10,7 +10,7 @@ const ATTACH: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64 \
 fn attached() -> (Host, Container) {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     host.netpipe(ATTACH).status(0);
     (host, blue)
 }
@@ -173,7 +173,7 @@ fn a_new_namespace_gets_the_same_wiring() {
     let (host, old) = attached();
     let mac = old.sh("cat /sys/class/net/eth1/address 2>/dev/null; ip -o link show eth1");
     let new = host.add_container("blue");
-    scene::add_default_uplink(&new);
+    fixtures::add_default_uplink(&new);
     host.netpipe("check")
         .status(1)
         .stdout_has("the target has a new network namespace");
@@ -213,7 +213,7 @@ fn v4_default(blue: &Container) -> String {
 fn a_default_route_that_a_later_attachment_took_over_is_not_missing() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     let bare = host.snapshot();
     let first = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1";
     host.netpipe(first).status(0);
@@ -242,7 +242,7 @@ fn a_default_route_that_a_later_attachment_took_over_is_not_missing() {
 fn what_a_repair_in_place_displaces_comes_back_with_a_detach() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64")
         .status(0);
     // Somebody puts another default route in its place, and turns off what it needs.

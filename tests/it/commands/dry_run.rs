@@ -1,6 +1,6 @@
 //! `--dry-run` changes nothing, and its commands do what the attach does.
 
-use crate::support::{Container, Host, scene};
+use crate::support::{Container, Host, fixtures};
 
 const EVERYTHING: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64@fd00::1 \
     --route 10.9.0.0/16,via=10.0.0.2 --sysctl net.ipv4.ip_forward=1 --mtu 1400 --mac U:x \
@@ -23,8 +23,8 @@ fn nothing_is_changed_or_reserved() {
 fn the_commands_make_the_same() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
-    scene::add_docker_firewall(&host);
+    fixtures::add_default_uplink(&blue);
+    fixtures::add_docker_firewall(&host);
     // The marks name the store, so there has to be one.
     host.netpipe("gc").status(0);
     let before = host.snapshot();
@@ -107,7 +107,7 @@ fn the_host_end_is_up_before_the_containers() {
 fn a_replacement_takes_down_what_was_there_first() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --sysctl net.ipv4.ip_forward=1")
         .status(0);
     let line = "attach netns:blue br0 10.0.0.6/24@10.0.0.2 fd00::6/64 -i eth1 --mtu 1400 \
@@ -133,8 +133,8 @@ fn a_replacement_takes_down_what_was_there_first() {
 fn two_attachments() -> (Host, Container) {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
-    scene::add_docker_firewall(&host);
+    fixtures::add_default_uplink(&blue);
+    fixtures::add_docker_firewall(&host);
     for line in [
         "attach netns:blue br0 10.0.0.5/24@10.0.0.1 --sysctl net.ipv4.ip_forward=1",
         "attach netns:blue br0 10.0.1.5/24@10.0.1.1 --sysctl net.ipv4.ip_forward=1",

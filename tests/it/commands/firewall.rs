@@ -1,7 +1,7 @@
 //! With Docker's defaults a bridge's own traffic passes: one rule a family and bridge,
 //! that goes with the last attachment.
 
-use crate::support::{Container, Host, needs, scene};
+use crate::support::{Container, Host, fixtures, needs};
 
 const RULE: &str = "-A FORWARD -i br0 -o br0 -m comment --comment \"netpipe:br0\" -j ACCEPT\n";
 
@@ -9,7 +9,7 @@ const LOSE: &str = "iptables -D FORWARD -i br0 -o br0 -m comment --comment netpi
 
 fn pair() -> (Host, Container, Container) {
     let host = Host::new();
-    scene::add_docker_firewall(&host);
+    fixtures::add_docker_firewall(&host);
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     (host, blue, red)
 }
@@ -321,7 +321,7 @@ fn a_tunnel_is_advised_only_for_its_peers_or_its_underlay() {
         return;
     }
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     drop_in(&host, "inet", "input");
     drop_in(&host, "inet", "output");
     let add = "tunnel add vxlan vx7 --vni 7 --local 192.168.7.2";

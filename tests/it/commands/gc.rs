@@ -3,7 +3,7 @@
 use netpipe_store::{Kv, LocalKv};
 
 use crate::checkout;
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 #[test]
 fn with_nothing_to_do_nothing_is_changed() {
@@ -24,7 +24,7 @@ fn with_nothing_to_do_nothing_is_changed() {
 #[test]
 fn a_pending_record_is_rolled_back() {
     let host = Host::new();
-    scene::add_default_uplink(&host.add_container("blue"));
+    fixtures::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
     host.command("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
         .inject_fault("kill:4")
@@ -185,7 +185,7 @@ fn forget(host: &Host, piece: &str) {
 fn links_rules_and_addresses_without_a_record_are_removed_by_force() {
     let host = Host::new();
     host.add_container("blue");
-    scene::add_docker_firewall(&host);
+    fixtures::add_docker_firewall(&host);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     forget(&host, "/attachments/");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use netpipe_store::{Kv, LocalKv};
 
-use crate::support::{Host, RunOutput, lock, scene};
+use crate::support::{Host, RunOutput, fixtures, lock};
 
 /// Takes the keys with one of these pieces out of the store; gives them.
 pub fn remove_matching_keys(host: &Host, pieces: &[&str]) -> Vec<(String, String)> {
@@ -80,7 +80,7 @@ fn the_link_of_an_attach_under_way_stays() {
 fn the_rule_of_an_attach_under_way_stays() {
     let host = Host::new();
     host.add_container("blue");
-    scene::add_docker_firewall(&host);
+    fixtures::add_docker_firewall(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     // The rule is there before the link is.

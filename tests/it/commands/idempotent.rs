@@ -1,11 +1,11 @@
 //! The same request again, a different one, and one for more.
 
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 #[test]
 fn the_same_again_changes_nothing() {
     let host = Host::new();
-    scene::add_default_uplink(&host.add_container("blue"));
+    fixtures::add_default_uplink(&host.add_container("blue"));
     let line = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64 --mtu 1400 --mac U:x \
         --route 10.9.0.0/16,via=10.0.0.2 --sysctl net.ipv4.ip_forward=1";
     host.netpipe(line).status(0);

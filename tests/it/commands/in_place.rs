@@ -1,6 +1,6 @@
 //! Changes of an attachment that keep its interface, and the warnings of commands that leave something behind.
 
-use crate::support::{Host, RunOutput, needs, scene};
+use crate::support::{Host, RunOutput, fixtures, needs};
 
 fn attach_web(host: &Host, arguments: &str) -> RunOutput {
     host.netpipe(format!("attach netns:web {arguments}"))
@@ -101,7 +101,7 @@ fn auto_keeps_its_address_also_on_a_new_interface() {
 fn displaced_default_routes_come_back() {
     let host = Host::new();
     let web = host.add_container("web");
-    scene::add_default_uplink(&web);
+    fixtures::add_default_uplink(&web);
     let before = host.snapshot();
 
     for (line, gateway) in [

@@ -102,7 +102,7 @@ fn a_link_too_small_for_ipv6_can_be_made() {
 fn a_link_local_address_is_on_any_link() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    crate::support::scene::add_default_uplink(&blue);
+    crate::support::fixtures::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 fe80::5/64").status(0);
     assert!(blue.sh("ip -6 address show eth1").contains("fe80::5/64"));
 }

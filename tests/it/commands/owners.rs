@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
+use crate::support::fixtures::create_lan;
 use crate::support::poll::until;
-use crate::support::scene::create_lan;
 use crate::support::{Host, RunOutput};
 
 fn apply(host: &Host, options: &str, body: &str) -> RunOutput {

@@ -1,6 +1,6 @@
 //! `--replace`: the new attachment, or the old one as it was.
 
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 #[test]
 fn another_attachment_takes_the_place() {
@@ -45,7 +45,7 @@ fn a_wrong_prefix_length_can_be_corrected() {
 #[test]
 fn the_default_route_from_before_netpipe_comes_back_in_the_end() {
     let host = Host::new();
-    scene::add_default_uplink(&host.add_container("blue"));
+    fixtures::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
         .status(0);
@@ -60,8 +60,8 @@ fn a_replace_that_fails_puts_the_old_one_back() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let _red = host.add_container("red");
-    scene::add_default_uplink(&blue);
-    scene::add_docker_firewall(&host);
+    fixtures::add_default_uplink(&blue);
+    fixtures::add_docker_firewall(&host);
     host.netpipe("attach netns:red br1 10.1.0.5/24").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
         .status(0);

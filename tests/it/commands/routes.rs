@@ -1,6 +1,6 @@
 //! Default routes and further ones.
 
-use crate::support::{Container, Host, scene};
+use crate::support::{Container, Host, fixtures};
 
 fn defaults(container: &Container, family: &str) -> String {
     container.sh(&format!("ip {family} route show default"))
@@ -11,7 +11,7 @@ fn a_gateway_replaces_the_default_route_and_detach_restores_it() {
     for gateway in ["10.0.0.5/24@10.0.0.1", "10.0.0.5/24 --gateway 10.0.0.1"] {
         let host = Host::new();
         let blue = host.add_container("blue");
-        scene::add_default_uplink(&blue);
+        fixtures::add_default_uplink(&blue);
         let before = host.snapshot();
         let v6 = defaults(&blue, "-6");
         host.netpipe(format!("attach netns:blue br0 {gateway}"))
@@ -28,7 +28,7 @@ fn a_gateway_replaces_the_default_route_and_detach_restores_it() {
 fn ipv6_alike_and_ipv4_is_left_alone() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     let before = host.snapshot();
     let v4 = defaults(&blue, "");
     host.netpipe("attach netns:blue br0 fd00::5/64@fd00::1")
@@ -69,7 +69,7 @@ fn a_gateway_in_no_subnet_of_the_address() {
     ] {
         let host = Host::new();
         let blue = host.add_container("blue");
-        scene::add_default_uplink(&blue);
+        fixtures::add_default_uplink(&blue);
         let before = host.snapshot();
         let line = format!("attach netns:blue br0 {addresses}");
         host.netpipe(line.as_str()).status(0);
@@ -105,7 +105,7 @@ fn default_route_to_the_link_itself() {
 fn a_default_route_on_a_bridge_needs_a_router() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     host.netpipe("bridge add br0 --address 10.1.0.1/24")
         .status(0);
     let before = host.snapshot();
@@ -153,7 +153,7 @@ fn default_route_by_the_networks_gateway() {
 fn a_metric_puts_the_default_route_beside_others() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --metric 50")
         .status(0);
@@ -201,7 +201,7 @@ fn a_route_that_cannot_be_added_undoes_everything() {
 fn a_replaced_route_whose_link_went_down_stays_away() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
         .status(0);
     blue.sh("ip link set up0 down");
@@ -213,7 +213,7 @@ fn a_replaced_route_whose_link_went_down_stays_away() {
 fn a_default_route_put_there_since_stays() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
         .status(0);
     blue.sh("ip route replace default via 192.168.7.7");
@@ -243,7 +243,7 @@ fn a_replaced_route_comes_back_with_all_it_had() {
     ] {
         let host = Host::new();
         let blue = host.add_container("blue");
-        scene::add_default_uplink(&blue);
+        fixtures::add_default_uplink(&blue);
         blue.sh(&format!(
             "ip {family} route del default && ip {family} route add {line}"
         ));
@@ -260,7 +260,7 @@ fn a_replaced_route_comes_back_with_all_it_had() {
 fn a_route_by_a_next_hop_object_is_not_replaced() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     blue.sh(
         "ip route del default && ip nexthop add id 7 via 192.168.7.1 dev up0 && \
              ip route add default nhid 7",

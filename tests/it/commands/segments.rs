@@ -2,7 +2,7 @@
 
 use netpipe_store::{Kv, LocalKv, Op, Txn};
 
-use crate::support::scene::create_lan;
+use crate::support::fixtures::create_lan;
 use crate::support::{Host, needs};
 
 /// A host with a bridge `br0` that is also called `brlan`, and two containers.

@@ -19,7 +19,7 @@ fn way(blue: &Container, to: &str) -> String {
 fn answers_leave_by_the_interface_that_they_came_by() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
-    crate::support::scene::add_default_uplink(&blue);
+    crate::support::fixtures::add_default_uplink(&blue);
     let before = host.snapshot();
     host.netpipe(ATTACH).status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);

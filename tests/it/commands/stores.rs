@@ -1,6 +1,6 @@
 //! Two state directories on one host: each has its own, and leaves the other's alone.
 
-use crate::support::{Host, RunOutput, scene};
+use crate::support::{Host, RunOutput, fixtures};
 
 /// Runs netpipe with another state directory than the host's own.
 #[track_caller]
@@ -17,7 +17,7 @@ fn rules(host: &Host) -> usize {
 fn gc_leaves_the_links_of_another_store() {
     let host = Host::new();
     host.add_container("blue");
-    scene::add_docker_firewall(&host);
+    fixtures::add_docker_firewall(&host);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     assert_eq!(rules(&host), 1);
     let before = host.snapshot();
@@ -48,7 +48,7 @@ fn a_bridge_that_two_stores_use_goes_with_its_last_port() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");
-    scene::add_docker_firewall(&host);
+    fixtures::add_docker_firewall(&host);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     other(&host, "attach netns:red br0 10.0.0.6/24").status(0);

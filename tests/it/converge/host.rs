@@ -6,7 +6,7 @@ use super::agent::Agent;
 use super::{host_end, make, plug, undoes, until_same, until_sh, wired};
 use crate::checkout;
 use crate::support::poll::until;
-use crate::support::{Host, needs, scene};
+use crate::support::{Host, fixtures, needs};
 
 const TUNNEL: &str = "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0";
 const ROUTE: &str = "direct-route add 10.2.0.0/24 via 192.168.7.9";
@@ -174,7 +174,7 @@ fn a_direct_route_waits_for_the_hosts_address() {
     host.netpipe(ROUTE).status(0);
     // A boot, at which the DHCP server has not answered yet.
     host.sh("ip -4 address flush dev eth0");
-    scene::simulate_reboot(&host);
+    fixtures::set_stale_boot_id_in_records(&host);
     host.netpipe("check --host --repair");
     let _agent = Agent::start_settled(&host);
     host.sh("ip address add 192.168.7.2/24 dev eth0");
@@ -227,7 +227,7 @@ fn rules_come_back_after_a_reload_of_the_firewall() {
         return;
     }
     let host = wired();
-    scene::add_docker_firewall(&host);
+    fixtures::add_docker_firewall(&host);
     host.sh(RELOAD);
     two_on_a_bridge(&host);
     host.netpipe(ROUTE).status(0);
@@ -316,7 +316,7 @@ fn what_happened_while_the_agent_was_away_is_repaired_at_its_start() {
         return;
     }
     let host = wired();
-    scene::add_docker_firewall(&host);
+    fixtures::add_docker_firewall(&host);
     host.sh(RELOAD);
     host.sh("ip link add nic0 type veth peer name nic1");
     let bridge = "bridge add br0 --address 10.0.0.1/24 --port nic0";

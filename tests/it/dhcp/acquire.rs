@@ -133,7 +133,7 @@ fn classless_routes_come_before_the_router() {
 fn a_default_route_that_is_there_stays_unless_it_is_asked_for() {
     let lan = DhcpLan::new();
     let _server = lan.start_dnsmasq(RANGE);
-    crate::support::scene::add_default_uplink(&lan.blue);
+    crate::support::fixtures::add_default_uplink(&lan.blue);
     let default = || lan.blue.sh("ip route show default");
     let before = default();
     lan.netpipe("attach netns:blue br0 dhcp").status(0);

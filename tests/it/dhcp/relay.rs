@@ -1,7 +1,7 @@
 //! A server behind a relay: what is meant for it alone must come by the router.
 
 use super::server::{DhcpLan, LoggingProcess, start_dnsmasq};
-use crate::support::{TestCommand, scene};
+use crate::support::{TestCommand, fixtures};
 
 /// The server is 10.8.0.1 on `far`, and `srv` is its relay and the LAN's router.
 fn behind_relay(lan: &DhcpLan) -> (LoggingProcess, LoggingProcess) {
@@ -32,7 +32,7 @@ fn a_release_reaches_a_server_behind_a_relay() {
     lan.netpipe("detach netns:blue").status(0).stderr("");
     server.wait_for_line("DHCPRELEASE(eth0) 10.9.0.");
     // Also where the target's default route leads elsewhere, and if only the lease goes.
-    scene::add_default_uplink(&lan.blue);
+    fixtures::add_default_uplink(&lan.blue);
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     lan.netpipe("dhcp release netns:blue").status(0).stderr("");
     server.wait_for_line("DHCPRELEASE(eth0) 10.9.0.");

@@ -5,7 +5,7 @@ use netpipe_store::{Kv, LocalKv};
 use serde_json::{Value, json};
 
 use crate::support::Host;
-use crate::support::canned_engine::start;
+use crate::support::mock_engine::start;
 
 /// The container that these engines have, with this process of the host's for its own.
 fn running() -> Value {

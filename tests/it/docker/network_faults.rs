@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 
 use super::network::DriverFixture;
 use crate::support::poll::{until, until_within};
-use crate::support::{TestCommand, scene};
+use crate::support::{TestCommand, fixtures};
 
 /// So many containers of so many groups: to one of each group something happens at once.
 const AT_ONCE: usize = 4;
@@ -345,7 +345,7 @@ fn containers_have_their_addresses_again_after_a_reboot() {
     site.host.sh(&format!("kill -9 {pids}"));
     // Those of the containers have gone with them.
     site.host.sh("ip link delete br103");
-    scene::simulate_reboot(&site.host);
+    fixtures::set_stale_boot_id_in_records(&site.host);
     site.restart_agent("");
     site.private.run_engine_script(&["resume"]);
     for _ in names {

@@ -2,7 +2,7 @@
 
 use netpipe_store::{Kv, LocalKv};
 
-use crate::support::{Host, lock, scene};
+use crate::support::{Host, fixtures, lock};
 
 /// Removes the keys of the store that have this piece.
 fn forget(host: &Host, piece: &str) {
@@ -50,7 +50,7 @@ fn a_record_that_lost_its_addresses_reserves_them_again() {
 fn whoever_meets_a_detach_that_was_killed_finishes_it() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     let before = host.snapshot();
     for next in ["gc", "check --repair", "detach netns:blue"] {
         host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
@@ -77,7 +77,7 @@ fn whoever_meets_a_detach_that_was_killed_finishes_it() {
 fn a_repair_that_was_killed_leaves_the_target_a_default_route() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
+    fixtures::add_default_uplink(&blue);
     let before = blue.sh("ip route show default");
     for nth in 1.. {
         host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
@@ -125,8 +125,8 @@ const NEW: &str = "attach netns:blue br1 10.1.0.5/24@10.1.0.1 -i eth1 --mtu 1400
 fn replacements_are_killed(newest: &str) {
     let host = Host::new();
     let blue = host.add_container("blue");
-    scene::add_default_uplink(&blue);
-    scene::add_docker_firewall(&host);
+    fixtures::add_default_uplink(&blue);
+    fixtures::add_docker_firewall(&host);
     let before = host.snapshot();
     for line in [OLD, NEW, newest] {
         host.netpipe(line).status(0);

@@ -2,12 +2,12 @@
 //! back.
 
 use super::{Collected, Failed, Plan};
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address --confirm 5";
 
 fn lan(host: &Host) {
-    scene::create_lan(host);
+    fixtures::create_lan(host);
     host.netpipe("bridge add br0 --address 10.1.0.1/24 --address fd01::1/64")
         .status(0);
 }
@@ -71,8 +71,8 @@ fn port_without_addresses() {
 const ROUTE: &str = "direct-route add 10.2.0.0/24 via 192.168.7.9 --metric 5";
 
 fn lan_with_docker(host: &Host) {
-    scene::create_lan(host);
-    scene::add_docker_firewall(host);
+    fixtures::create_lan(host);
+    fixtures::add_docker_firewall(host);
 }
 
 #[test]

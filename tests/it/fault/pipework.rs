@@ -1,14 +1,14 @@
 //! A line of pipework that is broken.
 
 use super::{Collected, Failed, Plan};
-use crate::support::scene;
+use crate::support::fixtures;
 
 #[test]
 fn a_line_with_a_gateway_that_is_in_no_subnet() {
     Plan {
         setup: |host| {
-            scene::add_default_uplink(&host.add_container("blue"));
-            scene::add_docker_firewall(host);
+            fixtures::add_default_uplink(&host.add_container("blue"));
+            fixtures::add_docker_firewall(host);
         },
         command: "pipework br0 netns:blue 10.0.0.5/24@10.9.0.1 U:web",
         reset: |host| {

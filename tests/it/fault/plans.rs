@@ -1,7 +1,7 @@
 //! The operations that are broken.
 
 use super::{Collected, Failed, Plan};
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 const EVERYTHING: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64@fd00::1 \
     --route 10.9.0.0/16,via=10.0.0.2 --route fd09::/48,via=fd00::2 \
@@ -12,8 +12,8 @@ fn container(host: &Host) {
 }
 
 fn container_with_uplink(host: &Host) {
-    scene::add_default_uplink(&host.add_container("blue"));
-    scene::add_docker_firewall(host);
+    fixtures::add_default_uplink(&host.add_container("blue"));
+    fixtures::add_docker_firewall(host);
 }
 
 fn detach(host: &Host) {

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::stream::TcpEchoConnection;
-use crate::support::{Container, Host, scene};
+use crate::support::{Container, Host, fixtures};
 
 /// A host of the LAN, with a bridge that is the gateway of its containers.
 struct Node {
@@ -27,7 +27,7 @@ fn nodes(count: usize, docker: bool) -> (Host, Vec<Node>) {
         ));
         switch.sh(&format!("ip link set up{number} master sw0 up"));
         if docker {
-            scene::add_docker_firewall(&host);
+            fixtures::add_docker_firewall(&host);
         }
         host.netpipe(format!(
             "bridge add br0 --address 10.{number}.0.1/24 --address fd0{number}::1/64"
@@ -129,8 +129,8 @@ const ADD: &str = "direct-route add 10.2.0.0/24 via 192.168.7.9";
 
 fn host() -> Host {
     let host = Host::new();
-    scene::create_lan(&host);
-    scene::add_docker_firewall(&host);
+    fixtures::create_lan(&host);
+    fixtures::add_docker_firewall(&host);
     host
 }
 
@@ -370,7 +370,7 @@ fn a_route_of_somebody_elses_is_taken_as_it_is_and_stays() {
 /// What a boot does to the kernel and to what the records say of it.
 fn reboot(host: &Host) {
     host.sh("ip route flush 10.2.0.0/24 && sysctl -q net.ipv4.ip_forward=1 net.ipv4.ip_forward=0");
-    scene::simulate_reboot(host);
+    fixtures::set_stale_boot_id_in_records(host);
 }
 
 #[test]

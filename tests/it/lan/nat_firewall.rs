@@ -1,6 +1,6 @@
 //! Tenants and NAT beside the host's firewall, and beside direct routes.
 
-use crate::support::{Host, RunOutput, needs, scene};
+use crate::support::{Host, RunOutput, fixtures, needs};
 
 const NETWORKS: [&str; 2] = [
     "network add shop --tenant acme --subnet 10.1.0.0/24 --subnet fd01::/64",
@@ -9,7 +9,7 @@ const NETWORKS: [&str; 2] = [
 
 fn host() -> Host {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
     host
 }

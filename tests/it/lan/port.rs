@@ -3,14 +3,14 @@
 use serde_json::json;
 
 use super::stream::TcpEchoConnection;
-use crate::support::{Container, Host, scene};
+use crate::support::{Container, Host, fixtures};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 
 /// A host on the LAN, with a bridge that has addresses of its own and a container.
 pub fn setup_lan_host_with_bridge() -> (Host, Container) {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.netpipe("bridge add br0 --address 10.1.0.1/24 --address fd01::1/64")
         .status(0);
     let blue = host.add_container("blue");
@@ -172,7 +172,7 @@ fn no_packet_of_a_running_ping_is_lost() {
 #[test]
 fn a_port_without_addresses_is_made_and_taken_out() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.sh("ip link add nic0 type veth peer name nic1");
     host.netpipe("bridge add br0").status(0);
     let before = host.snapshot();

@@ -1,13 +1,13 @@
 //! Addresses that a port lacks after a boot, or gets while it is a port.
 
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 const LEASE: &str = "192.168.8.2/24 dev eth0 noprefixroute";
 
 fn bridged(before: &str) -> Host {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.sh(before);
     host.netpipe("bridge add br0").status(0);
     host
@@ -16,7 +16,7 @@ fn bridged(before: &str) -> Host {
 /// A boot after which nothing has configured eth0.
 fn reboot(host: &Host) {
     host.sh("ip link del br0 && ip address flush dev eth0 && ip link set eth0 down");
-    scene::simulate_reboot(host);
+    fixtures::set_stale_boot_id_in_records(host);
 }
 
 #[test]

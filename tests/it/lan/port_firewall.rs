@@ -2,13 +2,13 @@
 
 use std::net::{TcpListener, TcpStream};
 
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 
 fn host() -> Host {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host
 }

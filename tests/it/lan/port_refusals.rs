@@ -1,7 +1,7 @@
 //! Ports that cannot be, and bridges that hold what is not theirs.
 
 use super::port::setup_lan_host_with_bridge;
-use crate::support::{Host, scene};
+use crate::support::{Host, fixtures};
 
 #[test]
 fn a_bridge_that_holds_addresses_of_its_port_stays() {
@@ -62,7 +62,7 @@ fn what_is_no_ethernet_is_explained() {
 #[test]
 fn a_second_interface_keeps_its_addresses() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.sh(
         "ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
          ip address add 172.16.0.2/24 dev nic0",
@@ -83,7 +83,7 @@ fn a_second_interface_keeps_its_addresses() {
 #[test]
 fn routes_with_several_next_hops_are_named() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     host.sh(
         "ip address add 172.16.0.2/24 dev nic0 && ip route add 10.70.0.0/16 \
@@ -108,7 +108,7 @@ fn routes_with_several_next_hops_are_named() {
 #[test]
 fn a_direct_route_that_has_to_leave_by_the_interface_keeps_it() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     let (add, del) = (
         "bridge port add br0 eth0 --take-address",
         "bridge port del br0 eth0",
@@ -144,7 +144,7 @@ fn a_direct_route_that_has_to_leave_by_the_interface_keeps_it() {
 #[test]
 fn a_dry_run_refuses_what_the_real_one_does() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     for command in [
         "bridge add br0",
         "bridge port add br0 eth0 --take-address",
@@ -178,7 +178,7 @@ fn a_dry_run_refuses_what_the_real_one_does() {
 #[test]
 fn a_bridge_and_a_nic_may_have_one_lock() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.netpipe("bridge add br218").status(0);
     let before = host.snapshot();
     host.netpipe("bridge port add br218 eth0 --take-address")
@@ -190,7 +190,7 @@ fn a_bridge_and_a_nic_may_have_one_lock() {
 #[test]
 fn a_port_is_taken_out_by_the_command_that_gives_its_addresses_back() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.add_container("blue");
     for line in [
         "bridge add lan0",

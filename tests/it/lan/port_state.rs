@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::port::{mac_and_mtu, setup_lan_host_with_bridge};
 use crate::commands::gc_races::wait_until_blocked_on_lock;
-use crate::support::{Host, RunOutput, lock, scene};
+use crate::support::{Host, RunOutput, fixtures, lock};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 
@@ -45,7 +45,7 @@ fn a_check_finds_what_changed_and_repairs_it() {
 #[test]
 fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     let before = host.snapshot().without_lines_containing("store");
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
@@ -68,7 +68,7 @@ fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
     host.netpipe("bridge add br0 --address 10.1.0.1/24")
         .status(0);
     let before = host.snapshot();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.netpipe(ADD).status(0);
     host.sh("ip link del eth0");
     // It may be there under another name: the host keeps its addresses until it is told.
@@ -112,7 +112,7 @@ fn an_interface_that_was_down_is_down_again() {
 #[test]
 fn lifetimes_metrics_and_own_routes_of_addresses_move() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.sh(
         "ip address add 192.168.8.2/24 dev eth0 valid_lft 500 preferred_lft 400 && \
          ip address add 192.168.9.2/24 dev eth0 metric 77 && \
@@ -148,7 +148,7 @@ fn lifetimes_metrics_and_own_routes_of_addresses_move() {
 #[test]
 fn a_bridge_of_a_larger_mtu_has_its_own_again() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     for command in ["bridge add br0 --mtu 9000", "bridge add br1"] {
         host.netpipe(command).status(0);
     }
@@ -170,7 +170,7 @@ fn a_bridge_of_a_larger_mtu_has_its_own_again() {
 /// Makes the records those of another boot, whose kernel forgot all of it.
 fn reboot(host: &Host) {
     host.sh("ip link set eth0 nomaster && ip link del br0");
-    scene::simulate_reboot(host);
+    fixtures::set_stale_boot_id_in_records(host);
     host.sh("ip address flush dev eth0 && ip link set eth0 up && \
          ip address add 192.168.7.2/24 dev eth0 && ip route add default via 192.168.7.1");
     host.netpipe("bridge add br0").status(0);
@@ -184,7 +184,7 @@ fn is_joined(host: &Host) {
 #[test]
 fn after_a_boot_a_repair_makes_the_port_anew() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
     reboot(&host);
@@ -206,7 +206,7 @@ fn after_a_boot_a_repair_makes_the_port_anew() {
 #[test]
 fn a_boot_during_a_repair_loses_nothing() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
     for how in ["check --repair", ADD] {
@@ -229,7 +229,7 @@ fn a_boot_during_a_repair_loses_nothing() {
 #[test]
 fn an_add_that_fails_after_a_boot_has_forgotten_nothing() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
     reboot(&host);
@@ -248,7 +248,7 @@ fn a_port_that_somebody_else_makes_at_boot_is_theirs() {
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     host.netpipe("bridge add br0").status(0);
     host.netpipe("bridge port add br0 nic0").status(0);
-    scene::simulate_reboot(&host);
+    fixtures::set_stale_boot_id_in_records(&host);
     host.netpipe("check").status(1);
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);

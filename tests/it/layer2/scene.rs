@@ -10,7 +10,7 @@ use super::step::{
 };
 use super::{BrokenRule, HostKind};
 use crate::support::wan::Wan;
-use crate::support::{Host, poll, scene};
+use crate::support::{Host, fixtures, poll};
 
 const OVS_RUNDIR: &str = "/run/openvswitch";
 
@@ -75,7 +75,7 @@ impl<'a> BridgedHosts<'a> {
         host.sh("set -e; cd /proc/sys/kernel/random; cat uuid >/run/boot; mount --bind /run/boot boot_id
             ip link add nic0 up type veth peer name eth1 netns nic0; ip -n nic0 link set eth1 up");
         if self.kind == HostKind::WithDocker {
-            scene::add_docker_firewall_and_nat(host);
+            fixtures::add_docker_firewall_and_nat(host);
         }
         if self.ovs[nth] {
             // Started earlier, Open vSwitch 3.1 forwards nothing.

@@ -1,6 +1,6 @@
 //! Links that lead nowhere.
 
-use crate::support::{Host, needs, stream};
+use crate::support::{Host, needs, tcp_transfer};
 
 #[test]
 fn a_container_has_an_address_by_itself() {
@@ -19,7 +19,7 @@ fn a_container_has_an_address_by_itself() {
         .stdout("attached: netns:blue eth1 in dummy with 10.1.1.1/32,fd01::1/128\n");
     assert!(blue.sh("ip -d link show eth1").contains("dummy"));
     assert!(blue.eventually_reaches("10.1.1.1") && blue.eventually_reaches("fd01::1"));
-    stream::assert_transfers(blue.namespaces(), blue.namespaces(), "10.1.1.1");
+    tcp_transfer::assert_transfers(blue.namespaces(), blue.namespaces(), "10.1.1.1");
     host.netpipe(attach).status(0).stdout_has("unchanged");
     host.netpipe("attach netns:blue dummy:dummy 10.1.1.2/32 -i eth1")
         .status(0)
@@ -57,7 +57,7 @@ fn a_router_is_reached_by_two_names_of_it() {
     host.netpipe("attach netns:red br0 10.0.0.6/24 --route 10.1.1.1/32,via=10.0.0.5")
         .status(0);
     assert!(red.eventually_reaches("10.1.1.1"));
-    stream::assert_transfers(red.namespaces(), blue.namespaces(), "10.1.1.1");
+    tcp_transfer::assert_transfers(red.namespaces(), blue.namespaces(), "10.1.1.1");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::support::wan::{Wan, WanHost, assert_path_mtu};
-use crate::support::{Container, RunOutput, needs, stream};
+use crate::support::{Container, RunOutput, needs, tcp_transfer};
 
 fn has_trunks() -> bool {
     needs("gretap") && needs("vlan_filtering")
@@ -141,7 +141,7 @@ fn full_frames_pass_a_trunk_that_comes_last_and_a_tunnel_that_fragments() {
             web
         });
         assert_path_mtu(&one, "10.0.0.2", mtu);
-        stream::assert_transfers(two.namespaces(), one.namespaces(), "10.0.0.1");
+        tcp_transfer::assert_transfers(two.namespaces(), one.namespaces(), "10.0.0.1");
     }
 }
 

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::shape::{list_qdiscs, setup_bridged_containers};
-use crate::support::stream::measure_transfer_time;
+use crate::support::tcp_transfer::measure_transfer_time;
 use crate::support::{Container, Host, needs, needs_no};
 
 /// What ping says of these pings from `blue` to `red`.

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{ChildStdout, Command, Stdio};
 
-use crate::support::{ChildGuard, Container, Host, stream};
+use crate::support::{ChildGuard, Container, Host, tcp_transfer};
 
 /// A host with a NIC `nic0`, whose wire ends in a container `lan` as 10.0.0.1/24 and
 /// fd00::1/64 on `eth0`.
@@ -35,8 +35,8 @@ pub fn assert_two_way_transfer(one: (&Container, &str), other: (&Container, &str
         "{} is not reached",
         one.1
     );
-    stream::assert_transfers(one.0.namespaces(), other.0.namespaces(), other.1);
-    stream::assert_transfers(other.0.namespaces(), one.0.namespaces(), one.1);
+    tcp_transfer::assert_transfers(one.0.namespaces(), other.0.namespaces(), other.1);
+    tcp_transfer::assert_transfers(other.0.namespaces(), one.0.namespaces(), one.1);
 }
 
 /// A tcpdump in a container, ended with the test.

@@ -1,7 +1,7 @@
 //! Attachments to bridges of Open vSwitch, by a real database and daemon of the test's own:
 //! with the kernel's datapath where there is one, and else with the daemon's.
 
-use crate::support::{Host, stream};
+use crate::support::{Host, tcp_transfer};
 
 fn host() -> Host {
     let host = Host::new();
@@ -28,8 +28,8 @@ fn containers_reach_each_other_and_all_goes_as_it_came() {
             one.sh(&format!("ping -n -q -c 3 -i 0.2 -W 5 {address}"));
         }
     }
-    stream::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.6");
-    stream::assert_transfers(red.namespaces(), blue.namespaces(), "fd00::5");
+    tcp_transfer::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.6");
+    tcp_transfer::assert_transfers(red.namespaces(), blue.namespaces(), "fd00::5");
     host.netpipe("check").status(0);
     host.netpipe("list").status(0).stdout_has("ovs0");
     let shown = host.netpipe("show netns:blue --json").json();
@@ -60,8 +60,8 @@ fn the_host_reaches_its_containers_by_the_bridges_own_interface() {
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24@10.0.0.1")
         .status(0);
     assert!(blue.eventually_reaches("10.0.0.1"));
-    stream::assert_transfers(blue.namespaces(), host.namespaces(), "10.0.0.1");
-    stream::assert_transfers(host.namespaces(), blue.namespaces(), "10.0.0.5");
+    tcp_transfer::assert_transfers(blue.namespaces(), host.namespaces(), "10.0.0.1");
+    tcp_transfer::assert_transfers(host.namespaces(), blue.namespaces(), "10.0.0.5");
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("bridge show ovs0").status(0);
 }
@@ -273,7 +273,7 @@ fn a_new_namespace_of_the_name_gets_the_port_anew() {
     drop(old);
     host.netpipe("check --repair").status(0);
     new.sh("ping -n -q -c 3 -i 0.2 -W 5 10.0.0.6");
-    stream::assert_transfers(red.namespaces(), new.namespaces(), "10.0.0.5");
+    tcp_transfer::assert_transfers(red.namespaces(), new.namespaces(), "10.0.0.5");
     assert_eq!(host.vsctl("list-ports ovs0").lines().count(), 2);
 }
 

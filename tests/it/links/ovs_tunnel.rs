@@ -1,7 +1,7 @@
 //! Tunnels between the Open vSwitches of two hosts, behind a router.
 
 use crate::support::wan::{Wan, WanHost, assert_path_mtu};
-use crate::support::{Host, ovs, stream};
+use crate::support::{Host, ovs, tcp_transfer};
 
 /// Two hosts with a switch each. The daemon's own datapath wraps frames only if the way to
 /// the other host leaves by one of its bridges; the kernel's goes by the kernel's routes.
@@ -60,8 +60,8 @@ fn joins(kind: &str, mtu: u32) {
     red.sh("ping -n -q -c 1 -w 10 10.0.0.1");
     assert_path_mtu(&blue, "10.0.0.2", mtu);
     assert_path_mtu(&red, "10.0.0.1", mtu);
-    stream::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
-    stream::assert_transfers(red.namespaces(), blue.namespaces(), "10.0.0.1");
+    tcp_transfer::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
+    tcp_transfer::assert_transfers(red.namespaces(), blue.namespaces(), "10.0.0.1");
 }
 
 fn name(kind: &str) -> &str {
@@ -111,7 +111,7 @@ fn vlans_stay_apart_in_one_tunnel() {
     a10.sh("ping -n -q -c 1 -w 10 10.0.0.2");
     assert!(!a20.reaches("10.0.0.2"));
     assert_path_mtu(&a10, "10.0.0.2", 1446);
-    stream::assert_transfers(b10.namespaces(), a10.namespaces(), "10.0.0.1");
+    tcp_transfer::assert_transfers(b10.namespaces(), a10.namespaces(), "10.0.0.1");
 }
 
 fn lone() -> Host {

@@ -1,6 +1,6 @@
 //! VLANs on a bridge of Open vSwitch.
 
-use crate::support::{Container, Host, stream};
+use crate::support::{Container, Host, tcp_transfer};
 
 fn host() -> Host {
     let host = Host::new();
@@ -61,8 +61,8 @@ fn vlans_with_the_same_addresses_never_meet() {
     });
     let own = mac(a20);
     assert!(!seen.contains(&own), "{seen}");
-    stream::assert_transfers(a10.namespaces(), b10.namespaces(), "10.0.0.2");
-    stream::assert_transfers(b20.namespaces(), a20.namespaces(), "10.0.0.1");
+    tcp_transfer::assert_transfers(a10.namespaces(), b10.namespaces(), "10.0.0.2");
+    tcp_transfer::assert_transfers(b20.namespaces(), a20.namespaces(), "10.0.0.1");
     let shown = host.netpipe("show netns:a10 --json").json();
     assert_eq!(shown[0]["vlan"], "10");
 }

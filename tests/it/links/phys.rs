@@ -1,7 +1,7 @@
 //! NICs of the host that move into a target, and come home. A veth stands in for the NIC:
 //! hardware is in `phys_hardware`.
 
-use crate::support::{Container, Host, TestCommand, stream};
+use crate::support::{Container, Host, TestCommand, tcp_transfer};
 
 const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64";
 
@@ -54,8 +54,8 @@ fn a_nic_moves_in_and_comes_home() {
     ] {
         assert!(from.eventually_reaches(to), "{to}");
     }
-    stream::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
-    stream::assert_transfers(lan.namespaces(), blue.namespaces(), "fd00::5");
+    tcp_transfer::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
+    tcp_transfer::assert_transfers(lan.namespaces(), blue.namespaces(), "fd00::5");
     host.netpipe(MOVE).status(0).stdout_has("unchanged");
     host.netpipe("list").status(0).stdout_has("active  up");
     host.netpipe("check").status(0);

@@ -3,7 +3,7 @@
 
 use std::fs::File;
 
-use crate::support::{Container, Host, Namespaces, needs, stream};
+use crate::support::{Container, Host, Namespaces, needs, tcp_transfer};
 
 /// The machine itself as a host, for one test at a time.
 pub fn lock_real_host() -> (Host, File) {
@@ -98,8 +98,8 @@ fn a_nic_carries_and_comes_home() {
     let before = host.snapshot();
     host.netpipe(scene.attach("blue")).status(0).stderr("");
     assert!(lan.eventually_reaches("10.0.0.5") && blue.eventually_reaches("10.0.0.1"));
-    stream::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
-    stream::assert_transfers(lan.namespaces(), blue.namespaces(), "10.0.0.5");
+    tcp_transfer::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
+    tcp_transfer::assert_transfers(lan.namespaces(), blue.namespaces(), "10.0.0.5");
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same(&host.snapshot());

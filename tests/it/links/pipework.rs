@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 
 use super::nic_scene::setup_host_with_nic;
 use crate::checkout;
-use crate::support::{Container, Host, RunOutput, TestCommand, needs, stream};
+use crate::support::{Container, Host, RunOutput, TestCommand, needs, tcp_transfer};
 
 /// Runs a line of pipework by that name: the program is a link's then.
 #[track_caller]
@@ -84,8 +84,8 @@ fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
         .stderr("");
     by_name(&host, "br1 netns:mysql 192.168.1.2/24").status(0);
     assert!(apache.reaches("192.168.1.2") && mysql.reaches("192.168.1.1"));
-    stream::assert_transfers(apache.namespaces(), mysql.namespaces(), "192.168.1.2");
-    stream::assert_transfers(mysql.namespaces(), apache.namespaces(), "192.168.1.1");
+    tcp_transfer::assert_transfers(apache.namespaces(), mysql.namespaces(), "192.168.1.2");
+    tcp_transfer::assert_transfers(mysql.namespaces(), apache.namespaces(), "192.168.1.1");
     host.sh("ip addr add 192.168.1.254/24 dev br1");
     assert!(apache.reaches("192.168.1.254"));
     host.sh("ip addr del 192.168.1.254/24 dev br1");
@@ -194,7 +194,7 @@ fn a_nic_gives_macvlans_or_itself() {
         );
         assert!(blue.sh("ip link show eth1").contains("26:2e:71:98:60:8f"));
         assert!(blue.reaches("10.0.0.1") && lan.reaches("10.0.0.5"));
-        stream::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
+        tcp_transfer::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
     }
@@ -298,7 +298,7 @@ fn a_linux_bridge_has_vlans_too() {
         pipework(&host, &format!("{bridge} netns:green 10.0.0.7/24 @20"));
         assert!(all[0].eventually_reaches("10.0.0.6") && !all[2].reaches("10.0.0.5"));
         if bridge == "br0" {
-            stream::assert_transfers(all[0].namespaces(), all[1].namespaces(), "10.0.0.6");
+            tcp_transfer::assert_transfers(all[0].namespaces(), all[1].namespaces(), "10.0.0.6");
         }
         for container in ["blue", "red", "green"] {
             host.netpipe(format!("detach netns:{container}")).status(0);

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::stream::measure_transfer_time;
+use crate::support::tcp_transfer::measure_transfer_time;
 use crate::support::{Container, Host, needs};
 
 /// What tc says of the disciplines of a link, the root first.

@@ -1,7 +1,7 @@
 //! The host's way to its own containers on a NIC.
 
 use super::nic_scene::setup_host_with_nic;
-use crate::support::{Container, Host, needs, stream};
+use crate::support::{Container, Host, needs, tcp_transfer};
 
 /// The scene with addresses of the host's own on the NIC.
 fn on_the_lan() -> (Host, Container) {
@@ -36,11 +36,11 @@ fn reaches_with_a_shim_alone(link: &str) {
     for _ in 0..2 {
         for address in ["10.0.0.5", "fd00::5"] {
             assert!(reaches(&host, address), "{address}");
-            stream::assert_transfers(host.namespaces(), blue.namespaces(), address);
+            tcp_transfer::assert_transfers(host.namespaces(), blue.namespaces(), address);
         }
         for address in ["10.0.0.2", "fd00::2"] {
             assert!(blue.eventually_reaches(address), "{address}");
-            stream::assert_transfers(blue.namespaces(), host.namespaces(), address);
+            tcp_transfer::assert_transfers(blue.namespaces(), host.namespaces(), address);
         }
         // The container speaks first, with nothing known of the host.
         blue.sh("ip neigh flush all");

@@ -11,7 +11,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use crate::support::{Container, stream};
+use crate::support::{Container, tcp_transfer};
 
 /// A hardware address.
 pub type Mac = [u8; 6];
@@ -174,5 +174,5 @@ pub fn parse_mac(text: &str) -> Mac {
 /// Carries so many bytes by TCP from one container to another that MTU and checksum faults
 /// show, and sees each of them arrive.
 pub fn assert_tcp_transfer(from: &Container, to: &Container, address: &str) {
-    stream::assert_transfers(from.namespaces(), to.namespaces(), address);
+    tcp_transfer::assert_transfers(from.namespaces(), to.namespaces(), address);
 }

@@ -2,7 +2,7 @@
 //! and several tenants over one pair of hosts. The hosts are joined by a router.
 
 use crate::support::wan::{Wan, WanHost, assert_connected, assert_path_mtu};
-use crate::support::{Container, needs, scene};
+use crate::support::{Container, fixtures, needs};
 
 /// Two hosts whose containers, 10.0.0.N and fd10::N on each host's `br0`, share a subnet.
 fn same_subnet(kind: &str, id: &str, over_ipv6: bool, underlay: u32, mtu: u32) {
@@ -127,7 +127,7 @@ fn dockers_firewall_lets_direct_routes_over_gre_pass() {
     for (at, number) in [(0, 1), (1, 2)] {
         let (site, other) = (&wan.hosts[at], &wan.hosts[1 - at]);
         let (host, there) = (&site.host, 3 - number);
-        scene::add_docker_firewall(host);
+        fixtures::add_docker_firewall(host);
         site.netpipe(format!("bridge add br0 --address 10.{number}.0.1/24"))
             .status(0);
         all.push(host.add_container("web"));

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use crate::support::{Container, Host, stream};
+use crate::support::{Container, Host, tcp_transfer};
 
 const WIRE: &str = "attach netns:blue veth:netns:red 10.0.0.1/30 fd00::1/64 \
     --peer-address 10.0.0.2/30 --peer-address fd00::2/64";
@@ -23,8 +23,8 @@ fn is_connected(blue: &Container, red: &Container) {
     for address in ["10.0.0.1", "fd00::1"] {
         assert!(red.eventually_reaches(address), "{address}");
     }
-    stream::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
-    stream::assert_transfers(red.namespaces(), blue.namespaces(), "fd00::1");
+    tcp_transfer::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
+    tcp_transfer::assert_transfers(red.namespaces(), blue.namespaces(), "fd00::1");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn names_macs_and_mtu_of_both_ends_are_as_asked() {
     let json = host.netpipe("list --json").json();
     let mac = json[0]["peer"]["mac"].as_str().unwrap();
     red.sh(&format!("ip link show right0 | grep -q {mac}"));
-    stream::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
+    tcp_transfer::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
     for (option, says) in [
         ("--peer-ifname other", "its other end is right0, not other"),
         ("--peer-mac 02:00:00:00:00:0b", "its other end's MAC is"),

@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 
 use crate::converge::agent::Agent;
 use crate::support::wan::Wan;
-use crate::support::{Container, Host, needs, poll, scene};
+use crate::support::{Container, Host, fixtures, needs, poll};
 
 const TABLE: &str = "bridge netpipe-vlans";
 
@@ -93,7 +93,7 @@ fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
     }
     let wan = Wan::new(2, 1500);
     let [first, second] = [0, 1].map(|nth| &wan.hosts[nth].host);
-    scene::add_docker_firewall_and_nat(first);
+    fixtures::add_docker_firewall_and_nat(first);
     second.sh(
         "sysctl -qw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0",
     );
@@ -107,7 +107,7 @@ fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
     let neighbour = attach(first, 3, 10);
     attach(second, 2, 10);
     // On this host, Docker starts after netpipe's commands.
-    scene::add_docker_firewall_and_nat(second);
+    fixtures::add_docker_firewall_and_nat(second);
 
     await_large_pings(&client, 2);
 

@@ -48,8 +48,16 @@ fn a_wireless_nic_moves_with_its_radio() {
     host.sh(&JOIN.replace("IF", "wlan1"));
     host.sh("ip address add 10.6.0.1/24 dev wlan1");
     assert!(reaches(&host, "10.6.0.5"));
-    crate::support::stream::assert_transfers(host.namespaces(), blue.namespaces(), "10.6.0.5");
-    crate::support::stream::assert_transfers(blue.namespaces(), host.namespaces(), "10.6.0.1");
+    crate::support::tcp_transfer::assert_transfers(
+        host.namespaces(),
+        blue.namespaces(),
+        "10.6.0.5",
+    );
+    crate::support::tcp_transfer::assert_transfers(
+        blue.namespaces(),
+        host.namespaces(),
+        "10.6.0.1",
+    );
     host.sh(
         "ip link set wlan1 down && ip address flush dev wlan1 && iw dev wlan1 set type managed",
     );

@@ -8,8 +8,8 @@ use std::os::fd::AsRawFd;
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::served::NETWORKS;
+use crate::support::kernel_tables::bytes_to_ip;
 use crate::support::netlink::{dump, find_attribute, get, parse_string, parse_u32};
-use crate::support::tables::bytes_to_ip;
 use crate::support::{Host, Namespaces, TestCommand, routers};
 
 /// The place of the host's own addresses.

@@ -9,7 +9,7 @@ use super::served::{NETWORKS, PORTS};
 use super::step::{LinkSelector, ModelAction, ModelStep};
 use crate::checkout;
 use crate::docker::network::DriverFixture;
-use crate::support::{Host, Namespaces, RunOutput, Snapshot, TestCommand, routers, scene};
+use crate::support::{Host, Namespaces, RunOutput, Snapshot, TestCommand, fixtures, routers};
 
 /// Namespaces, which commands and plugins connect.
 pub const CONTAINERS: [&str; 3] = ["a", "b", "c"];
@@ -80,7 +80,7 @@ impl ModelFixture {
             backup: None,
         };
         let host = scene.host();
-        scene::create_lan(host);
+        fixtures::create_lan(host);
         for name in CONTAINERS.into_iter().chain(["still"]) {
             host.add_container(name);
         }

@@ -4,12 +4,12 @@ use std::net::TcpListener;
 
 use serde_json::{Value, json};
 
-use crate::support::{Host, RunOutput, needs, scene};
+use crate::support::{Host, RunOutput, fixtures, needs};
 
 /// Tenants `acme` and `emca` with the same subnet, and a bridge with NAT, on a host in a LAN.
 fn site() -> Host {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     for line in [
         "shop --tenant acme --subnet 10.1.0.0/24 --subnet fd01::/64",
         "vault --tenant acme --subnet 10.2.0.0/24 --internal",

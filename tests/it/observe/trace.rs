@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use crate::docker::engine::Engine;
 use crate::support::wan::Wan;
-use crate::support::{Container, Host, RunOutput, needs, scene};
+use crate::support::{Container, Host, RunOutput, fixtures, needs};
 
 /// Containers `a` and `b` on one bridge, which is their gateway, and `c` on another one.
 struct Site {
@@ -212,7 +212,7 @@ fn in_the_hosts_firewall() {
         return;
     }
     let site = Site::new();
-    scene::add_docker_firewall(&site.host);
+    fixtures::add_docker_firewall(&site.host);
     let says = |to: &str, piece: &str| {
         site.host
             .netpipe(format!("trace netns:a {to}"))

@@ -213,7 +213,7 @@ fn the_reference_plugins_get_addresses_that_nobody_has() {
 #[test]
 fn the_plugin_for_addresses_asks_the_host_and_the_lan() {
     let host = Host::new();
-    crate::support::scene::create_lan(&host);
+    crate::support::fixtures::create_lan(&host);
     let blue = host.add_container("blue");
     host.netpipe("network add lab --subnet 192.168.7.0/24 --range 192.168.7.9-192.168.7.20")
         .status(0);

@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 
 use super::cni::FakeCniRuntime;
 use super::packets::{probe_tcp_source_ip, probe_udp_source_ip};
-use crate::support::{Container, Host, needs, scene};
+use crate::support::{Container, Host, fixtures, needs};
 
 /// A host on a LAN, and another machine there.
 fn on_lan() -> (Host, Container) {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     let other = host.get_container("other");
     (host, other)
 }

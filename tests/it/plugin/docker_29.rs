@@ -12,7 +12,7 @@ use super::docker_calls::{
     call_network_driver, start_plugin_agent, start_plugin_agent_with_engine,
 };
 use crate::support::poll::until;
-use crate::support::{Container, Host, canned_engine, needs};
+use crate::support::{Container, Host, mock_engine, needs};
 
 /// A link of a container in a tenant's network with the subnet 10.N.0.0/24, fd0N::/64, or both.
 struct Endpoint<'a> {
@@ -236,7 +236,7 @@ fn the_first_address_is_a_gateway_once_a_router_has_it() {
     });
     let version =
         json!({ "Version": "29.7.2", "ApiVersion": "1.55", "Networks": Vec::from_iter(listed) });
-    let (engine, _) = canned_engine::start(&host, version, Value::Null);
+    let (engine, _) = mock_engine::start(&host, version, Value::Null);
     let (_agent, socket) = start_plugin_agent_with_engine(&host, Some(&engine));
     for (n, (kind, link, gateway)) in networks.into_iter().enumerate() {
         let network = json!({

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::packets::probe_tcp_source_ip;
 use crate::checkout;
-use crate::support::{Container, Host, RunOutput, scene};
+use crate::support::{Container, Host, RunOutput, fixtures};
 
 #[track_caller]
 pub fn run_plugin(host: &Host, words: &str, input: &Value) -> RunOutput {
@@ -81,7 +81,7 @@ pub fn build_request(network: &Value, (id, name): (&str, &str), ips: &Value) -> 
 #[test]
 fn ports_answer_when_a_later_network_takes_the_default_route() {
     let host = Host::new();
-    scene::create_lan(&host);
+    fixtures::create_lan(&host);
     let (blue, other) = (host.add_container("blue"), host.get_container("other"));
     host.netpipe("network add shop --tenant acme --ipv6")
         .status(0);

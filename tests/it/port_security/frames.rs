@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{SECURED, scene, tables};
 use crate::links::traffic::{self, BROADCAST_MAC, Mac, PAYLOAD_MARKER, Sniffer};
-use crate::support::{Container, needs, stream};
+use crate::support::{Container, needs, tcp_transfer};
 
 const OTHER: Mac = [2, 0, 0, 0, 0, 0x66];
 
@@ -169,7 +169,7 @@ fn only_the_containers_own_frames_pass() {
     peer.sh("ip neigh flush all");
     assert_secured(&web, &peer);
     for address in ["10.0.0.9", "fd00::9"] {
-        stream::assert_transfers(web.namespaces(), peer.namespaces(), address);
+        tcp_transfer::assert_transfers(web.namespaces(), peer.namespaces(), address);
         web.sh(&format!("ping -c 1 -W 5 -s 5000 {address}"));
     }
     host.netpipe("show netns:web")

@@ -6,7 +6,7 @@ use crate::converge::agent::Agent;
 use crate::dhcp::server::{
     DhcpLan, ScriptedDhcpServer, fixed_lease_responder, valid_lease_options,
 };
-use crate::support::{needs, scene::simulate_reboot};
+use crate::support::{fixtures::set_stale_boot_id_in_records, needs};
 
 #[test]
 fn the_port_is_down_until_it_is_secured() {
@@ -68,7 +68,7 @@ fn it_returns_with_the_container_and_goes_with_it() {
         host.remove_container(web);
         if reboots {
             host.sh("nft flush ruleset");
-            simulate_reboot(&host);
+            set_stale_boot_id_in_records(&host);
             peer.sh("ip link del eth1");
         }
         web = host.add_container("web");

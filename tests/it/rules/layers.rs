@@ -48,7 +48,7 @@ fn observe_runs_no_change() {
     code.retain(|name, _| name.starts_with("crates/observe/"));
     assert!(!code.is_empty());
     for (name, text) in code {
-        let text = text.replace("netpipe_exec::dns::resolver", "");
+        let text = text.replace("netpipe_exec::dns::resolv_conf", "");
         for change in ["netpipe_exec", "HostQueryKind::Close", "converge("] {
             assert!(!text.contains(change), "{name} uses {change}");
         }

@@ -16,7 +16,7 @@ const READING: [&str; 7] = ["as", "find", "get", "has", "is", "list", "read"];
 /// The files that may switch the lint off.
 const EXEMPT: [&str; 4] = [
     "crates/exec/src/lib.rs",
-    "crates/observe/src/doctor/kinds.rs",
+    "crates/observe/src/doctor/kernel_features.rs",
     "crates/store/src/proto.rs", // generated code
     "crates/sys/src/lib.rs",
 ];

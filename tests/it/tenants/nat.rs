@@ -3,7 +3,7 @@
 use super::site::{TenantFixture, publish_tcp_udp_args, route_loopback_via_gateway};
 use crate::converge::agent::Agent;
 use crate::support::poll::until;
-use crate::support::{needs, scene};
+use crate::support::{fixtures, needs};
 
 const TABLE: &str = "
     n1 10.5.0.6:80        n2 10.5.0.5
@@ -78,7 +78,7 @@ fn it_is_the_same_under_dockers_firewall() {
         return;
     }
     let site = TenantFixture::new();
-    scene::add_docker_firewall(&site.host);
+    fixtures::add_docker_firewall(&site.host);
     comes_and_goes(site);
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::site::{PROBE_TIMEOUT, TenantFixture};
 use super::sockets::{EchoClient, Protocol, dual_stack_ips};
-use crate::support::stream;
+use crate::support::tcp_transfer;
 
 /// What starts in acme, for [`TenantFixture::with_tenants`].
 pub const ACME_REACHABILITY: &str = "
@@ -59,7 +59,7 @@ fn three_tenants_with_one_subnet_keep_apart() {
     site.assert_same_source_port_works(&["a1", "b1", "c1"], 20000);
     let [a1, a3] = ["a1", "a3"].map(|name| site.host.get_container(name));
     for address in ["10.2.0.5", "fd00:10:2:0::5"] {
-        stream::assert_transfers(a1.namespaces(), a3.namespaces(), address);
+        tcp_transfer::assert_transfers(a1.namespaces(), a3.namespaces(), address);
     }
     site.host.netpipe("check").status(0);
 

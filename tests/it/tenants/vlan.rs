@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 
 use super::site::{PROBE_TIMEOUT, TenantFixture, publish_tcp_udp_args};
 use crate::support::poll::until;
-use crate::support::{needs, scene};
+use crate::support::{fixtures, needs};
 
 /// `box` is the machine behind the trunk.
 const OF_ACME: &str = "
@@ -113,7 +113,7 @@ fn on_a_linux_bridge_under_dockers_firewall() {
         return;
     }
     let mut site = TenantFixture::new();
-    scene::add_docker_firewall(&site.host);
+    fixtures::add_docker_firewall(&site.host);
     populate(&mut site, "br0");
     let machine = site.start_container("box");
     let host = &site.host;

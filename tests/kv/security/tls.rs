@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use netpipe_member::certs::{self, CertRequest};
-use netpipe_member::tls::{PeerConnector, ReloadingTls, TlsLoadOptions};
+use netpipe_member::certs::{self, CertGenerationOptions};
+use netpipe_member::tls::{PeerConnector, ReloadingTls, TlsPathsAndPolicy};
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 
@@ -13,7 +13,7 @@ use crate::checkout;
 use crate::server::{ANY_PORT_URL, Etcd35, Netpipe, TestKvServer};
 
 fn make(directory: &Path, users: &[&str]) {
-    let request = CertRequest {
+    let request = CertGenerationOptions {
         directory: directory.to_owned(),
         hosts: Vec::new(),
         users: users.iter().map(|user| (*user).to_owned()).collect(),
@@ -76,7 +76,7 @@ fn real_etcd_works_with_the_certificates() {
 }
 
 /// Adds `root` and `alice`, without passwords: etcdctl would ask for them.
-fn add_users(files: TlsLoadOptions, port: u16) {
+fn add_users(files: TlsPathsAndPolicy, port: u16) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -105,11 +105,11 @@ fn a_certificate_is_a_user() {
     let pki = pki.path();
     make(pki, &[]);
     make(pki, &["alice"]);
-    let files = |name: &str| TlsLoadOptions {
+    let files = |name: &str| TlsPathsAndPolicy {
         cert: pki.join(format!("{name}.crt")),
         key: pki.join(format!("{name}.key")),
         trusted_ca: Some(pki.join("ca.crt")),
-        ..TlsLoadOptions::default()
+        ..TlsPathsAndPolicy::default()
     };
     let file = |flag: &str, file: &str| format!("--{flag}={}", pki.join(file).display());
     let netpipe = member_with_tls(&[

@@ -8,9 +8,9 @@ use super::view::{
     DiscoveredContainer, DiscoveredLink, DiscoveryClientView, HostContainerKey, TenantNetworkKey,
 };
 use crate::inbox::REMOVED_CONTAINER_GRACE;
-use netpipe_containers::created::SHORT_ID_LEN;
+use netpipe_containers::runc_init::SHORT_ID_LEN;
+use netpipe_registry::discovery_listing::DiscoveryListing;
 use netpipe_registry::keys;
-use netpipe_registry::listing::DiscoveryListing;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BackendHealth, escape_truncated};
@@ -72,7 +72,7 @@ pub struct ListingIndex {
     pub needs_load: bool,
 }
 
-fn attachment_network_id(record: &AttachmentRecord) -> Option<TenantNetworkKey> {
+fn attachment_tenant_network_key(record: &AttachmentRecord) -> Option<TenantNetworkKey> {
     Some((record.tenant.clone(), record.network.clone()?))
 }
 
@@ -96,7 +96,7 @@ impl ListingIndex {
 
     /// Whether an attachment's network has an asker. A proxy that is being replaced still counts.
     pub fn network_has_client(&self, record: &AttachmentRecord, now: Instant) -> bool {
-        let asked = attachment_network_id(record).and_then(|it| self.asked.get(&it));
+        let asked = attachment_tenant_network_key(record).and_then(|it| self.asked.get(&it));
         asked.is_some_and(|until| until.is_none_or(|until| now < until + REMOVED_CONTAINER_GRACE))
     }
 
@@ -224,7 +224,10 @@ impl ListingIndex {
         key: &[u8],
         record: &AttachmentRecord,
     ) -> Option<(HostContainerKey, bool)> {
-        let (listing, network) = (record.listing.clone()?, attachment_network_id(record)?);
+        let (listing, network) = (
+            record.listing.clone()?,
+            attachment_tenant_network_key(record)?,
+        );
         let engines = record.engine_network.as_ref();
         let name = engines.and_then(|it| it.engine_and_name());
         let link = DiscoveredLink {

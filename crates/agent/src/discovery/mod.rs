@@ -1,11 +1,11 @@
 //! Discovery: the reading part of Docker's API for all hosts, inside each container that asks for it.
 //!
-//! The [health](crate::health) follower writes this host's listings into the records. This module reads those of all
+//! The [health](crate::container_health) follower writes this host's listings into the records. This module reads those of all
 //! hosts into the [`ListingIndex`], from which [`api`] answers. docs/design/discovery.md has the reasons.
 
 mod api;
 mod index;
-mod ports;
+mod listeners;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -17,25 +17,25 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::follower::store_has_host_records;
 use crate::inbox::{WorkInbox, WorkKey};
+use crate::mesh_sync::is_store_complete_for_host;
 use api::DiscoveryClientHandler;
 use index::ListingIndex;
+use listeners::DiscoveryListeners;
 use netpipe_base::{Result, lock_ignoring_poison};
-use netpipe_containers::created::SHORT_ID_LEN;
+use netpipe_containers::runc_init::SHORT_ID_LEN;
 use netpipe_context::Context;
 use netpipe_dns::HostLiveness;
 use netpipe_engines::docker::DockerDriver;
 use netpipe_registry::cache::RecordCache;
-use netpipe_registry::change::{LazyRecord, RecordCacheEvent, RecordChange};
+use netpipe_registry::discovery_listing::DiscoveryListing;
 use netpipe_registry::keys;
-use netpipe_registry::listing::DiscoveryListing;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record_change::{LazyRecord, RecordCacheEvent, RecordChange};
 use netpipe_spec::Target;
 use netpipe_store::{CacheContents, KeyValue, Kv as _};
-use netpipe_sys::elsewhere;
-use netpipe_tenants::mesh::{self, unreachable};
-use ports::DiscoveryListeners;
+use netpipe_sys::other_netns;
+use netpipe_tenants::mesh::{self, unreachable_hosts};
 
 pub struct DiscoveryServer {
     state: Mutex<DiscoveryState>,
@@ -71,7 +71,7 @@ impl DiscoveryState {
         let has = |key: &[u8]| all.get(key).is_some();
         self.index.in_fabric
             && self.index.is_loaded
-            && !store_has_host_records(&self.index.host, host, has)
+            && !is_store_complete_for_host(&self.index.host, host, has)
     }
 
     fn reload_from_store(&mut self, all: &CacheContents) {
@@ -86,7 +86,8 @@ impl DiscoveryState {
         let hosts = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
             BTreeSet::from_iter(all.iter_prefix(&prefix).filter_map(|(key, _)| parse(key)))
         };
-        self.drained = &(&self.drained & &kept) | &hosts(keys::drains_prefix(), keys::parse_drain);
+        self.drained = &(&self.drained & &kept)
+            | &hosts(keys::drained_hosts_prefix(), keys::parse_drained_host);
         let agents = hosts(keys::agents_prefix(), keys::parse_agent);
         self.liveness.set_present_agents(&agents, Instant::now());
         self.update_excluded_hosts();
@@ -128,7 +129,7 @@ impl DiscoveryServer {
     pub fn start(ctx: &Context, cache: &RecordCache, inbox: &Arc<WorkInbox>) -> Result<Arc<Self>> {
         let state = DiscoveryState {
             index: ListingIndex::new(&ctx.host, ctx.boot_id()?, ctx.fabric_overlay().is_some()),
-            unreachable: unreachable::read(&ctx.state_dir),
+            unreachable: unreachable_hosts::read(&ctx.state_dir),
             liveness: HostLiveness::new(&ctx.host),
             ..DiscoveryState::default()
         };
@@ -241,7 +242,7 @@ impl DiscoveryServer {
             } else {
                 self.cache.wait_until_current()?;
                 lock_ignoring_poison(&self.state).is_on_copy = false;
-                self.cache.with_contents(|all| {
+                self.cache.read_contents(|all| {
                     self.update_state_and_notify(|state| state.reload_from_store(all));
                 });
             }
@@ -352,7 +353,7 @@ impl DiscoveryServer {
         // A failure is reported when the follower opens the port of the running container.
         let opening = std::thread::Builder::new().spawn(move || {
             let path = named
-                .or_else(|| elsewhere::find_path_by_cookie(cookie, std::time::Instant::now()))?;
+                .or_else(|| other_netns::find_path_by_cookie(cookie, std::time::Instant::now()))?;
             discovery
                 .listen_in_client_netns(&id, &path, None, Some(cookie))
                 .ok()

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 
-use netpipe_registry::listing::ContainerDescription;
+use netpipe_registry::discovery_listing::ContainerDescription;
 use netpipe_spec::{BackendHealth, Mac, NetworkName, PortMapping, TenantName};
 
 /// The changes that are kept for `since`, and for a client that reads its events slowly.

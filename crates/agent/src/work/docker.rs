@@ -11,15 +11,17 @@ use crate::inbox::{ContainerStateHint, REMOVED_CONTAINER_GRACE, WorkKey};
 use crate::queue::WorkOutcome;
 use netpipe_attach::access::labels::find_ineffective_label_warnings;
 use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
-use netpipe_containers::awake;
+use netpipe_containers::engine_status;
 use netpipe_context::Context;
 use netpipe_context::agent::{self, AgentEvent, AgentEventKind, DnsControlRequest};
-use netpipe_engines::docker::{DockerCleanupTask, dns, holder, kept, sync, tenant};
+use netpipe_engines::docker::{
+    DockerCleanupTask, address_owner, dns, mirrored_network, sync, tenant,
+};
 use netpipe_spec::NetworkName;
-use netpipe_tenants::ipam::declared;
+use netpipe_tenants::ipam::docker_declared;
 
 #[derive(Default)]
-pub(super) struct PostponedDockerWork {
+pub(super) struct WorkAwaitingEngineReturn {
     /// The keys whose engine had ended. No record leads to a container that has left its last network.
     postponed: Mutex<BTreeSet<WorkKey>>,
 }
@@ -37,7 +39,9 @@ pub(super) fn retry_failed_cleanup(
     }
     // A request would start a Docker that systemd has stopped. `handle_engine_connected` does the same work at its return.
     if *cleanup == DockerCleanupTask::Addresses
-        && kept::running_docker_sockets(&work.engines).next().is_none()
+        && mirrored_network::running_docker_sockets(&work.engines)
+            .next()
+            .is_none()
     {
         return Ok(WorkOutcome::Done);
     }
@@ -70,7 +74,7 @@ pub(super) fn probe_and_mark_hung_engine(work: &AgentContext, socket: &Path) -> 
 
 /// Finds out whether an engine answers, and catches up with what it did while nobody listened.
 pub(super) fn probe_and_resync_engine(work: &AgentContext, socket: &Path) -> Result<WorkOutcome> {
-    let is_there = awake::is_engine_running(socket);
+    let is_there = engine_status::is_engine_running(socket);
     if is_there {
         probe_and_mark_hung_engine(work, socket)?;
     }
@@ -98,7 +102,7 @@ fn resync_and_free_unclaimed(
     if let Some(paused) = work.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
-    let keeps_addresses = || remaining_boot_grace(work).is_some();
+    let keeps_addresses = || remaining_boot_address_grace(work).is_some();
     let again = work
         .docker
         .free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
@@ -106,7 +110,7 @@ fn resync_and_free_unclaimed(
 }
 
 /// The time for which removed containers still keep their addresses because of a reboot.
-pub(super) fn remaining_boot_grace(work: &AgentContext) -> Option<Duration> {
+pub(super) fn remaining_boot_address_grace(work: &AgentContext) -> Option<Duration> {
     let is_new_boot = work.docker.boot.is_new.load(Ordering::Relaxed);
     work.memory.boot.remaining_grace(is_new_boot)
 }
@@ -118,12 +122,12 @@ pub(super) fn handle_engine_connected(work: &AgentContext, socket: &Path) -> Res
         work.inbox.add(key, Duration::ZERO);
     }
     if work.retry_outcome_if_paused(&[])?.is_none()
-        && awake::is_engine_running(socket)
-        && remaining_boot_grace(work).is_none()
+        && engine_status::is_engine_running(socket)
+        && remaining_boot_address_grace(work).is_none()
     {
         let ctx = work.open_write_context(Some(socket))?;
         // After a failure, `Key::Engine` does the same later, and reports.
-        let _ = work.flush_context(&ctx, holder::free_unused_addresses(&ctx, &[], true));
+        let _ = work.flush_context(&ctx, address_owner::free_unused_addresses(&ctx, &[], true));
     }
     Ok(WorkOutcome::Done)
 }
@@ -136,14 +140,14 @@ pub(super) fn sync_or_postpone_endpoints(
 ) -> Result<WorkOutcome> {
     let hint = work.inbox.take_container_hint(container);
     let ctx = work.open_write_context(Some(socket))?;
-    let is_awake = !awake::is_only_systemd_listening(socket);
+    let is_awake = !engine_status::is_only_systemd_listening(socket);
     match is_awake
         .then(|| work.flush_context(&ctx, sync_container_endpoints(work, &ctx, container, hint)))
     {
         Some(Ok(())) => {}
         // The container has been removed.
         Some(Err(error)) if error.kind() == ErrorKind::NotFound => {}
-        Some(Err(error)) if awake::is_engine_running(socket) => return Err(error),
+        Some(Err(error)) if engine_status::is_engine_running(socket) => return Err(error),
         _ => {
             let key = WorkKey::Endpoints(socket.into(), container.into());
             lock_ignoring_poison(&work.memory.docker.postponed).insert(key);
@@ -218,14 +222,14 @@ pub(super) fn free_removed_container_ips(
     }
     if work.probe_engine_or_queue_recheck(socket) {
         let ctx = work.open_write_context(Some(socket))?;
-        let held = holder::list_container_reservations(&ctx, container)?;
+        let held = address_owner::list_reservations_of_container(&ctx, container)?;
         if let Some(left) = (!held.is_empty())
-            .then(|| remaining_boot_grace(work))
+            .then(|| remaining_boot_address_grace(work))
             .flatten()
         {
             return Ok(WorkOutcome::Again(left));
         }
-        work.flush_context(&ctx, holder::free_or_pass_to_successor(&ctx, held))?;
+        work.flush_context(&ctx, address_owner::free_or_pass_to_successor(&ctx, held))?;
     }
     Ok(WorkOutcome::Done)
 }
@@ -235,17 +239,17 @@ fn engines_for_mirrored_networks(work: &AgentContext) -> Vec<&PathBuf> {
     if !work.docker.is_serving {
         return Vec::new();
     }
-    let awake = kept::running_docker_sockets(&work.engines);
+    let awake = mirrored_network::running_docker_sockets(&work.engines);
     awake
         .filter(|socket| work.probe_engine_or_queue_recheck(socket))
         .collect()
 }
 
-pub(super) fn sync_declared_networks(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn sync_docker_declared_networks(work: &AgentContext) -> Result<WorkOutcome> {
     if engines_for_mirrored_networks(work).is_empty() {
         return Ok(WorkOutcome::Done);
     }
-    apply_change_unless_paused(work, |ctx| {
+    run_store_write_unless_paused(work, |ctx| {
         let new = agent::replace_active_warnings(
             "declared networks",
             tenant::sync_networks_with_docker(ctx)?,
@@ -255,13 +259,13 @@ pub(super) fn sync_declared_networks(work: &AgentContext) -> Result<WorkOutcome>
     })
 }
 
-pub(super) fn remove_unused_networks(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn remove_unused_tenant_networks(work: &AgentContext) -> Result<WorkOutcome> {
     match work
         .open_read_context(None)
-        .and_then(|ctx| declared::find_unused_networks(&ctx))
+        .and_then(|ctx| docker_declared::find_unused_networks(&ctx))
     {
         Ok(unused) if !unused.is_empty() => {
-            apply_change_unless_paused(work, declared::remove_unused_networks)
+            run_store_write_unless_paused(work, docker_declared::remove_unused_networks)
         }
         // A store that cannot be read is reported by its own key, and its return starts a full pass.
         _ => Ok(WorkOutcome::Done),
@@ -269,7 +273,7 @@ pub(super) fn remove_unused_networks(work: &AgentContext) -> Result<WorkOutcome>
 }
 
 /// Does work that needs the store itself. An unreachable engine or store is reported by its own key.
-fn apply_change_unless_paused(
+fn run_store_write_unless_paused(
     work: &AgentContext,
     change: fn(&Context) -> Result<()>,
 ) -> Result<WorkOutcome> {
@@ -290,7 +294,8 @@ fn apply_change_unless_paused(
 /// Adds the keys of the networks that differ.
 pub(super) fn queue_drifted_mirrored_networks(work: &AgentContext) -> Result<WorkOutcome> {
     for socket in engines_for_mirrored_networks(work) {
-        let names = match kept::list_out_of_sync(&work.open_read_context(None)?, socket) {
+        let names = match mirrored_network::list_out_of_sync(&work.open_read_context(None)?, socket)
+        {
             // An unreachable engine or store is reported by its own key.
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
@@ -314,7 +319,10 @@ pub(super) fn sync_mirrored_network(
             return Ok(paused);
         }
         let ctx = work.open_write_context(None)?;
-        match work.flush_context(&ctx, kept::sync_mirrored_network(&ctx, socket, name)) {
+        match work.flush_context(
+            &ctx,
+            mirrored_network::sync_mirrored_network(&ctx, socket, name),
+        ) {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
             }

@@ -1,20 +1,20 @@
 //! The work behind each key. It runs on a thread of its own, with a context of its own.
 
-mod boot;
+mod announced_services;
+mod boot_grace;
+mod compose_hooks;
+mod dhcp_renewal;
 mod discovery;
 mod docker;
-mod hooks;
-mod leases;
-mod object;
+mod heartbeat;
+mod object_repair;
 mod ports;
-mod presence;
-mod reboot;
-mod services;
+mod reboot_cleanup;
 mod settings;
-mod store;
+mod store_outage;
 
 pub use settings::SettingsFingerprint;
-use store::RETRY_DELAY;
+use store_outage::RETRY_DELAY;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,25 +24,25 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use crate::discovery::DiscoveryServer;
+use crate::event_loop::WorkRunner;
+use crate::event_sources::kernel::WatchedNamespacesAndFiles;
+use crate::event_sources::ovsdb::OvsdbWatchers;
 use crate::inbox::{REMOVED_CONTAINER_GRACE, WorkInbox, WorkKey};
 use crate::queue::{WorkHealthChange, WorkOutcome};
-use crate::run::WorkRunner;
-use crate::sources::kernel::KernelWatches;
-use crate::sources::switch::OvsdbWatchers;
 use crate::status::{AgentReporter, WorkSubject};
 use netpipe_base::{Result, lock_ignoring_poison, unix_now_secs};
-use netpipe_containers::awake;
-use netpipe_context::records::{ELECTION_TIMEOUT, question};
-use netpipe_context::{Context, HostSettings, StoreAccess, pause};
+use netpipe_containers::engine_status;
+use netpipe_context::records::{ELECTION_TIMEOUT, host_query};
+use netpipe_context::{Context, HostSettings, StoreAccessMode, pause};
 use netpipe_engines::docker::DockerDriver;
-use netpipe_host::setup::devices;
+use netpipe_host::setup::cdi_devices;
 use netpipe_observe::{access, health};
 use netpipe_reconcile::{ObjectId, ObjectKind, WatchKey};
 use netpipe_registry::cache::RecordCache;
-use netpipe_store::own_member;
+use netpipe_store::local_member;
 use netpipe_sys::lock::PidFileLock;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::{connections, flow_notes};
+use netpipe_tenants::{connections, flow_cleanup_journal};
 
 /// The interval of full passes. They find the changes for which the kernel sends no event.
 const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
@@ -57,7 +57,7 @@ pub struct AgentContext {
     pub engines: Vec<PathBuf>,
     pub inbox: Arc<WorkInbox>,
     pub reporter: Arc<AgentReporter>,
-    pub watches: Arc<KernelWatches>,
+    pub watches: Arc<WatchedNamespacesAndFiles>,
     pub docker: Arc<DockerDriver>,
     pub discovery: Arc<DiscoveryServer>,
     pub switches: OvsdbWatchers,
@@ -75,11 +75,11 @@ pub struct AgentState {
     silent_engines: Mutex<BTreeSet<PathBuf>>,
     /// Since when the containers of these attachments are gone.
     gone: Mutex<BTreeMap<ObjectId, Instant>>,
-    boot: boot::BootGraceTimer,
-    docker: docker::PostponedDockerWork,
-    leases: leases::DhcpRenewerThreads,
-    pub services: services::AnnouncedServiceCache,
-    presence: presence::AgentHeartbeat,
+    boot: boot_grace::BootAddressGraceTimer,
+    docker: docker::WorkAwaitingEngineReturn,
+    leases: dhcp_renewal::DhcpRenewerThreads,
+    pub services: announced_services::AnnouncedServiceCache,
+    presence: heartbeat::AgentHeartbeat,
 }
 
 impl WorkRunner<WorkKey> for Arc<AgentContext> {
@@ -153,13 +153,15 @@ impl AgentContext {
         let outcome = match key {
             WorkKey::All => Ok(self.queue_full_pass()),
             WorkKey::Kind(kind) => self.queue_objects_of_kind(*kind),
-            WorkKey::Object(id) => object::reconcile(self, id, &mut subject),
-            WorkKey::Lists(owner) => Ok(object::queue_routers_on_access_drift(self, owner)),
-            WorkKey::RouterPort(of, netns, link) => Ok(object::queue_router_if_port_differs(
-                self, of, *netns, *link,
+            WorkKey::Object(id) => object_repair::reconcile(self, id, &mut subject),
+            WorkKey::Lists(owner) => Ok(object_repair::queue_routers_on_attachment_drift(
+                self, owner,
             )),
+            WorkKey::RouterPort(of, netns, link) => Ok(
+                object_repair::queue_router_if_port_differs(self, of, *netns, *link),
+            ),
             WorkKey::Settings => settings::restart_agent_if_changed(self),
-            WorkKey::Leases(id) => leases::start_or_stop_renewer(self, id, &mut subject),
+            WorkKey::Leases(id) => dhcp_renewal::start_or_stop_renewer(self, id, &mut subject),
             WorkKey::Store => self.resync_with_store(ELECTION_TIMEOUT),
             WorkKey::Engine(socket) => docker::probe_and_resync_engine(self, socket),
             WorkKey::Connected(socket) => docker::handle_engine_connected(self, socket),
@@ -171,20 +173,20 @@ impl AgentContext {
             )),
             WorkKey::Removed(socket, id) => docker::free_removed_container_ips(self, socket, id),
             WorkKey::Cleanup(cleanup) => docker::retry_failed_cleanup(self, cleanup),
-            WorkKey::HookedProjects => hooks::queue_projects(self),
-            WorkKey::Hooks(project) => hooks::sync_project(self, project),
-            WorkKey::Idle(tenant) => object::remove_idle_router(self, tenant),
-            WorkKey::DeclaredNetworks => docker::sync_declared_networks(self),
-            WorkKey::UnusedNetworks => docker::remove_unused_networks(self),
-            WorkKey::Ports => ports::sync_published_ports(self),
-            WorkKey::UnusedPorts => ports::remove_unused(self),
+            WorkKey::HookedProjects => compose_hooks::queue_projects(self),
+            WorkKey::Hooks(project) => compose_hooks::sync_project(self, project),
+            WorkKey::Idle(tenant) => object_repair::remove_idle_router(self, tenant),
+            WorkKey::DeclaredNetworks => docker::sync_docker_declared_networks(self),
+            WorkKey::UnusedNetworks => docker::remove_unused_tenant_networks(self),
+            WorkKey::Ports => ports::save_and_bind_published_ports(self),
+            WorkKey::UnusedPorts => ports::remove_ports_without_backends(self),
             WorkKey::KeptNetworks => docker::queue_drifted_mirrored_networks(self),
             WorkKey::KeptNetwork(name) => docker::sync_mirrored_network(self, name),
-            WorkKey::Services(socket) => services::refresh_from_engine(self, socket),
+            WorkKey::Services(socket) => announced_services::refresh_from_engine(self, socket),
             WorkKey::Askers(socket) => discovery::register_engine_clients(self, socket),
             WorkKey::Discovery => discovery::refresh_outage_state(self),
-            WorkKey::Reboot => reboot::clean_up_if_needed(self),
-            WorkKey::Connections => object::recheck_open_connections(self),
+            WorkKey::Reboot => reboot_cleanup::clean_up_if_needed(self),
+            WorkKey::Connections => object_repair::recheck_open_connections(self),
             WorkKey::StaleFlows => self.delete_stale_flows(),
             WorkKey::Presence => self.renew_heartbeat(),
             WorkKey::Answer(about) => Ok(self.respond_to_host_query(*about)),
@@ -204,17 +206,18 @@ impl AgentContext {
     fn is_dependency_starting(&self, key: &WorkKey) -> bool {
         let is_early = self.started.elapsed() < Duration::from_secs(15);
         *key == WorkKey::Store && is_early && self.settings.membership.is_some()
-            || matches!(key, WorkKey::Engine(_)) && docker::remaining_boot_grace(self).is_some()
+            || matches!(key, WorkKey::Engine(_))
+                && docker::remaining_boot_address_grace(self).is_some()
     }
 
     fn queue_full_pass(&self) -> WorkOutcome {
         let state_dir = &self.settings.state_dir;
         // The cache may follow a member that takes the store over without a gap, and so without a word.
-        let member = own_member::takeover_socket_path(state_dir);
+        let member = local_member::host_store_socket_path(state_dir);
         let members = member.with_extension("members");
         let files = [pause::pause_file_path(state_dir), member, members];
         self.subscribe_key_to_topics(WorkKey::All, files.map(WatchKey::File).into());
-        let note = WatchKey::File(devices::spec_symlink_path(state_dir));
+        let note = WatchKey::File(cdi_devices::spec_symlink_path(state_dir));
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![note]);
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
         lock_ignoring_poison(&self.memory.services.candidates).clear();
@@ -250,9 +253,9 @@ impl AgentContext {
         for socket in self
             .engines
             .iter()
-            .filter(|it| !awake::is_only_systemd_listening(it))
+            .filter(|it| !engine_status::is_only_systemd_listening(it))
         {
-            crate::name_claims::claim_stopped_service_names(state_dir, socket);
+            crate::dns_name_claims::claim_stopped_service_names(state_dir, socket);
         }
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
         self.inbox
@@ -262,22 +265,24 @@ impl AgentContext {
 
     /// The kernel closes the note of a killed command, which is an event in its directory.
     fn delete_stale_flows(&self) -> Result<WorkOutcome> {
-        let directory = flow_notes::create_directory(&self.settings.state_dir)?;
+        let directory = flow_cleanup_journal::create_directory(&self.settings.state_dir)?;
         self.subscribe_key_to_topics(WorkKey::StaleFlows, vec![WatchKey::Directory(directory)]);
-        flow_notes::finish_abandoned_cleanups(&self.open_context(StoreAccess::Report, None)?)?;
+        flow_cleanup_journal::finish_abandoned_cleanups(
+            &self.open_context(StoreAccessMode::Report, None)?,
+        )?;
         Ok(WorkOutcome::Done)
     }
 
     /// A failure is not retried: the host that asked has stopped waiting by then, and says so.
-    fn respond_to_host_query(&self, about: question::HostQueryKind) -> WorkOutcome {
+    fn respond_to_host_query(&self, about: host_query::HostQueryKind) -> WorkOutcome {
         let answer = |ctx: &Context| match about {
-            question::HostQueryKind::Denied => access::publish_deny_log(ctx),
-            question::HostQueryKind::Health => health::publish_local_findings(ctx),
-            question::HostQueryKind::Services | question::HostQueryKind::Close => {
+            host_query::HostQueryKind::Denied => access::publish_deny_log(ctx),
+            host_query::HostQueryKind::Health => health::publish_local_findings(ctx),
+            host_query::HostQueryKind::Services | host_query::HostQueryKind::Close => {
                 connections::publish_connection_report(ctx, about)
             }
         };
-        let ctx = self.open_context(StoreAccess::Report, None);
+        let ctx = self.open_context(StoreAccessMode::Report, None);
         if let Err(error) = ctx.and_then(|ctx| answer(&ctx)) {
             tracing::warn!("cannot answer another host: {error}");
         }
@@ -325,9 +330,12 @@ impl AgentContext {
 
     /// A context that may write. While a shared store is unreachable, it works on the local copy.
     pub(super) fn open_write_context(&self, engine: Option<&Path>) -> Result<Context> {
-        let ctx = self.open_context(StoreAccess::RESTORE, engine)?;
+        let ctx = self.open_context(StoreAccessMode::RESTORE, engine)?;
         if self.cache.is_store_unavailable() && !ctx.records.store_may_be_restarting() {
-            return self.open_context(StoreAccess::restore_with_timeout(Duration::ZERO), engine);
+            return self.open_context(
+                StoreAccessMode::restore_with_timeout(Duration::ZERO),
+                engine,
+            );
         }
         Ok(ctx)
     }
@@ -335,12 +343,12 @@ impl AgentContext {
     /// A context for a first look: it reads from memory, and may lag behind the store.
     pub(super) fn open_read_context(&self, engine: Option<&Path>) -> Result<Context> {
         if self.cache.is_current() && !self.cache.is_store_unavailable() {
-            return self.open_context(StoreAccess::Report, engine);
+            return self.open_context(StoreAccessMode::Report, engine);
         }
         self.open_write_context(engine)
     }
 
-    fn open_context(&self, purpose: StoreAccess, engine: Option<&Path>) -> Result<Context> {
+    fn open_context(&self, purpose: StoreAccessMode, engine: Option<&Path>) -> Result<Context> {
         let mut settings = self.settings.clone();
         if let Some(socket) = engine {
             settings.engine = Some(format!("unix://{}", socket.display()));
@@ -372,7 +380,7 @@ impl AgentContext {
                 Duration::ZERO,
             );
         }
-        !is_silent && awake::is_engine_running(socket)
+        !is_silent && engine_status::is_engine_running(socket)
     }
 
     /// The rest of the longest pause of the host, or of a thing with one of these names.

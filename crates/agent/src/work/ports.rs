@@ -9,14 +9,14 @@ use netpipe_attach::fabric_port;
 use netpipe_base::Result;
 use netpipe_reconcile::{ObjectKind, WatchKey};
 use netpipe_tenants::mesh::port_claims;
-use netpipe_tenants::ports::{bound, every_host::LocalFabricPorts};
+use netpipe_tenants::ports::{fabric_ports::LocalFabricPorts, reservation_sockets};
 use netpipe_tenants::{ConvergeScope, converge, host_member};
 
 /// The interval at which a port is tried that a local holder has. The kernel has no event for the end of a socket.
 const BUSY_PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves and binds the ports, keeps them out of the translation of `host-gateway`, and has those opened whose holder is gone.
-pub(super) fn sync_published_ports(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn save_and_bind_published_ports(work: &AgentContext) -> Result<WorkOutcome> {
     let ctx = work.open_read_context(None)?;
     port_claims::save_to_disk(&ctx, &port_claims::read(&ctx)?)?;
     let share = LocalFabricPorts::read_for_host(&ctx)?;
@@ -31,10 +31,16 @@ pub(super) fn sync_published_ports(work: &AgentContext) -> Result<WorkOutcome> {
             .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
     }
     // The cache may lag behind a call of Docker's that has just bound or freed a port.
-    if !bound::are_sockets_in_sync(&ctx, &ctx.registry()?.attachments_publishing_ports()?)? {
+    if !reservation_sockets::are_sockets_in_sync(
+        &ctx,
+        &ctx.registry()?.attachments_publishing_ports()?,
+    )? {
         let ctx = work.open_write_context(None)?;
         let _lock = ctx.lock_routes()?;
-        bound::sync_bound_sockets(&ctx, &ctx.registry()?.attachments_publishing_ports()?)?;
+        reservation_sockets::sync_bound_sockets(
+            &ctx,
+            &ctx.registry()?.attachments_publishing_ports()?,
+        )?;
     }
     if is_member && !host_member::compare::plan_host_gateway_changes(&ctx, &[])?.is_empty() {
         if let Some(paused) = work.retry_outcome_if_paused(&[netpipe_spec::HOST_KEYWORD.into()])? {
@@ -49,7 +55,7 @@ pub(super) fn sync_published_ports(work: &AgentContext) -> Result<WorkOutcome> {
 }
 
 /// Removes the ports that no backend has any more. Every host does so, because the last backend's host may be gone.
-pub(super) fn remove_unused(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn remove_ports_without_backends(work: &AgentContext) -> Result<WorkOutcome> {
     let reader = work.open_read_context(None)?;
     if reader.records.is_offline() || reader.registry()?.read_port_claims()?.0.is_empty() {
         return Ok(WorkOutcome::Done);

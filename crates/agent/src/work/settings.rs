@@ -13,19 +13,19 @@ use netpipe_base::{ErrorKind, Result};
 use netpipe_context::agent::{AgentEvent, AgentEventKind};
 use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_context::records::membership::{self, FabricFile};
-use netpipe_context::{HostOptions, HostSettings, StoreAccess, settings_file};
+use netpipe_context::{HostGlobalOptions, HostSettings, StoreAccessMode, settings_file};
 use netpipe_host::setup;
 use netpipe_reconcile::WatchKey;
 use netpipe_sys::signal::Interrupt;
 
 /// What the agent's settings were made of.
 pub struct SettingsFingerprint {
-    options: HostOptions,
+    options: HostGlobalOptions,
     pub digest: Vec<u8>,
 }
 
 impl SettingsFingerprint {
-    pub fn new(options: &HostOptions, settings: &HostSettings) -> Self {
+    pub fn new(options: &HostGlobalOptions, settings: &HostSettings) -> Self {
         let (options, digest) = (options.clone(), hash_settings(settings));
         Self { options, digest }
     }
@@ -61,7 +61,7 @@ pub(super) fn restart_agent_if_changed(work: &AgentContext) -> Result<WorkOutcom
     let mut files = vec![root.join(settings_file::SETTINGS_FILE), directory];
     let of_fabric = [FabricFile::Membership, FabricFile::Certificate];
     files.extend(of_fabric.map(|file| file.path(&work.settings.state_dir)));
-    if let Ok(HostOptions { remote, .. }) = options.with_settings_file_defaults() {
+    if let Ok(HostGlobalOptions { remote, .. }) = options.with_settings_file_defaults() {
         let named = [
             remote.kv_cacert,
             remote.kv_cert,
@@ -77,7 +77,7 @@ pub(super) fn restart_agent_if_changed(work: &AgentContext) -> Result<WorkOutcom
     let topics = files.into_iter().chain(targets).map(WatchKey::File);
     work.subscribe_key_to_topics(WorkKey::Settings, topics.collect());
     let settings = options.load_settings()?;
-    let ctx = settings.build_context(StoreAccess::Read, Interrupt::default())?;
+    let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
     if hash_settings(&settings) == work.origin.digest {
         return setup::write_missing_setup_files(&ctx, options).map(|()| WorkOutcome::Done);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use netpipe_base::Result;
 use netpipe_containers::EngineClient;
-use netpipe_containers::connected::ContainerEndpoint;
+use netpipe_containers::network_settings::ContainerEndpoint;
 use netpipe_context::Context;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
@@ -33,7 +33,7 @@ pub(super) fn format_bypass_warnings(
 }
 
 /// Whether a link is in a network that has default lists.
-pub(super) fn has_default_lists(
+pub(super) fn network_has_default_lists(
     networks: &BTreeMap<NetworkName, NetworkSpec>,
     link: &AttachmentRecord,
 ) -> bool {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::access::bypass::{format_bypass_warnings, has_default_lists};
-use crate::access::{self, ConfigWarning};
+use crate::access::bypass::{format_bypass_warnings, network_has_default_lists};
+use crate::access::{self, LabelOrAccessListWarning};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::{EngineClient, EngineLabels, ListedContainer, compose, starting};
 use netpipe_context::Context;
@@ -12,8 +12,8 @@ use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
 use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::labels::{
     ATTACH_LABEL, AttachEntryPoint, IN_LABEL, LabelDefinition, LabelValueKind, OPTIONAL_LABEL,
-    OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL, check_label, has_image_prefix, is_access_list_label,
-    is_netpipe_label,
+    OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL, check_known_name_and_bool_value, is_access_list_label,
+    is_marked_as_image_label, is_netpipe_label,
 };
 use netpipe_spec::{
     AccessLists, ContainerLabels, NetworkName, NetworkSpec, PortMapping, ServiceName,
@@ -40,7 +40,7 @@ pub fn read_access_lists(ctx: &Context, place: &ResolvedTarget) -> Result<Access
 }
 
 /// Completes the lists from `--in` and `--out` with those of the labels. An option takes precedence over a label.
-pub fn merge_access_lists(
+pub fn merge_option_and_label_lists(
     ctx: &Context,
     place: &ResolvedTarget,
     asked: AccessLists,
@@ -78,7 +78,7 @@ pub(crate) fn apply_lists_to_inherited_record(
 pub fn find_ineffective_label_warnings(
     ctx: &Context,
     id: Option<&str>,
-) -> Result<Vec<ConfigWarning>> {
+) -> Result<Vec<LabelOrAccessListWarning>> {
     let (mut engine, mut warnings) = (ctx.connect_engine()?, Vec::new());
     let by_id = id.is_some().then_some(("id", id.as_slice()));
     let mut containers = engine.list_containers(by_id.as_slice(), &ctx.interrupt)?;
@@ -88,7 +88,7 @@ pub fn find_ineffective_label_warnings(
         records = match &containers[..] {
             [only] => ctx
                 .registry()?
-                .find_attachments(&build_attachment_filters(only))?,
+                .find_attachments(&container_to_record_id_filters(only))?,
             _ => ctx.registry()?.attachments()?.records,
         };
     }
@@ -98,7 +98,7 @@ pub fn find_ineffective_label_warnings(
     for container in &containers {
         let (mut own, ids) = (
             container.labels.clone(),
-            build_attachment_filters(container),
+            container_to_record_id_filters(container),
         );
         let is_its = |link: &&AttachmentRecord| ids.iter().any(|id| id.matches(link));
         let links = Vec::from_iter(records.iter().filter(is_its).cloned());
@@ -106,7 +106,7 @@ pub fn find_ineffective_label_warnings(
         if own.keys().any(|name| is_netpipe_label_any_case(name)) {
             engine.remove_image_labels(&mut own, &ctx.interrupt)?;
             (mistakes, others) = find_label_mistakes(container, &own, &links);
-            mistakes.extend(unapplied_label_warnings(
+            mistakes.extend(labels_not_in_force_warnings(
                 &networks,
                 container,
                 own.parse(),
@@ -117,7 +117,10 @@ pub fn find_ineffective_label_warnings(
         let has_labelled_lists = own.parse().lists.is_ok_and(|it| !it.is_empty());
         if has_labelled_lists || links.iter().any(|link| !link.own_access_lists().is_empty()) {
             mistakes.extend(format_bypass_warnings(&container.endpoints, &links));
-        } else if links.iter().any(|link| has_default_lists(&networks, link)) {
+        } else if links
+            .iter()
+            .any(|link| network_has_default_lists(&networks, link))
+        {
             // A reverse proxy is in such a network and in one of the engine's on purpose.
             others.extend(format_bypass_warnings(&container.endpoints, &links));
         }
@@ -134,7 +137,7 @@ pub fn find_ineffective_label_warnings(
         }
         let name = escape_truncated(&container.name);
         for (all, is_mistake) in [(mistakes, true), (others, false)] {
-            warnings.extend(all.iter().map(|why| ConfigWarning {
+            warnings.extend(all.iter().map(|why| LabelOrAccessListWarning {
                 subject: container.name.clone(),
                 text: format!("container `{name}`: {why}"),
                 is_mistake,
@@ -155,7 +158,7 @@ fn find_label_mistakes(
     own: &EngineLabels,
     links: &[AttachmentRecord],
 ) -> (Vec<String>, Vec<String>) {
-    let used = Vec::from_iter(links.iter().map(attachment_to_entry_point));
+    let used = Vec::from_iter(links.iter().map(classify_how_attached));
     let may_lack_links =
         own.contains_key(OPTIONAL_LABEL) && (links.is_empty() || own.contains_key(ATTACH_LABEL));
     let (mut mistakes, mut others) = (Vec::new(), Vec::new());
@@ -176,14 +179,14 @@ fn find_label_mistakes(
         } else {
             &mut others
         };
-        if let Some(error) = check_label(name, value)
+        if let Some(error) = check_known_name_and_bool_value(name, value)
             .err()
             .filter(|_| !is_access_list_label(name))
         {
             found.push(format_error_with_hints(&error));
         } else if !own
             .keys()
-            .any(|it| it == name || has_image_prefix(it) && it.ends_with(name))
+            .any(|it| it == name || is_marked_as_image_label(it) && it.ends_with(name))
         {
             let mark = if is_access_list_label(name) {
                 "comma"
@@ -224,7 +227,7 @@ fn format_error_with_hints(error: &Error) -> String {
 }
 
 /// The ways in which a container's links lack its lists, services or ports.
-fn unapplied_label_warnings(
+fn labels_not_in_force_warnings(
     networks: &NetworksByName,
     container: &ListedContainer,
     labels: ContainerLabels,
@@ -235,13 +238,13 @@ fn unapplied_label_warnings(
         Ok(lists) if lists.is_empty() => {}
         Ok(lists) => {
             mistakes.extend(unenforced_list_warnings(container, &lists, links));
-            mistakes.extend(narrowed_list_warning(networks, &lists, links));
+            mistakes.extend(label_only_narrows_default_warning(networks, &lists, links));
             mistakes.extend(lists.lint_warnings());
         }
         Err(error) => mistakes.push(format_error_with_hints(&error)),
     }
     match labels.offer {
-        Ok(offer) => mistakes.extend(missing_service_or_port_warning(
+        Ok(offer) => mistakes.extend(unapplied_service_or_port_warning(
             networks, container, &offer, links,
         )),
         Err(error) => mistakes.push(format_error_with_hints(&error)),
@@ -250,7 +253,7 @@ fn unapplied_label_warnings(
 }
 
 /// Podman is the only engine with an API that calls CNI plugins.
-fn attachment_to_entry_point(link: &AttachmentRecord) -> AttachEntryPoint {
+fn classify_how_attached(link: &AttachmentRecord) -> AttachEntryPoint {
     match link.engine_network.as_ref().map(|it| &it.name) {
         Some(EngineNetworkName::Docker(_)) => AttachEntryPoint::DockerNetwork,
         Some(_) => AttachEntryPoint::Podman,
@@ -265,7 +268,7 @@ fn short_container_id(id: &str) -> &str {
 }
 
 /// The ids by which the attachments in a container's network namespace are found.
-fn build_attachment_filters(container: &ListedContainer) -> Vec<AttachmentFilter<'_>> {
+fn container_to_record_id_filters(container: &ListedContainer) -> Vec<AttachmentFilter<'_>> {
     let owner = container.network_mode.strip_prefix("container:");
     let endpoints = container.endpoints.iter().map(|it| it.id.as_str());
     let endpoints = endpoints.filter(|id| short_container_id(id).len() == 12);
@@ -283,8 +286,10 @@ fn unenforced_list_warnings(
         return vec!["its access lists have no effect, because it uses the host's network".into()];
     }
     if container.network_mode.starts_with("container:") {
-        let differ =
-            links.is_empty() || !links.iter().all(|link| link_has_access_lists(link, lists));
+        let differ = links.is_empty()
+            || !links
+                .iter()
+                .all(|link| link_matches_access_lists(link, lists));
         return Vec::from_iter(differ.then(|| SHARED_NETNS_MESSAGE.to_owned()));
     }
     let mut found = Vec::new();
@@ -303,7 +308,7 @@ fn unenforced_list_warnings(
 }
 
 /// A warning if a list that the image has too allows less than it says, because of a network's default.
-fn narrowed_list_warning(
+fn label_only_narrows_default_warning(
     networks: &NetworksByName,
     lists: &AccessLists,
     links: &[AttachmentRecord],
@@ -319,7 +324,7 @@ fn narrowed_list_warning(
 }
 
 /// Why a container is no backend, or lacks the ports of its label.
-fn missing_service_or_port_warning(
+fn unapplied_service_or_port_warning(
     networks: &NetworksByName,
     container: &ListedContainer,
     offer: &ServicesAndPorts,
@@ -360,6 +365,6 @@ pub(crate) const SHARED_NETNS_MESSAGE: &str = "its access lists cannot be enforc
                                  container or pod";
 
 /// Whether a link has exactly these lists, as far as they are given.
-pub(crate) fn link_has_access_lists(link: &AttachmentRecord, lists: &AccessLists) -> bool {
+pub(crate) fn link_matches_access_lists(link: &AttachmentRecord, lists: &AccessLists) -> bool {
     lists.clone().with_defaults(link.own_access_lists()) == link.own_access_lists()
 }

@@ -5,13 +5,13 @@ pub mod labels;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::amend;
+use crate::record_update;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::dns::guard;
-use netpipe_registry::note::ReservationNote;
+use netpipe_host::dns::bypass_guard;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::reservation_note::ReservationNote;
 use netpipe_spec::access::InboundSource;
 use netpipe_spec::{
     AccessLists, ComposeIdentity, InboundList, LinkKind, NetworkName, NetworkSpec, Target,
@@ -39,7 +39,7 @@ pub fn set_access_lists_and_names(
         name(after);
         Ok(None)
     };
-    amend::write_and_apply(
+    record_update::write_and_apply(
         ctx,
         &record.owner,
         "the access lists",
@@ -49,7 +49,7 @@ pub fn set_access_lists_and_names(
 }
 
 /// Records the Compose role of a container that a plugin has connected. The link stays if this fails.
-pub fn set_compose_role(
+pub fn save_compose_identity(
     ctx: &Context,
     record: &mut AttachmentRecord,
     role: Option<Box<ComposeIdentity>>,
@@ -69,7 +69,7 @@ pub fn set_compose_role(
 
 /// Records for `status` whether a container's labels were unreadable at its start. That matters only where lists can
 /// apply, and if the container has none from another source.
-pub fn save_labels_unknown_flag(
+pub fn save_labels_unreadable_flag(
     ctx: &Context,
     record: &mut AttachmentRecord,
     are_unknown: bool,
@@ -94,18 +94,18 @@ fn update_router_and_dns(
         || netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop);
     match before.outbound == after.outbound || after.awaits_engine_move() {
         true => converge(),
-        false => guard::apply_access_list_change(ctx, after, converge),
+        false => bypass_guard::apply_access_list_change(ctx, after, converge),
     }
 }
 
-/// [`access::admit::validate_access_lists`] for a network that is known by its name.
+/// [`access::validate::validate_access_lists`] for a network that is known by its name.
 pub(super) fn validate_access_lists(
     ctx: &Context,
     lists: &AccessLists,
     network: Option<&NetworkName>,
 ) -> Result<()> {
     let spec = load_network_for_access_lists(ctx, lists, network)?;
-    access::admit::validate_access_lists(ctx, lists, network.zip(spec.as_ref()))
+    access::validate::validate_access_lists(ctx, lists, network.zip(spec.as_ref()))
 }
 
 fn load_network_for_access_lists(
@@ -120,7 +120,7 @@ fn load_network_for_access_lists(
 }
 
 /// A warning about a label, or about an entry of a list.
-pub struct ConfigWarning {
+pub struct LabelOrAccessListWarning {
     /// The container or list that it is about, or an unknown client as `NAME.TENANT`.
     pub subject: String,
     pub text: String,
@@ -133,7 +133,7 @@ pub struct ConfigWarning {
 pub fn unknown_client_warnings(
     ctx: &Context,
     target: Option<&Target>,
-) -> Result<Vec<ConfigWarning>> {
+) -> Result<Vec<LabelOrAccessListWarning>> {
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
     let mut own = registry.find_attachments(&[AttachmentFilter::InboundList])?;
@@ -178,8 +178,8 @@ pub fn unknown_client_warnings(
     let mut warnings = Vec::new();
     for ((subject, list), tenants) in lists {
         let names = Vec::from_iter(tenants.iter().filter_map(|it| names.get(*it)));
-        let found = unknown_clients_in_list(list, &tenants, &names, &networks).into_iter();
-        warnings.extend(found.map(|it| ConfigWarning {
+        let found = unknown_client_warnings_for_list(list, &tenants, &names, &networks).into_iter();
+        warnings.extend(found.map(|it| LabelOrAccessListWarning {
             is_mistake: it.is_mistake && !is_stopped(&it.subject),
             subject: format!(
                 "{}.{}",
@@ -189,7 +189,7 @@ pub fn unknown_client_warnings(
             text: format!("the list `in` of {subject} names {}", it.text),
         }));
         let doubts = list.lint_warnings().into_iter();
-        warnings.extend(doubts.map(|doubt| ConfigWarning {
+        warnings.extend(doubts.map(|doubt| LabelOrAccessListWarning {
             subject: subject.replace('`', ""),
             text: format!("in the list `in` of {subject}, {doubt}"),
             is_mistake: false,
@@ -198,12 +198,12 @@ pub fn unknown_client_warnings(
     Ok(warnings)
 }
 
-fn unknown_clients_in_list(
+fn unknown_client_warnings_for_list(
     list: &InboundList,
     tenants: &BTreeSet<&TenantName>,
     names: &[&BTreeSet<String>],
     networks: &[(NetworkName, NetworkSpec)],
-) -> Vec<ConfigWarning> {
+) -> Vec<LabelOrAccessListWarning> {
     let networks = networks.iter();
     let networks = networks.filter(|(_, spec)| spec.tenant.iter().any(|it| tenants.contains(it)));
     let tenant = Vec::from_iter(tenants.iter().map(|it| it.as_str())).join("` or `");
@@ -221,7 +221,7 @@ fn unknown_clients_in_list(
         // `web1, web2` is no mistake while `web2` is stopped.
         let near = near.filter(|near| clients.iter().all(|it| it.to_string() != **near));
         let near = near.map(|near| format!("; did you mean `{near}`?"));
-        Some(ConfigWarning {
+        Some(LabelOrAccessListWarning {
             subject: word.clone(),
             is_mistake: near.is_some() || matches!(client, InboundSource::Network(_)),
             text: format!(

@@ -6,17 +6,19 @@ use ipnetwork::IpNetwork;
 
 use super::compare::AttachRequestDiff;
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
-use netpipe_host::address::{self, AddressRequest, AddressRequester, neighbours, occupied};
-use netpipe_host::unshared;
+use netpipe_host::address::{
+    self, AddressRequest, AddressRequester, neighbour_probe, unrecorded_use,
+};
+use netpipe_host::ipam_warning;
 use netpipe_registry::pool;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::{NamedNetworkSpecs, Segment};
-use netpipe_resolve::host::AttachPoint;
+use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{
     AddressRange, AttachRequest, IPV6_MIN_MTU, IfName, LinkKind, NetworkName, NetworkSpec,
-    check_gateway_in_subnet, check_host_address, has_onlink_route_to,
+    check_assignable_address, check_gateway_in_subnet, has_onlink_route_to,
 };
 use netpipe_tenants::ipam::network;
 
@@ -81,7 +83,8 @@ pub fn choose_and_validate_ips(
     let mut addresses = missing.addresses.clone();
     if let Some(name) = network.filter(|_| missing.auto) {
         let is_unprobed = record.kind == LinkKind::Ovs
-            || record.vlan.is_some() && occupied::find_host_link_on_segment(request, on).is_none();
+            || record.vlan.is_some()
+                && unrecorded_use::find_host_link_on_segment(request, on).is_none();
         let unprobed = Segment::from_attachment(record).filter(|_| is_unprobed);
         addresses.extend(choose_from_pool(
             ctx, site, request, &wanted, name, record, unprobed,
@@ -98,11 +101,17 @@ pub fn choose_and_validate_ips(
         None
     } else {
         let vlan = request.port_vlan();
-        neighbours::find_probe_link(ctx, &mut site.host, request.nic_mode(), vlan.as_ref(), on)?
+        neighbour_probe::find_probe_link(
+            ctx,
+            &mut site.host,
+            request.nic_mode(),
+            vlan.as_ref(),
+            on,
+        )?
     };
     let wanted = AddressRequest {
         ips: &ips,
-        near: occupied::find_host_link_on_segment(request, on).filter(|_| !request.no_probe),
+        near: unrecorded_use::find_host_link_on_segment(request, on).filter(|_| !request.no_probe),
         asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
         ..wanted
     };
@@ -133,7 +142,7 @@ fn choose_from_pool(
     let spec = wanted.networks.iter().find(|(known, _)| known == name);
     let mut network = pool_spec_for_request(spec.map(|(_, spec)| spec), request)?;
     let subnets = network.subnets.clone();
-    let kept = reuse_previous_auto_ips(request, record, &mut network);
+    let kept = take_previous_auto_ips(request, record, &mut network);
     if network.subnets.is_empty() && !kept.is_empty() {
         return Ok(kept);
     }
@@ -158,23 +167,23 @@ fn choose_from_pool(
         all
     });
     if let Some(segment) = unprobed.filter(|_| chosen.is_ok()) {
-        unshared::warn_if_peers_may_collide(ctx, &segment, &network);
+        ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &network);
     }
     chosen.map_err(|error| match error.kind() {
         ErrorKind::Conflict => {
             site.full = beside;
             site.full.push(name.clone());
-            registry.add_offline_host_hints(name, add_ip_list_hint(ctx, &site.full, error))
+            registry.add_offline_host_hints(name, add_full_pool_hint(ctx, &site.full, error))
         }
         ErrorKind::Usage if network.subnets.is_empty() => {
-            add_subnet_hint(site, request, name, error)
+            add_missing_subnet_hint(site, request, name, error)
         }
         _ => error,
     })
 }
 
 /// The addresses that `auto` takes over from the record's predecessor. Their subnets are removed from the pool.
-fn reuse_previous_auto_ips(
+fn take_previous_auto_ips(
     request: &AttachRequest,
     record: &AttachmentRecord,
     pool: &mut NetworkSpec,
@@ -189,7 +198,7 @@ fn reuse_previous_auto_ips(
             .and_then(|before| find_previous_auto_ip(request, before, *subnet))
             .filter(|ip| !pool.gateways.contains(ip))
             .and_then(|ip| IpNetwork::new(ip, subnet.prefix()).ok())
-            .filter(|address| check_host_address(*address).is_ok());
+            .filter(|address| check_assignable_address(*address).is_ok());
         kept.extend(address);
         address.is_none()
     });
@@ -245,7 +254,7 @@ pub(super) fn pool_spec_for_request(
 }
 
 /// Adds a hint to list the address spaces that fill the pool, since those of one segment share it.
-fn add_ip_list_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
+fn add_full_pool_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
     let holds = |name: &&NetworkName| {
         let taken = network::list_allocated_addresses(ctx, Some(name));
         taken.is_ok_and(|taken| !taken.is_empty())
@@ -261,7 +270,7 @@ fn add_ip_list_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Erro
 }
 
 /// For a network without subnets, suggests the subnet of its link.
-fn add_subnet_hint(
+fn add_missing_subnet_hint(
     site: &mut OpenTarget<'_>,
     request: &AttachRequest,
     name: &NetworkName,
@@ -272,7 +281,7 @@ fn add_subnet_hint(
     };
     let held = links::list_addresses(&mut site.host).unwrap_or_default();
     let mut own = held.into_iter().filter(|held| held.link == link.index);
-    let subnet = own.find(|held| !held.link_scope && check_host_address(held.ip).is_ok());
+    let subnet = own.find(|held| !held.link_scope && check_assignable_address(held.ip).is_ok());
     let Some(ip) = subnet.map(|held| held.ip) else {
         return error;
     };
@@ -324,7 +333,10 @@ fn list_unregistered_ips_in_use(
     used.extend(elsewhere.map(|held| held.ip.ip()));
     // The host is not on a routed network.
     if request.link.kind != Some(LinkKind::Routed) {
-        used.extend(occupied::list_host_and_gateway_ips(ctx, &mut site.host)?);
+        used.extend(unrecorded_use::list_host_and_gateway_ips(
+            ctx,
+            &mut site.host,
+        )?);
     }
     used.extend(ctx.probes.addresses_in_use());
     Ok(used)

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::AttachOutcome;
 use super::group::{self, MAX_TXN_OPS, TargetAttachJob};
 use crate::attach;
-use crate::change::resolver;
+use crate::change::resolv_conf;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_spec::{AttachRequest, Target};
@@ -37,7 +37,7 @@ pub fn attach_all(
             match done.as_mut().and_then(Iterator::next) {
                 Some(Ok(mut done)) => {
                     for outcome in &mut done {
-                        resolver::add_nameserver(ctx, &mut outcome.record);
+                        resolv_conf::add_nameserver(ctx, &mut outcome.record);
                     }
                     outcomes.extend(indices.into_iter().zip(done.into_iter().map(Ok)));
                 }
@@ -65,7 +65,7 @@ fn can_share_transaction(jobs: &[TargetAttachJob<'_>]) -> bool {
 }
 
 /// Takes the queue's first request and, if it is plain, the following plain ones that fit.
-fn dequeue_requests(
+fn dequeue_batchable_requests(
     requests: &[AttachRequest],
     queue: &mut VecDeque<usize>,
     room: &mut usize,
@@ -109,7 +109,11 @@ fn dequeue_next_group<'r>(
             break;
         }
         let place = match ctx.resolve_target(target, None) {
-            Ok(place) if buckets.insert(lock::name_to_bucket(&place.target.to_string())) => place,
+            Ok(place)
+                if buckets.insert(lock::hash_name_to_lock_bucket(&place.target.to_string())) =>
+            {
+                place
+            }
             // It shares a lock file with a target in this group, or is the same target: defer it.
             Ok(_) => continue,
             Err(error) => {
@@ -121,7 +125,7 @@ fn dequeue_next_group<'r>(
                 continue;
             }
         };
-        let indices = dequeue_requests(requests, queue, &mut room);
+        let indices = dequeue_batchable_requests(requests, queue, &mut room);
         let requests = indices.iter().map(|index| &requests[*index]).collect();
         picked.push((indices, TargetAttachJob { place, requests }));
         if alone {

@@ -5,7 +5,7 @@ use ipnetwork::IpNetwork;
 use netpipe_base::Error;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::place::canonicalize_target;
+use netpipe_resolve::target::canonicalize_target;
 use netpipe_spec::{
     AccessLists, AttachRequest, AttachmentDiff, LinkKind, ServiceName, subnets_overlap,
 };
@@ -164,7 +164,7 @@ pub(super) fn format_old_and_new_link(
 
 /// Whether a request without an interface name means this attachment, whatever access lists and services it has. A
 /// request for a link without addresses does not mean one that has some.
-pub fn is_request_satisfied_by(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+pub fn link_satisfies_request(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let has_static = request.static_addresses().next().is_some();
     let wants_address = has_static || request.wants_auto_address() || request.wants_lease();
     diff_request(request, record).leaves_link_unchanged()
@@ -194,14 +194,14 @@ pub fn find_matching_attachment<'r>(
         offers && is_in && !request.same_subnet && difference.addresses.is_empty()
     };
     let offering = || compared().find(is_same_place);
-    let satisfying = compared().filter(|(record, _)| is_request_satisfied_by(request, record));
+    let satisfying = compared().filter(|(record, _)| link_satisfies_request(request, record));
     let satisfying =
         satisfying.min_by_key(|(_, difference)| difference.changes_lists_or_services());
     let secured = || {
         request.wants_port_security()?;
         let mut plain = request.clone();
         (plain.config.port_security, plain.config.no_port_security) = (false, false);
-        compared().find(|(record, _)| is_request_satisfied_by(&plain, record))
+        compared().find(|(record, _)| link_satisfies_request(&plain, record))
     };
     satisfying
         .or_else(resized)
@@ -211,14 +211,14 @@ pub fn find_matching_attachment<'r>(
             let may_replace = request.replace && request.at_start.is_none();
             let mut all = records
                 .iter()
-                .filter(|it| may_replace && conflicts_with_second_link(request, it));
+                .filter(|it| may_replace && subnet_overlaps_attachment(request, it));
             let only = all.next().filter(|_| all.next().is_none())?;
             Some((only, diff_request(request, only)))
         })
 }
 
 /// Whether the requested addresses rule out a second interface beside this attachment.
-pub fn conflicts_with_second_link(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let mut own = record.static_and_leased_addresses();
     if request
         .static_ips_of_both_ends()

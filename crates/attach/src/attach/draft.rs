@@ -2,29 +2,29 @@
 
 use std::rc::Rc;
 
-pub use super::segment::{HostLinkInfo, HostSnapshot};
+pub use super::host_snapshot::{AttachPointAndMissingRules, HostLinksAndNetworks};
 
 use super::addresses::{check_gateways_and_mtu, choose_and_validate_ips, outside_subnet_warnings};
 use super::compare::AttachRequestDiff;
-use super::{gateway, member, omitted, served};
+use super::{gateway, host_target, managed_network, omitted_options};
 use crate::access::labels;
-use crate::link::{displaced, names, nic, phys, steps, veth};
+use crate::link::{displaced_config, names, nic, physical_nic, steps, veth};
 use crate::multihomed;
-use crate::services::{health, offer};
+use crate::services::{health, service_labels};
 use netpipe_base::{Error, Result};
-use netpipe_context::targets::site::{OpenPeer, OpenTarget};
+use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
 use netpipe_context::{Context, RequestOrigin, links};
-use netpipe_host::bridge::{filtering, host_bridge};
-use netpipe_host::manager;
-use netpipe_plan::{Step, default_routes, kind, policy_step};
-use netpipe_registry::ends::{OriginalNicState, PeerEnd};
-use netpipe_registry::inherited::NetworkInheritance;
+use netpipe_host::bridge::{linux_bridge, vlan_filtering};
+use netpipe_host::network_manager;
+use netpipe_plan::{Step, default_routes, link_kind, policy_routing_step};
+use netpipe_registry::inherited_settings::InheritedAndOwnSettings;
 use netpipe_registry::lease::{AttachmentLeases, LeaseKind};
-use netpipe_registry::on_nic::NicLinkRecord;
+use netpipe_registry::link_ends::{OriginalNicState, PeerEnd};
+use netpipe_registry::nic_link::MacvlanOrIpvlanRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{
     AttachRequest, BridgeFlag, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec, NicMode,
@@ -64,7 +64,7 @@ pub struct AttachmentDraft {
 }
 
 /// The owner of the new attachment, if its interface name is free.
-fn choose_attachment_id(
+fn choose_id_with_free_ifname(
     ctx: &Context,
     site: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -72,22 +72,22 @@ fn choose_attachment_id(
 ) -> Result<AttachmentId> {
     let ifname = choose_ifname(request, site.place, &site.inside, records, &site.veths);
     let owner = ctx.attachment_id(&site.place.target, &ifname);
-    reject_veth_peer_name(site, &owner)?;
+    reject_ifname_taken_by_veth_peer(site, &owner)?;
     check_ifname_free(site, &ifname)?;
     Ok(owner)
 }
 
 /// A bridge falls to the MTU of its narrowest port, and below 1280 the kernel deletes its IPv6 addresses
 /// (`addrconf_notify` in net/ipv6/addrconf.c).
-fn find_min_port_mtu_for_ipv6(
+fn find_mtu_floor_for_bridge_ipv6(
     site: &mut OpenTarget<'_>,
     attach_point: &AttachPoint,
     mtu: u32,
 ) -> Result<Option<u32>> {
     if mtu < IPV6_MIN_MTU
-        && let AttachPoint::Bridge(BridgeLookup::Existing(bridge)) = attach_point
+        && let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = attach_point
     {
-        let addresses = host_bridge::global_addresses_of_link(
+        let addresses = linux_bridge::global_addresses_of_link(
             &links::list_addresses(&mut site.host)?,
             bridge.index,
         );
@@ -99,7 +99,7 @@ fn find_min_port_mtu_for_ipv6(
     Ok(None)
 }
 
-/// On a bridge that [`find_min_port_mtu_for_ipv6`] holds at 1280, a new IPv4 attachment inherits the MTU of the narrowest
+/// On a bridge that [`find_mtu_floor_for_bridge_ipv6`] holds at 1280, a new IPv4 attachment inherits the MTU of the narrowest
 /// container, which would drop its larger frames.
 fn inherit_lowest_neighbour_mtu(
     ctx: &Context,
@@ -127,11 +127,11 @@ impl AttachmentDraft {
         site: &mut OpenTarget<'_>,
         request: &AttachRequest,
         records: &[AttachmentRecord],
-        segment: HostLinkInfo,
-        common: &HostSnapshot,
+        segment: AttachPointAndMissingRules,
+        common: &HostLinksAndNetworks,
     ) -> Result<Self> {
         let (mut attach_point, rules) = (segment.attach_point, segment.rules);
-        let owner = choose_attachment_id(ctx, site, request, records)?;
+        let owner = choose_id_with_free_ifname(ctx, site, request, records)?;
         let on_nic = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
         let home = read_original_nic_state(ctx, site, request, &attach_point, &owner)?;
@@ -162,8 +162,8 @@ impl AttachmentDraft {
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),
             host_ifname: choose_host_ifname(site, request, &record)?,
-            least_port_mtu: find_min_port_mtu_for_ipv6(site, &attach_point, record.mtu)?,
-            filters: filtering::is_enabled_for_attachments(ctx, request, &attach_point)?,
+            least_port_mtu: find_mtu_floor_for_bridge_ipv6(site, &attach_point, record.mtu)?,
+            filters: vlan_filtering::is_enabled_only_for_attachments(ctx, request, &attach_point)?,
             home: home.map(Box::new),
             rules: rules.clone(),
             topology: ctx.origin.topology_name().cloned(),
@@ -183,7 +183,7 @@ impl AttachmentDraft {
         if request.mac.is_none() && !record.shares_parent_mac() {
             record.mac = choose_default_mac(ctx, record.home.as_deref(), &record.owner)?;
         }
-        nic::validate_and_find_shim(ctx, &mut site.host, &mut attach_point, &record)?;
+        nic::validate_parent_and_load_shim(ctx, &mut site.host, &mut attach_point, &record)?;
         health::set_initial_status(ctx, site.place, &mut record);
         let draft =
             Self::with_network_settings(ctx, site, request, record, records, attach_point, common)?;
@@ -198,7 +198,7 @@ impl AttachmentDraft {
         before: &AttachmentRecord,
         others: &[AttachmentRecord],
         attach_point: AttachPoint,
-        common: &HostSnapshot,
+        common: &HostLinksAndNetworks,
     ) -> Result<Self> {
         validate_link_options(request, &attach_point)?;
         let mut record = copy_record_with_new_settings(request, before);
@@ -206,7 +206,7 @@ impl AttachmentDraft {
             record.topology = ctx.origin.topology_name().cloned();
         }
         if request.mtu.is_none() {
-            record.mtu = omitted::find_default_mtu(ctx, before)?;
+            record.mtu = omitted_options::find_default_mtu(ctx, before)?;
         }
         if record.mtu != before.mtu {
             record.asked_mtu = None;
@@ -228,7 +228,7 @@ impl AttachmentDraft {
         draft.record.replaces = None;
         check_gateways_and_mtu(&draft.record)?;
         if before.is_host_target() && draft.record.addresses != before.addresses {
-            member::check_subnet_overlaps(ctx, &draft.record)?;
+            host_target::check_subnet_overlaps(ctx, &draft.record)?;
         }
         Ok(draft)
     }
@@ -254,11 +254,11 @@ impl AttachmentDraft {
         mut record: AttachmentRecord,
         records: &[AttachmentRecord],
         attach_point: AttachPoint,
-        common: &HostSnapshot,
+        common: &HostLinksAndNetworks,
     ) -> Result<Self> {
         let network = common.network_by_name(record.network.as_ref())?;
         let all = common.networks.iter().map(|(_, spec)| spec);
-        if served::requires_port_security(ctx, &record, network.as_ref(), all) {
+        if managed_network::requires_port_security(ctx, &record, network.as_ref(), all) {
             record.port_security.get_or_insert(true);
         }
         if record.has_port_security() {
@@ -266,22 +266,23 @@ impl AttachmentDraft {
                 .to_link_config()
                 .check_port_security(Some(record.kind))?;
         }
-        served::fill_record_tenant_and_port(&mut record, network.as_ref())?;
+        managed_network::fill_tenant_and_router_port(&mut record, network.as_ref())?;
         record.inherited = network
             .as_ref()
-            .map(|it| NetworkInheritance::new(request, it).into());
-        let lists = labels::merge_access_lists(ctx, site.place, record.own_access_lists())?
-            .applicable_to_network(network.as_ref());
+            .map(|it| InheritedAndOwnSettings::new(request, it).into());
+        let lists =
+            labels::merge_option_and_label_lists(ctx, site.place, record.own_access_lists())?
+                .applicable_to_network(network.as_ref());
         (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
         let named = record.network.as_ref().zip(network.as_ref());
         if record.is_host_target() {
             named.map_or(Ok(()), |(name, spec)| {
-                member::reject_layer2_network(name, spec)
+                host_target::reject_layer2_network(name, spec)
             })?;
-            member::reject_second_tenant_link(&record, records)?;
+            host_target::reject_second_tenant_link(&record, records)?;
         }
-        access::admit::validate_access_lists(ctx, &record.own_access_lists(), named)?;
-        services::admit::validate_backend(ctx, &record.service_names(), named)?;
+        access::validate::validate_access_lists(ctx, &record.own_access_lists(), named)?;
+        services::allocate::validate_backend(ctx, &record.service_names(), named)?;
         Ok(Self {
             yields: needs_backup_route_metric(ctx, request, records, network.as_ref()),
             others: Vec::from_iter(records.iter().filter(|_| record.backend.is_some()).cloned()),
@@ -303,12 +304,12 @@ impl AttachmentDraft {
         let mut warnings = self.link_warnings();
         self.choose_addresses(ctx, site, request)?;
         if self.record.is_host_target() {
-            warnings.extend(member::check_subnet_overlaps(ctx, &self.record)?);
+            warnings.extend(host_target::check_subnet_overlaps(ctx, &self.record)?);
         }
         let network = self.record.network.as_ref().zip(self.network.as_ref());
         warnings.extend(outside_subnet_warnings(network, &self.record.addresses));
         let steps = self.plan_steps(site)?;
-        warnings.extend(same_metric_warning(&self.record, &steps));
+        warnings.extend(replaced_default_route_warning(&self.record, &steps));
         Ok(PlannedAttachment {
             record: self.record,
             steps,
@@ -320,18 +321,21 @@ impl AttachmentDraft {
     /// a NIC. Later ones do not look for network managers, which takes time.
     fn host_links_to_create(&self) -> Vec<(&str, &str)> {
         match &self.attach_point {
-            AttachPoint::Bridge(BridgeLookup::Missing(name)) => {
-                vec![(name.as_str(), "bridge"), manager::VETH_LINK_PATTERN]
+            AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
+                vec![
+                    (name.as_str(), "bridge"),
+                    network_manager::VETH_LINK_PATTERN,
+                ]
             }
             AttachPoint::OnNic(nic) => {
                 let vlans = nic.vlans.iter().filter(|vlan| vlan.found.is_none());
                 let shim = nic.shim.iter().filter(|shim| shim.found.is_none());
                 let vlans = vlans.map(|vlan| (vlan.name.as_str(), "vlan"));
                 vlans
-                    .chain(shim.map(|_| manager::SHIM_LINK_PATTERN))
+                    .chain(shim.map(|_| network_manager::SHIM_LINK_PATTERN))
                     .collect()
             }
-            _ if self.record.is_host_target() => vec![manager::VETH_LINK_PATTERN],
+            _ if self.record.is_host_target() => vec![network_manager::VETH_LINK_PATTERN],
             _ => Vec::new(),
         }
     }
@@ -342,10 +346,10 @@ impl AttachmentDraft {
             warnings.extend(nic::link_down_warning(nic));
         }
         warnings.extend(
-            manager::find_catch_all_config(&self.host_links_to_create())
+            network_manager::find_catch_all_config(&self.host_links_to_create())
                 .map(|advice| advice.to_string()),
         );
-        if let AttachPoint::Bridge(BridgeLookup::Existing(bridge)) = &self.attach_point
+        if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = &self.attach_point
             && bridge.mtu != self.record.mtu
         {
             warnings.push(format!(
@@ -372,7 +376,7 @@ impl AttachmentDraft {
         };
         self.record.addresses =
             choose_and_validate_ips(ctx, site, request, &all, record, on, networks)?;
-        served::fill_record_routes_and_ports(
+        managed_network::fill_routes_and_check_ports(
             &mut self.record,
             self.network.as_ref(),
             request.own_routes,
@@ -382,7 +386,8 @@ impl AttachmentDraft {
             .as_ref()
             .filter(|_| self.record.backend.is_some())
         {
-            let addresses = offer::list_service_addresses(ctx, network, &request.services)?;
+            let addresses =
+                service_labels::list_service_addresses(ctx, network, &request.services)?;
             multihomed::add_service_routes_to_record(
                 &mut self.record,
                 network,
@@ -404,9 +409,9 @@ impl AttachmentDraft {
     /// Plans the steps, and saves what they displace in the record.
     fn plan_steps(&mut self, site: &OpenTarget<'_>) -> Result<Vec<Step>> {
         check_gateways_and_mtu(&self.record)?;
-        policy_step::reject_route_conflict(&self.record, &site.inside)?;
-        let defaults = default_routes::list_recorded(&self.record);
-        let far = site.far.as_ref().map(OpenPeer::as_peer_end);
+        policy_routing_step::reject_route_conflict(&self.record, &site.inside)?;
+        let defaults = default_routes::list_in_attachment_record(&self.record);
+        let far = site.far.as_ref().map(OpenVethPeerTarget::as_peer_end);
         let steps = steps::plan_attachment(
             &self.record,
             &defaults,
@@ -415,9 +420,9 @@ impl AttachmentDraft {
             &site.inside,
             far,
         )?;
-        self.record.saved = displaced::collect_from_steps(&self.record, &steps);
+        self.record.saved = displaced_config::collect_from_steps(&self.record, &steps);
         if let Some(peer) = &mut self.record.peer {
-            peer.saved = displaced::collect_peer_sysctls(peer, &steps);
+            peer.saved = displaced_config::collect_peer_sysctls(peer, &steps);
         }
         Ok(steps)
     }
@@ -476,7 +481,7 @@ fn needs_backup_route_metric(
 }
 
 /// A warning if a default route with an explicit metric replaces another instead of joining it.
-fn same_metric_warning(record: &AttachmentRecord, steps: &[Step]) -> Option<String> {
+fn replaced_default_route_warning(record: &AttachmentRecord, steps: &[Step]) -> Option<String> {
     let metric = record.metric?;
     steps.iter().find_map(|step| match step {
         Step::DelRoute(rival) => Some(format!(
@@ -501,7 +506,7 @@ pub(super) fn build_base_record(
     owner: AttachmentId,
     netns_cookie: u64,
     attach_point: &AttachPoint,
-    on_nic: Option<NicLinkRecord>,
+    on_nic: Option<MacvlanOrIpvlanRecord>,
     peer: Option<PeerEnd>,
     networks: &NamedNetworkSpecs,
 ) -> Result<AttachmentRecord> {
@@ -519,7 +524,7 @@ pub(super) fn build_base_record(
     };
     let mac = nic::choose_requested_or_parent_mac(request, attach_point, on_nic.as_ref())?;
     let mac = mac.unwrap_or_else(|| names::derive_target_mac(&owner));
-    let mtu = kind::choose_link_mtu(attach_point, request.mtu.map(|mtu| mtu.0));
+    let mtu = link_kind::choose_link_mtu(attach_point, request.mtu.map(|mtu| mtu.0));
     let mut record = AttachmentRecord {
         netns_cookie,
         link,
@@ -546,7 +551,7 @@ pub(super) fn build_base_record(
 pub(super) fn validate_link_options(
     request: &AttachRequest,
     attach_point: &AttachPoint,
-) -> Result<Option<NicLinkRecord>> {
+) -> Result<Option<MacvlanOrIpvlanRecord>> {
     let on_nic = nic::build_subinterface_config(request, attach_point)?;
     check_options_for_kind(request, attach_point.kind())?;
     Ok(on_nic)
@@ -675,8 +680,14 @@ fn read_original_nic_state(
     let AttachPoint::Nic(LinkKind::Phys, link) = attach_point else {
         return Ok(None);
     };
-    phys::validate_and_snapshot_nic(ctx, &mut site.host, link, owner, request.take_default_route)
-        .map(Some)
+    physical_nic::validate_and_snapshot_nic(
+        ctx,
+        &mut site.host,
+        link,
+        owner,
+        request.take_default_route,
+    )
+    .map(Some)
 }
 
 /// The MAC if none is requested: a moved NIC's own, or else one derived from the owner.
@@ -708,7 +719,7 @@ fn choose_default_mac(
 }
 
 /// Refuses the name of a veth pair's recorded far end, even if that link is missing.
-fn reject_veth_peer_name(site: &OpenTarget<'_>, owner: &AttachmentId) -> Result<()> {
+fn reject_ifname_taken_by_veth_peer(site: &OpenTarget<'_>, owner: &AttachmentId) -> Result<()> {
     let mut veths = site.veths.iter();
     let Some((ifname, near)) = veths.find(|(name, _)| *name == owner.ifname) else {
         return Ok(());

@@ -5,13 +5,14 @@ use std::slice::from_ref;
 use std::time::Duration;
 
 use super::compare::{diff_request, find_matching_attachment};
-use super::draft::{AttachmentDraft, HostSnapshot, PlannedAttachment};
+use super::draft::{AttachmentDraft, HostLinksAndNetworks, PlannedAttachment};
 use super::neighbour_mtu::NeighbourMtuUpdate;
-use super::omitted::{can_change_in_place, describe_unrequested_settings};
+use super::omitted_options::{can_change_in_place, describe_unrequested_settings};
 use super::open::open_target_for_requests;
 use super::{
-    AttachChangeKind, AttachOutcome, create_attachment, dry_run_with_snapshot, replace_attachment,
-    retry_on_address_conflict, update_dns_and_restart_renewer, with_locked_recovered_target,
+    AttachChangeKind, AttachOutcome, create_attachment, dry_run_with_given_networks,
+    replace_attachment, retry_on_address_conflict, update_dns_and_restart_renewer,
+    with_locked_recovered_target,
 };
 use crate::change::update_steps;
 use crate::change::{remove, repair, update};
@@ -20,13 +21,13 @@ use crate::link::veth;
 use crate::multihomed;
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::locks::HostLinksByName;
-use netpipe_context::messages::steps_to_commands;
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::messages::steps_to_shell_commands;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_plan::default_routes;
 use netpipe_plan::update::{config_still_displaced, find_freed_addresses};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
-use netpipe_resolve::host::AttachPoint;
+use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 use netpipe_tenants::services;
 
@@ -88,7 +89,7 @@ fn create_or_update_attachment(
     ctx.origin.reject_engine_managed_link(record)?;
 
     let mut record = record.clone();
-    let mut common = HostSnapshot::read(ctx, HostLinksByName::new())?;
+    let mut common = HostLinksAndNetworks::read(ctx, HostLinksByName::new())?;
     if can_change_in_place(request, &record, &common.networks)
         && update::is_link_in_target(ctx, &site, &record)?
     {
@@ -147,13 +148,13 @@ fn recreate_link(
 fn change_in_place(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
-    common: &mut HostSnapshot,
+    common: &mut HostLinksAndNetworks,
     edit: ExactChangeInput<'_>,
 ) -> Result<Option<AttachOutcome>> {
     let ExactChangeInput {
         request, before, ..
     } = edit;
-    let change = classify_change(ctx, request, before, common);
+    let change = choose_reported_change_kind(ctx, request, before, common);
     retry_on_address_conflict(ctx, site, request, |site| {
         let Some(planned) = plan_in_place_change(ctx, site, common, edit)? else {
             return Ok(Ok(None));
@@ -177,11 +178,11 @@ fn change_in_place(
     })
 }
 
-fn classify_change(
+fn choose_reported_change_kind(
     ctx: &Context,
     request: &AttachRequest,
     record: &AttachmentRecord,
-    common: &HostSnapshot,
+    common: &HostLinksAndNetworks,
 ) -> AttachChangeKind {
     let found = diff_request(request, record);
     if !found.conflicts.is_empty()
@@ -199,7 +200,7 @@ fn classify_change(
 fn plan_in_place_change(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
-    common: &mut HostSnapshot,
+    common: &mut HostLinksAndNetworks,
     edit: ExactChangeInput<'_>,
 ) -> Result<Option<PlannedAttachment>> {
     let ExactChangeInput {
@@ -248,7 +249,9 @@ fn plan_in_place_change(
     })?;
     let plan = update_steps::plan_update(ctx, &mut site, &draft.attach_point, before, &record)?;
     let steps = [plan.before_tables, plan.steps].concat();
-    warnings.extend(multihomed::lost_default_route_warning(&steps, &others));
+    warnings.extend(multihomed::ports_lose_default_route_warning(
+        &steps, &others,
+    ));
     Ok(Some(PlannedAttachment {
         record,
         steps,
@@ -276,21 +279,21 @@ fn must_reclaim_default_route(
     others: &[AttachmentRecord],
 ) -> bool {
     let [needed_route, needs_route] = [before, after].map(|it| {
-        multihomed::attachments_needing_default_route(from_ref(it))
+        multihomed::port_publishers_without_reply_table(from_ref(it))
             .next()
             .is_some()
     });
     needs_route
         && !needed_route
         && default_routes::list_not_displaced(before, others)
-            != default_routes::list_recorded(before)
+            != default_routes::list_in_attachment_record(before)
 }
 
 /// The steps of [`attach_exactly`], as commands. `may_leave` selects the addresses that will be free by then.
 pub fn dry_run_exact_attach(
     ctx: &Context,
     request: &AttachRequest,
-    mut common: HostSnapshot,
+    mut common: HostLinksAndNetworks,
     may_leave: impl Fn(&AddressRecord) -> bool,
 ) -> Result<Vec<String>> {
     let (place, far) = veth::resolve_targets(ctx, request, None)?;
@@ -316,16 +319,21 @@ pub fn dry_run_exact_attach(
             },
         )?
     {
-        netpipe_host::address::dry_run_reservation(
+        netpipe_host::address::check_attachment_ips_for_dry_run(
             ctx,
             &planned.record,
             &common.networks,
             may_leave,
         )?;
-        services::admit::simulate_services_for_record(ctx, &planned.record, &common.networks)?;
-        lines.extend(steps_to_commands(&planned.steps, &place.nsenter_command()));
+        services::allocate::validate_services_for_record(ctx, &planned.record, &common.networks)?;
+        lines.extend(steps_to_shell_commands(
+            &planned.steps,
+            &place.nsenter_command(),
+        ));
     } else {
-        lines.extend(dry_run_with_snapshot(ctx, request, None, true, common)?);
+        lines.extend(dry_run_with_given_networks(
+            ctx, request, None, true, common,
+        )?);
     }
     Ok(lines)
 }

@@ -4,25 +4,25 @@ use ipnetwork::IpNetwork;
 
 use super::addresses::{check_gateways_and_mtu, choose_and_validate_ips, outside_subnet_warnings};
 use super::compare::AttachRequestDiff;
-use super::served;
-use crate::link::{displaced, nic, nic_side, steps};
+use super::managed_network;
+use crate::link::{displaced_config, nic, nic_side, steps};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::targets::site::OpenTarget;
-use netpipe_plan::{Step, kind, lease, policy_step, update};
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_plan::{Step, lease, link_kind, policy_routing_step, update};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
-use netpipe_resolve::host::AttachPoint;
+use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{AttachRequest, LinkKind};
 
 /// The additions of a request to an existing attachment.
-pub struct PlannedAdditions {
+pub struct PlannedAddressAdditions {
     pub pending: AttachmentRecord,
     pub steps: Vec<Step>,
     pub warnings: Vec<String>,
 }
 
 /// The pending record with the additions.
-fn copy_record_with_additions(
+fn copy_record_with_added_addresses(
     record: &AttachmentRecord,
     request: &AttachRequest,
     difference: &AttachRequestDiff,
@@ -55,13 +55,13 @@ fn copy_record_with_additions(
 }
 
 /// Plans the addresses and leases that a request adds to an attachment.
-pub fn plan_additions(
+pub fn plan_address_additions(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
     difference: &AttachRequestDiff,
-) -> Result<PlannedAdditions> {
+) -> Result<PlannedAddressAdditions> {
     let networks = ctx.registry()?.readable_networks()?;
     let spec = match &record.network {
         Some(name) => ctx.registry()?.network(name)?,
@@ -69,17 +69,17 @@ pub fn plan_additions(
     };
     // A moved NIC can no longer be looked up on the host.
     let on = match difference.adds_addresses() && record.kind != LinkKind::Phys {
-        true => nic::resolve_attach_point(ctx, &mut site.host, request, None)?,
+        true => nic::resolve_request_attach_point(ctx, &mut site.host, request, None)?,
         false => AttachPoint::Nothing,
     };
     let mut named = request.clone();
     named.ifname = Some(record.owner.ifname.clone());
     let added = choose_and_validate_ips(ctx, site, &named, difference, record, &on, &networks)?;
-    let mut pending = copy_record_with_additions(record, request, difference, &added);
+    let mut pending = copy_record_with_added_addresses(record, request, difference, &added);
     check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
-    served::check_addresses_fit_network(&pending, network)?;
-    policy_step::reject_route_conflict(&pending, &site.inside)?;
+    managed_network::check_addresses_fit_network(&pending, network)?;
+    policy_routing_step::reject_route_conflict(&pending, &site.inside)?;
     let mut steps = steps::plan_addresses_and_routes(&pending, &[], &added, &site.inside)?;
     // The attachment's routes exist already.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
@@ -100,7 +100,7 @@ pub fn plan_additions(
         }
         steps.splice(
             ..0,
-            kind::routed::router_port_config_steps(&pending, router, &added)?,
+            link_kind::routed::router_port_config_steps(&pending, router, &added)?,
         );
     }
     steps.extend(lease::request_steps(
@@ -108,11 +108,11 @@ pub fn plan_additions(
         &difference.asks,
         &site.inside,
     ));
-    pending.saved = displaced::merge_configs(
+    pending.saved = displaced_config::merge_configs(
         &record.saved,
-        displaced::collect_from_steps(&pending, &steps),
+        displaced_config::collect_from_steps(&pending, &steps),
     );
-    Ok(PlannedAdditions {
+    Ok(PlannedAddressAdditions {
         warnings: outside_subnet_warnings(network, &added),
         pending,
         steps,

@@ -8,9 +8,9 @@ use ipnetwork::IpNetwork;
 
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::links;
-use netpipe_host::address::neighbours::is_host_in_vlan;
+use netpipe_host::address::neighbour_probe::is_host_in_vlan;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_spec::{NicMode, PortVlanMode, escape_truncated};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -73,7 +73,9 @@ fn list_bridge_addresses(
     vlan: Option<&PortVlanMode>,
 ) -> Result<Vec<IpAddr>> {
     let link = match on {
-        AttachPoint::Bridge(BridgeLookup::Existing(link)) if is_host_in_vlan(vlan, link) => {
+        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
+            if is_host_in_vlan(vlan, link) =>
+        {
             Some(link)
         }
         AttachPoint::Ovs(bridge) if vlan.is_none() => bridge.link.as_ref(),

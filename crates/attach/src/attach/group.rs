@@ -4,28 +4,28 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use super::compare::{conflicts_with_second_link, find_matching_attachment};
-use super::draft::{AttachmentDraft, HostSnapshot};
+use super::compare::{find_matching_attachment, subnet_overlaps_attachment};
+use super::draft::{AttachmentDraft, HostLinksAndNetworks};
 use super::open::open_target_for_requests;
 use super::{AttachChangeKind, AttachOutcome};
-use crate::change::transaction::{self, RecordReservation, TargetChanges};
+use crate::change::transaction::{self, PendingRecordAndNewIps, TargetStepsAndReservations};
 use crate::change::{recover, remove};
-use crate::dhcp::silence;
+use crate::dhcp::lease_fallback;
 use crate::link::steps;
 use crate::multihomed;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_context::targets::site::OpenTarget;
-use netpipe_host::address::{neighbours, occupied};
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_host::address::{neighbour_probe, unrecorded_use};
 use netpipe_plan::{NetnsSide, Step, VlanStep};
-use netpipe_registry::record::{AttachmentRecord, DisplacedConfig};
+use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
 use netpipe_registry::{AddressConflict, reservation_op_count};
 use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{AttachRequest, Target, escape_truncated};
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::FileLock;
 use netpipe_tenants::services;
-use netpipe_tenants::services::admit::CreatedServices;
+use netpipe_tenants::services::allocate::CreatedServices;
 
 /// The maximum number of operations in a transaction (etcd's default of --max-txn-ops).
 pub const MAX_TXN_OPS: usize = 128;
@@ -55,7 +55,9 @@ pub fn try_attach_targets(
     jobs: &[TargetAttachJob<'_>],
 ) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
     match lock_and_attach(ctx, jobs) {
-        None if neighbours::send_probes(ctx).is_ok_and(|asked| asked) => lock_and_attach(ctx, jobs),
+        None if neighbour_probe::send_probes(ctx).is_ok_and(|asked| asked) => {
+            lock_and_attach(ctx, jobs)
+        }
         done => done,
     }
 }
@@ -78,7 +80,7 @@ fn lock_and_attach(
     });
     let mut sites: Vec<_> = sites.collect::<Result<_>>().ok()?;
     let new = sites.iter_mut().zip(jobs).zip(&records);
-    let new = new.map(|((site, job), records)| TargetRequests {
+    let new = new.map(|((site, job), records)| OpenTargetWithRequests {
         site,
         requests: &job.requests,
         records,
@@ -106,7 +108,7 @@ pub struct ReplacedRecord<'a> {
 }
 
 /// The new attachments of an open, locked target.
-pub struct TargetRequests<'n, 'p> {
+pub struct OpenTargetWithRequests<'n, 'p> {
     pub site: &'n mut OpenTarget<'p>,
     pub requests: &'n [&'n AttachRequest],
     /// The existing records of the target.
@@ -121,7 +123,7 @@ pub struct TargetRequests<'n, 'p> {
 /// The failure came before the reservation, so nothing has changed.
 pub fn create_attachments(
     ctx: &Context,
-    mut all: Vec<TargetRequests<'_, '_>>,
+    mut all: Vec<OpenTargetWithRequests<'_, '_>>,
     alone: bool,
 ) -> Result<Result<Vec<Result<Vec<AttachOutcome>>>, AddressConflict>> {
     // Held until the steps are done, so that no other process creates or removes these links
@@ -131,7 +133,7 @@ pub fn create_attachments(
         .iter_mut()
         .map(|new| new.plan_attachments(ctx, &mut common, alone));
     let mut plans: Vec<TargetAttachPlan> = plans.collect::<Result<_>>()?;
-    check_mac_and_ip_conflicts(ctx, &mut all, &plans)?;
+    check_macs_and_schedule_probes(ctx, &mut all, &plans)?;
     let records = plans.iter().flat_map(|plan| &plan.records);
     if !alone && records.map(reservation_op_count).sum::<usize>() > MAX_TXN_OPS {
         return Err(not_batchable_error());
@@ -139,7 +141,7 @@ pub fn create_attachments(
     let mut claimed = CreatedServices::default();
     let mut records = plans.iter_mut().flat_map(|plan| &mut plan.records);
     let claim = |record: &mut AttachmentRecord| {
-        services::admit::ensure_backend_services(ctx, record).map(|new| claimed.merge(new))
+        services::allocate::ensure_backend_services(ctx, record).map(|new| claimed.merge(new))
     };
     let admitted = records.try_for_each(claim);
     let done = admitted.and_then(|()| execute_plans(ctx, all, plans, locks));
@@ -152,14 +154,14 @@ pub fn create_attachments(
 /// Reserves and creates the planned attachments, and releases the locks.
 fn execute_plans(
     ctx: &Context,
-    all: Vec<TargetRequests<'_, '_>>,
+    all: Vec<OpenTargetWithRequests<'_, '_>>,
     plans: Vec<TargetAttachPlan>,
     locks: Vec<FileLock>,
 ) -> Result<Result<Vec<Result<Vec<AttachOutcome>>>, AddressConflict>> {
     let works = all.into_iter().zip(&plans).map(|(new, plan)| {
         let leaving = new.replaced.map(|replaced| replaced.leaving);
-        let reserve = |record| RecordReservation::new(record, leaving);
-        TargetChanges {
+        let reserve = |record| PendingRecordAndNewIps::new(record, leaving);
+        TargetStepsAndReservations {
             site: new.site,
             steps: &plan.steps,
             reservations: plan.records.iter().map(reserve).collect(),
@@ -187,16 +189,16 @@ fn records_to_outcomes(
 }
 
 /// Refuses plans that clash with a MAC on the segment, or that need probes which are still unsent.
-fn check_mac_and_ip_conflicts(
+fn check_macs_and_schedule_probes(
     ctx: &Context,
-    all: &mut [TargetRequests<'_, '_>],
+    all: &mut [OpenTargetWithRequests<'_, '_>],
     plans: &[TargetAttachPlan],
 ) -> Result<()> {
     let requests = all.iter().flat_map(|new| new.requests).copied();
     let records = plans.iter().flat_map(|plan| &plan.records);
     let new: Vec<_> = requests.zip(records).collect();
-    if let Some(TargetRequests { site, .. }) = all.first_mut() {
-        occupied::reject_duplicate_macs(ctx, &mut site.host, &new)?;
+    if let Some(OpenTargetWithRequests { site, .. }) = all.first_mut() {
+        unrecorded_use::reject_duplicate_macs(ctx, &mut site.host, &new)?;
     }
     ctx.probes.fail_and_schedule_if_pending()
 }
@@ -205,13 +207,13 @@ fn check_mac_and_ip_conflicts(
 /// covered by the targets' locks.
 fn lock_and_snapshot_host_links(
     ctx: &Context,
-    all: &mut [TargetRequests<'_, '_>],
+    all: &mut [OpenTargetWithRequests<'_, '_>],
     alone: bool,
-) -> Result<(Vec<FileLock>, HostSnapshot)> {
+) -> Result<(Vec<FileLock>, HostLinksAndNetworks)> {
     let requests = all.iter().flat_map(|new| new.requests);
     let names = requests.filter(|request| request.peer.is_none());
     let names: BTreeSet<_> = names.map(|request| &request.link.name).collect();
-    let Some(TargetRequests { site, requests, .. }) = all.first_mut() else {
+    let Some(OpenTargetWithRequests { site, requests, .. }) = all.first_mut() else {
         return Ok(Default::default());
     };
     let (mut locks, mut links) = ctx.lock_links(&mut site.host, &names)?;
@@ -223,7 +225,7 @@ fn lock_and_snapshot_host_links(
         remove::reclaim_nic(ctx, request, &site.place.target)?;
         (locks, links) = ctx.lock_links(&mut site.host, &names)?;
     }
-    Ok((locks, HostSnapshot::read(ctx, links)?))
+    Ok((locks, HostLinksAndNetworks::read(ctx, links)?))
 }
 
 /// The planned attachments of one target.
@@ -234,11 +236,11 @@ struct TargetAttachPlan {
     steps: Vec<Step>,
 }
 
-impl TargetRequests<'_, '_> {
+impl OpenTargetWithRequests<'_, '_> {
     fn plan_attachments(
         &mut self,
         ctx: &Context,
-        common: &mut HostSnapshot,
+        common: &mut HostLinksAndNetworks,
         alone: bool,
     ) -> Result<TargetAttachPlan> {
         let site = &mut *self.site;
@@ -267,14 +269,14 @@ impl TargetRequests<'_, '_> {
             let planned = draft.choose_addresses_and_plan(ctx, site, request);
             let mut planned = planned.map_err(|error| add_ifname_hint(error, request, &known))?;
             if let Some(earlier) = &site.earlier {
-                silence::allow_fallback_in_steps(ctx, earlier, &mut planned.steps);
+                lease_fallback::allow_fallback_in_steps(ctx, earlier, &mut planned.steps);
             }
             if ctx.origin.leaves_link_on_host() {
                 planned.steps.retain(is_host_side_step);
-                planned.record.saved = DisplacedConfig::default();
+                planned.record.saved = SavedRoutesAndSysctls::default();
             }
             if !alone {
-                if planned.steps.iter().any(prevents_batching) {
+                if planned.steps.iter().any(step_prevents_batching) {
                     return Err(not_batchable_error());
                 }
                 simulate_attachment(&mut site.inside, &planned.record, &planned.steps);
@@ -282,7 +284,7 @@ impl TargetRequests<'_, '_> {
             }
             plan.records.push(planned.record);
             let mut warnings = planned.warnings;
-            warnings.extend(multihomed::lost_default_route_warning(
+            warnings.extend(multihomed::ports_lose_default_route_warning(
                 &planned.steps,
                 self.records,
             ));
@@ -329,7 +331,7 @@ fn not_batchable_error() -> Error {
 
 /// Whether a step rules out batching. The first attachment creates shared objects alone, so that
 /// the next group finds them, and waiting for a spanning tree port must not hold locks.
-fn prevents_batching(step: &Step) -> bool {
+fn step_prevents_batching(step: &Step) -> bool {
     use Step::{AddBridge, AddRules, AwaitForwarding, Ovs, Vlan};
     matches!(
         step,
@@ -364,7 +366,7 @@ pub fn simulate_attachment(inside: &mut NetnsSnapshot, record: &AttachmentRecord
 fn add_ifname_hint(error: Error, request: &AttachRequest, records: &[AttachmentRecord]) -> Error {
     let near = records
         .iter()
-        .find(|record| conflicts_with_second_link(request, record));
+        .find(|record| subnet_overlaps_attachment(request, record));
     match near {
         Some(record) if error.kind() == ErrorKind::Conflict && request.ifname.is_none() => {
             let ifname = &record.owner.ifname;

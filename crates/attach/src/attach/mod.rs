@@ -4,56 +4,56 @@ pub mod addresses;
 pub mod batch;
 pub mod compare;
 pub mod draft;
-mod earlier_script;
+mod dry_run;
 mod exact;
 mod extend;
 mod gateway;
 pub mod group;
-mod leftovers;
-pub mod member;
+mod host_snapshot;
+pub mod host_target;
+pub mod managed_network;
 pub mod neighbour_mtu;
-pub mod omitted;
+pub mod omitted_options;
 pub mod open;
 pub mod pipework;
-mod preview;
+mod previous_container_links;
 mod request;
-mod segment;
-pub mod served;
+mod surplus_warnings;
 #[cfg(test)]
 mod tests;
 
+pub use dry_run::{dry_run_attach, dry_run_with_given_networks};
 pub use exact::{attach_exactly, dry_run_exact_attach};
-pub use preview::{dry_run_attach, dry_run_with_snapshot};
 pub use request::{build_request, resolve_link_arg_as_network};
 
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use crate::change::transaction::{self, RecordReservation};
+use crate::change::transaction::{self, PendingRecordAndNewIps};
 use crate::change::{recover, remove, repair};
-use crate::inspect::self_managed::has_container_set_default_route;
+use crate::inspect::self_managed::has_container_moved_default_route;
 use crate::link::veth;
-use crate::services::{backend, offer};
+use crate::services::{backend, service_labels};
 use crate::{access, dhcp};
 use compare::{AttachRequestDiff, already_attached_error, find_matching_attachment};
-use earlier_script::remove_predecessor_links_then;
-use extend::plan_additions;
-use group::{ReplacedRecord, TargetRequests};
+use extend::plan_address_additions;
+use group::{OpenTargetWithRequests, ReplacedRecord};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::messages::with_error_context;
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::TargetPresence;
 use netpipe_context::{Context, RequestOrigin};
-use netpipe_host::address::neighbours;
+use netpipe_host::address::neighbour_probe;
 use netpipe_host::bridge::repair as bridge_repair;
-use netpipe_host::firewall;
+use netpipe_host::firewall_check;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::{AddressConflict, MAX_CAS_ATTEMPTS};
 use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::AttachRequest;
 use netpipe_tenants::{ConvergeScope, services};
 use open::open_target_for_requests;
+use previous_container_links::run_with_inherited_links_removed;
 
 /// The number of retries to restore a replaced attachment while the store is unreachable.
 const MAX_RESTORE_RETRIES: u32 = 5;
@@ -140,15 +140,15 @@ fn update_dns_and_restart_renewer(
     plugged: Result<AttachOutcome>,
 ) -> Result<AttachOutcome> {
     if plugged.is_err() && request.replace {
-        dhcp::hold::restart_after_failed_replace(ctx, request);
+        dhcp::renewer_process::restart_after_failed_replace(ctx, request);
     }
     let mut outcome = plugged?;
-    crate::change::resolver::add_nameserver(ctx, &mut outcome.record);
+    crate::change::resolv_conf::add_nameserver(ctx, &mut outcome.record);
     // `status` reports the same, so an engine that fails now costs only this warning.
     let bypasses = access::bypass::find_bypass_warnings(ctx, &outcome.record);
     outcome.warnings.extend(bypasses.unwrap_or_default());
     if outcome.record.is_host_target() {
-        firewall::warn_of_blocking_rules(ctx, |survey| {
+        firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_host_inbound_ports(&outcome.record)
         });
     }
@@ -157,7 +157,8 @@ fn update_dns_and_restart_renewer(
         AttachChangeKind::Repaired | AttachChangeKind::Replaced
     ) && outcome.changed_in_place.is_none();
     if outcome.record.leasing.held
-        && let Err(error) = dhcp::hold::restart_if_needed(ctx, &outcome.record.owner, is_new)
+        && let Err(error) =
+            dhcp::renewer_process::restart_if_needed(ctx, &outcome.record.owner, is_new)
     {
         let why = format!("no process renews its leases: {error}");
         outcome.warnings.push(why);
@@ -175,7 +176,8 @@ fn attach_or_update(
         site.earlier = earlier.cloned().map(Box::new);
         let mut outcome = create_update_or_replace(ctx, site, request, records)?;
         if matches!(ctx.origin, RequestOrigin::Typed(_)) {
-            let warning = leftovers::kept_settings_warning(ctx, request, &outcome.record, records);
+            let warning =
+                surplus_warnings::kept_settings_warning(ctx, request, &outcome.record, records);
             outcome.warnings.extend(warning);
         }
         Ok(outcome)
@@ -264,7 +266,7 @@ fn with_locked_recovered_target<T>(
             let revived = bridge_repair::recreate_if_missing(ctx, link)?;
             netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
             recover::reclaim_abandoned_ports(ctx, &place.target, request)?;
-            let done = remove_predecessor_links_then(ctx, &place, request, records, |records| {
+            let done = run_with_inherited_links_removed(ctx, &place, request, records, |records| {
                 work(
                     open_target_for_requests(ctx, &place, far, &[request], records)?,
                     request,
@@ -301,7 +303,7 @@ fn retry_on_address_conflict<T>(
         match attempt(site) {
             Ok(Ok(outcome)) => return Ok(outcome),
             Ok(Err(taken)) => free_conflicting_ip_or_fail(ctx, request, taken)?,
-            Err(_) if neighbours::send_probes(ctx)? => continue,
+            Err(_) if neighbour_probe::send_probes(ctx)? => continue,
             Err(_)
                 if recover::reclaim_abandoned_addresses(ctx, &std::mem::take(&mut site.full))? =>
             {
@@ -323,7 +325,7 @@ fn create_attachment(
     replaced: Option<ReplacedRecord<'_>>,
 ) -> Result<AttachOutcome> {
     retry_on_address_conflict(ctx, site, request, |site| {
-        let new = TargetRequests {
+        let new = OpenTargetWithRequests {
             site,
             requests: &[request],
             records,
@@ -361,7 +363,7 @@ fn free_conflicting_ip_or_fail(
 }
 
 /// Updates `named`, `unprobed` and `own_port_security` from a repeated request. Returns the record if it changed.
-fn update_record_flags(
+fn save_request_flags_in_record(
     ctx: &Context,
     site: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -396,29 +398,29 @@ fn update_in_place(
     mut difference: AttachRequestDiff,
 ) -> Result<AttachOutcome> {
     if !difference.changes_lists_or_services() {
-        return repair_and_extend(ctx, site, request, record, records, &difference);
+        return repair_and_add_addresses(ctx, site, request, record, records, &difference);
     }
     let (lists, services) = (difference.lists.take(), difference.services.take());
     let (network, names) = (
         record.network.as_ref(),
         services.as_deref().unwrap_or_default(),
     );
-    services::admit::validate_backend_by_network_name(ctx, names, network)?;
-    let new = services::admit::find_missing_services(ctx, network, names)?;
+    services::allocate::validate_backend_by_network_name(ctx, names, network)?;
+    let new = services::allocate::find_missing_services(ctx, network, names)?;
     let mut updated = record.clone();
     let update = || {
         if let Some(lists) = lists {
             updated = access::set_access_lists_and_names(ctx, record, lists, |_| {})?;
         }
         if let Some(services) = &services {
-            updated = offer::set_services_and_routes(ctx, site, record, services)?;
+            updated = service_labels::set_services_and_reply_routes(ctx, site, record, services)?;
         }
         let current = |one: &AttachmentRecord| match one.owner == updated.owner {
             true => updated.clone(),
             false => one.clone(),
         };
         let records = Vec::from_iter(records.iter().map(current));
-        repair_and_extend(ctx, site, request, &updated, &records, &difference)
+        repair_and_add_addresses(ctx, site, request, &updated, &records, &difference)
     };
     match update() {
         Ok(outcome) if outcome.change == AttachChangeKind::Unchanged => Ok(AttachOutcome {
@@ -429,7 +431,7 @@ fn update_in_place(
         Err(mut error) => {
             ctx.interrupt.clear_received_signal();
             if updated.backend != record.backend
-                && let Err(why) = backend::restore_services(ctx, record)
+                && let Err(why) = backend::roll_back_services_and_health(ctx, record)
             {
                 error = error.with_hint(format!("the new services stay: {why}"));
             }
@@ -446,7 +448,7 @@ fn update_in_place(
 
 /// Repairs an existing attachment that does not conflict with the request, and adds what is
 /// missing.
-fn repair_and_extend(
+fn repair_and_add_addresses(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -454,7 +456,7 @@ fn repair_and_extend(
     records: &[AttachmentRecord],
     difference: &AttachRequestDiff,
 ) -> Result<AttachOutcome> {
-    let told = update_record_flags(ctx, site, request, record)?;
+    let told = save_request_flags_in_record(ctx, site, request, record)?;
     let record = told.as_ref().unwrap_or(record);
     let repaired =
         repair::repair_attachment(ctx, site, record, records, repair::NetAdminRepairMode::Skip)?;
@@ -467,9 +469,9 @@ fn repair_and_extend(
         return Ok(AttachOutcome::new(change, record.clone()));
     }
     retry_on_address_conflict(ctx, site, request, |site| {
-        let extension = plan_additions(ctx, site, request, record, difference)?;
+        let extension = plan_address_additions(ctx, site, request, record, difference)?;
         ctx.probes.fail_and_schedule_if_pending()?;
-        let reservation = RecordReservation {
+        let reservation = PendingRecordAndNewIps {
             pending: &extension.pending,
             known: Some(record),
             fresh: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
@@ -506,7 +508,7 @@ fn replace_attachment(
             error.with_hint("to drop the access lists, omit them and pass --exact")
         },
     )?;
-    services::admit::validate_backend_by_network_name(
+    services::allocate::validate_backend_by_network_name(
         ctx,
         &request.services,
         request.network.as_ref(),
@@ -517,7 +519,7 @@ fn replace_attachment(
         }
         false => error,
     })?;
-    let keeps_own_default = has_container_set_default_route(ctx, &site, record)?;
+    let keeps_own_default = has_container_moved_default_route(ctx, &site, record)?;
     let place = site.place;
     let far = site.far.map(|far| far.place);
     // The old attachment's far end may be in a third target.
@@ -542,7 +544,7 @@ fn replace_attachment(
     });
     match replaced {
         Ok(outcome) => {
-            crate::change::resolver::remove_unreachable_nameserver(ctx, record);
+            crate::change::resolv_conf::remove_unreachable_nameserver(ctx, record);
             let has = |ip: &&IpNetwork| {
                 let mut held = outcome.record.all_addresses();
                 held.any(|held| held.ip() == ip.ip())

@@ -5,8 +5,8 @@
 use crate::change::update::lock_and_update_attachment;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::host_bridge::{self, LinuxBridge};
-use netpipe_host::bridge::mtu::find_port_mtu;
+use netpipe_host::bridge::linux_bridge::{self, LinuxBridge};
+use netpipe_host::bridge::mtu::find_default_attachment_mtu;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 
@@ -44,13 +44,14 @@ impl NeighbourMtuUpdate {
             return Ok(None);
         }
         let inherited = record.port_mtu();
-        let Some(default) = find_port_mtu(ctx, &record.link)?.filter(|mtu| *mtu != inherited)
+        let Some(default) =
+            find_default_attachment_mtu(ctx, &record.link)?.filter(|mtu| *mtu != inherited)
         else {
             return Ok(None);
         };
         // An administrator may have fixed another bridge at this MTU.
         let Some(bridge) =
-            host_bridge::find(ctx, &record.link)?.filter(LinuxBridge::is_owned_by_netpipe)
+            linux_bridge::find(ctx, &record.link)?.filter(LinuxBridge::is_owned_by_netpipe)
         else {
             return Ok(None);
         };

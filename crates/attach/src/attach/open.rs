@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::compare::find_matching_attachment;
 use super::draft::choose_ifname;
-use crate::link::displaced;
+use crate::link::displaced_config;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::targets::site::{OpenPeer, OpenTarget};
+use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
 use netpipe_plan::addressing::{self, IpFamilySet};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
@@ -23,16 +23,19 @@ pub fn open_target_for_requests<'a>(
     records: &[AttachmentRecord],
 ) -> Result<OpenTarget<'a>> {
     let veths = ctx.registry()?.veth_peers_in_target(&place.target)?;
-    let mut site = open_target_with_veths(ctx, place, requests, records, veths)?;
+    let mut site = open_target_with_known_peer_ends(ctx, place, requests, records, veths)?;
     let pair = requests.iter().find(|request| request.peer.is_some());
     if let (Some(pair), Some(far)) = (pair, far) {
-        site.far = Some(OpenPeer::open_for_request(far, &pair.peer_addresses)?);
+        site.far = Some(OpenVethPeerTarget::open_for_request(
+            far,
+            &pair.peer_addresses,
+        )?);
     }
     Ok(site)
 }
 
 /// Like [`open_target_for_requests`], with the veth pairs' far ends supplied by the caller.
-pub fn open_target_with_veths<'a>(
+pub fn open_target_with_known_peer_ends<'a>(
     ctx: &Context,
     place: &'a ResolvedTarget,
     requests: &[&AttachRequest],
@@ -80,6 +83,6 @@ fn list_needed_sysctl_keys(
         // A recreated interface starts with the defaults.
         settings.extend(of(dev, false));
     }
-    settings.extend(displaced::list_saved_sysctl_keys(record));
+    settings.extend(displaced_config::list_saved_sysctl_keys(record));
     settings
 }

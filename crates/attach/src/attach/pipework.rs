@@ -6,7 +6,7 @@ use netpipe_base::{ErrorKind, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::ovs_bridge;
-use netpipe_resolve::{cgroup, host};
+use netpipe_resolve::{attach_point, cgroup};
 use netpipe_spec::pipework::{
     ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, PipeworkAttachRequest,
 };
@@ -20,7 +20,9 @@ pub fn resolve_link_arg(ctx: &Context, plug: PipeworkAttachArgs) -> Result<Pipew
     with_error_context(&format!("cannot attach to `{}`", plug.link), || {
         let name = match &plug.link {
             HostLinkArg::Name(name) => ctx.canonical_link_name(name)?,
-            HostLinkArg::Nic(mac) => host::find_nic_by_mac(&mut ctx.open_host_netlink()?, *mac)?,
+            HostLinkArg::Nic(mac) => {
+                attach_point::find_nic_by_mac(&mut ctx.open_host_netlink()?, *mac)?
+            }
         };
         plug.into_attach_request(&name, |name| classify_host_link(ctx, name))
     })

@@ -5,7 +5,7 @@ use netpipe_context::Context;
 use netpipe_spec::{
     AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkSpec, Target, has_ovs_prefix,
 };
-use netpipe_tenants::ipam::network::{self, ResolvedLink};
+use netpipe_tenants::ipam::network::{self, ResolvedLinkArg};
 
 /// Looks up the link, and checks that the options agree with it and with each other.
 pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Result<AttachRequest> {
@@ -19,7 +19,7 @@ pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Res
 /// The request for a link that was looked up.
 pub(super) fn build_for_resolved_link(
     target: Target,
-    meant: ResolvedLink,
+    meant: ResolvedLinkArg,
     args: AttachLinkArgs,
 ) -> Result<AttachRequest> {
     let mut request = AttachRequest::new(target, meant.link, args.addresses);
@@ -45,7 +45,7 @@ pub(super) fn build_for_resolved_link(
             Error::usage(needs).with_hint("specify the other target as the link: `veth:TARGET`")
         );
     }
-    super::member::validate_and_adapt_request(&mut request)?;
+    super::host_target::validate_and_adapt_request(&mut request)?;
     request.validated()
 }
 

@@ -4,27 +4,28 @@ use serde_json::json;
 
 use super::addresses::{check_gateways_and_mtu, outside_subnet_warnings, pool_spec_for_request};
 use super::compare::{
-    AttachRequestDiff, conflicts_with_second_link, diff_request, find_matching_attachment,
+    AttachRequestDiff, diff_request, find_matching_attachment, subnet_overlaps_attachment,
 };
 use super::draft::{build_base_record, validate_link_options};
 use super::exact::needs_new_link;
-use super::omitted::{can_change_in_place, describe_inheritance_diffs};
+use super::managed_network;
+use super::omitted_options::{can_change_in_place, describe_own_vs_inherited_diffs};
 use super::request::build_for_resolved_link;
-use super::served;
 use crate::link::names;
 use netpipe_base::Result;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_resolve::nic::ParentNic;
 use netpipe_spec::{
-    AttachRequest, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicMode, VethPeerSpec, samples,
+    AttachRequest, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicMode, VethPeerSpec,
+    option_samples,
 };
 use netpipe_sys::link::Link;
-use netpipe_tenants::ipam::network::ResolvedLink;
+use netpipe_tenants::ipam::network::ResolvedLinkArg;
 
 /// The request for what follows `netpipe attach web`.
 fn parse_request(line: &str) -> AttachRequest {
-    let args = samples::parse_attach_args(line);
+    let args = option_samples::parse_attach_args(line);
     let (link, peer) = match args.link.clone() {
         LinkArg::Link(link) => (link, None),
         LinkArg::Veth(target) => (
@@ -33,7 +34,7 @@ fn parse_request(line: &str) -> AttachRequest {
         ),
         other => panic!("{other:?} needs a host"),
     };
-    let meant = ResolvedLink {
+    let meant = ResolvedLinkArg {
         link,
         network: None,
         vlan: None,
@@ -54,7 +55,7 @@ fn draft_record(line: &str) -> Result<AttachmentRecord> {
         ..Link::default()
     };
     let on = match request.link.kind {
-        None => AttachPoint::Bridge(BridgeLookup::Missing(request.link.name.clone())),
+        None => AttachPoint::Bridge(ExistingOrMissingBridge::Missing(request.link.name.clone())),
         Some(LinkKind::Dummy) => AttachPoint::Nothing,
         Some(LinkKind::Veth) => AttachPoint::Veth,
         Some(kind @ (LinkKind::Phys | LinkKind::Ipoib)) => AttachPoint::Nic(kind, nic),
@@ -131,7 +132,7 @@ fn a_default_route_takes_the_networks_gateway_where_none_is_given() {
     lan.gateways = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
     let gateways = |line| {
         let mut record = draft_record(line).unwrap();
-        served::fill_record_routes_and_ports(&mut record, Some(&lan), false).unwrap();
+        managed_network::fill_routes_and_check_ports(&mut record, Some(&lan), false).unwrap();
         netpipe_spec::join_with_commas(record.gateways)
     };
     assert_eq!(gateways("br0 10.0.0.5/24"), "");
@@ -145,7 +146,7 @@ fn diff_command_lines(asked: &str, made: &str) -> AttachRequestDiff {
 
 #[test]
 fn every_option_is_recorded_and_compared() {
-    for [without, option, conflict, extra] in samples::sample_rows() {
+    for [without, option, conflict, extra] in option_samples::sample_rows() {
         let with = format!("{without} {option}");
         assert_eq!(
             diff_command_lines(&with, &with),
@@ -298,7 +299,7 @@ fn an_mtu_that_equals_the_default_differs_from_none() {
     for old in lines {
         for new in lines {
             let found =
-                describe_inheritance_diffs(&parse_request(new), &draft_record(old).unwrap());
+                describe_own_vs_inherited_diffs(&parse_request(new), &draft_record(old).unwrap());
             assert_eq!(found.is_empty(), old == new);
         }
     }
@@ -314,7 +315,7 @@ fn a_shared_address_or_subnet_blocks_a_second_link() {
         ("br0 10.1.0.5/24", false),
     ] {
         assert_eq!(
-            conflicts_with_second_link(&parse_request(line), &record),
+            subnet_overlaps_attachment(&parse_request(line), &record),
             is_blocked,
             "{line}"
         );

@@ -3,7 +3,7 @@
 pub mod recover;
 pub mod remove;
 pub mod repair;
-pub mod resolver;
+pub mod resolv_conf;
 pub mod transaction;
 pub mod update;
 pub mod update_steps;

@@ -2,13 +2,13 @@
 
 use super::{remove, transaction, update};
 use crate::inspect::{self, find_drift, list_sysctl_keys};
-use crate::link::{displaced, phys};
+use crate::link::{displaced_config, physical_nic};
 use crate::publish;
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
-use netpipe_context::undo::first_error;
+use netpipe_context::undo::first_failed_step_error;
 use netpipe_exec::Executor;
 use netpipe_plan::update::host_side_update_steps;
 use netpipe_plan::{Step, teardown};
@@ -154,7 +154,7 @@ pub fn complete_or_roll_back(
 
 /// Rolls back a pending record even if the kernel has all of it. The caller holds the target's
 /// lock.
-pub fn force_roll_back(
+pub fn roll_back_even_if_complete(
     ctx: &Context,
     place: &ResolvedTarget,
     record: &AttachmentRecord,
@@ -190,7 +190,7 @@ fn roll_back_pending_record(
             Ok(AttachmentRecoveryOutcome::Unmade(before))
         }
         LifecyclePhase::Extending => {
-            let before = copy_record_without_additions(record);
+            let before = copy_record_without_added_ips(record);
             let mut steps = teardown::roll_back_added_address_steps(record);
             steps.extend(host_side_update_steps(Some(record), &before)?);
             run_rollback_steps(ctx, site, record, &before, &steps)?;
@@ -203,7 +203,7 @@ fn roll_back_pending_record(
     }
 }
 
-fn copy_record_without_additions(record: &AttachmentRecord) -> AttachmentRecord {
+fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord {
     let mut before = record.to_active();
     before.addresses.retain(|ip| !record.adding.contains(ip));
     if let Some(inherited) = &mut before.inherited {
@@ -247,14 +247,17 @@ fn run_rollback_steps(
     };
     if let Some(place) = place.filter(|_| restoring) {
         // Until the link is recreated, the target gets its displaced routes and sysctls back.
-        failed.extend(displaced::restore_routes_and_sysctls(ctx, place, record)?);
+        failed.extend(displaced_config::restore_routes_and_sysctls(
+            ctx, place, record,
+        )?);
     }
-    failed = phys::filter_failures_to_retry(ctx, &mut ctx.open_host_netlink()?, record, failed)?;
+    failed =
+        physical_nic::filter_failures_to_retry(ctx, &mut ctx.open_host_netlink()?, record, failed)?;
     // An unreachable Open vSwitch does not block this: `gc` finds the port by its mark.
     failed.retain(|(step, why)| {
         !(matches!(step, Step::Ovs(_)) && why.kind() == ErrorKind::Unreachable)
     });
-    first_error(failed)?;
+    first_failed_step_error(failed)?;
     ctx.registry()?.update_attachment(record, before)?;
     publish::withdraw_published_ports(ctx, &[record])?;
     let mut gone = record.adding.clone();
@@ -284,7 +287,7 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
             }
         }
         if !freed {
-            freed = netpipe_tenants::services::admit::reclaim_unused_service_addresses(
+            freed = netpipe_tenants::services::allocate::reclaim_unused_service_addresses(
                 ctx,
                 space,
                 &[],
@@ -316,7 +319,7 @@ fn reclaim_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Resul
     let seen = registry.attachment(owner)?;
     let target_state = seen
         .as_ref()
-        .map(|seen| target_state::query_before_locking(ctx, seen))
+        .map(|seen| target_state::query_both_ends_before_locking(ctx, seen))
         .transpose()?;
     let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
         return Ok(false);
@@ -382,6 +385,6 @@ pub fn reclaim_abandoned_ports(
 
 /// Removes what is left of an attachment whose target is gone.
 pub fn remove_orphaned_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    phys::wait_for_nic_return_or_fail(ctx, record)?;
+    physical_nic::wait_for_nic_return_or_fail(ctx, record)?;
     remove::remove_attachment(ctx, TargetPresence::Gone, record)
 }

@@ -1,21 +1,21 @@
 //! Removes an attachment from the kernel: its link and the host objects that only it needed.
 //! Restores what it displaced in the target.
 
-use crate::link::{displaced, nic_side, phys, veth};
+use crate::link::{displaced_config, nic_side, physical_nic, veth};
 use crate::publish;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::targets::old_netns::{self, OldNetns};
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_context::undo::combine_errors;
 use netpipe_context::{Context, links};
-use netpipe_exec::{Executor, FailedSteps, fault};
-use netpipe_host::bridge::{filtering, host_bridge, mtu, owner};
-use netpipe_host::dns::guard;
-use netpipe_plan::kind::ovs as plan;
+use netpipe_exec::{Executor, FailedSteps, fault_injection};
+use netpipe_host::bridge::{bridge_record, linux_bridge, mtu, vlan_filtering};
+use netpipe_host::dns::bypass_guard;
+use netpipe_plan::link_kind::ovs as plan;
 use netpipe_plan::{NetnsSide, Step, lease, port_security, teardown};
-use netpipe_registry::ends::parse_original_nic_name;
 use netpipe_registry::lease::LeaseKind;
+use netpipe_registry::link_ends::parse_original_nic_name;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, EngineNetworkName, RecordState};
 use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::{AttachRequest, LinkKind, Target};
@@ -34,7 +34,7 @@ fn remove_link(
 ) -> Result<FailedSteps> {
     let there = match (site, presence) {
         (LinkNetns::Gone, _) if record.kind == LinkKind::Phys => {
-            return phys::restore_nic_on_host(ctx, host, record);
+            return physical_nic::restore_nic_on_host(ctx, host, record);
         }
         (LinkNetns::Gone, _) => return veth::delete_peer_end(ctx, host, record),
         (LinkNetns::Old(old), _) => Some((&old.netns, &mut old.netlink)),
@@ -63,8 +63,9 @@ pub fn tear_down_kernel_state(
     // Remove the port from Open vSwitch first, which would otherwise look for a missing link.
     let mut switch = run_ovs_removal(ctx, &mut host, plan::delete_port_step(record));
     let mut failed = remove_link(ctx, &mut host, &mut site, presence, record)?;
-    failed = phys::filter_failures_to_retry(ctx, &mut host, record, failed)?;
-    if let Some((_, error)) = failed.pop_if(|_| link_may_still_exist(&mut host, &mut site, record))
+    failed = physical_nic::filter_failures_to_retry(ctx, &mut host, record, failed)?;
+    if let Some((_, error)) =
+        failed.pop_if(|_| link_exists_or_lookup_fails(&mut host, &mut site, record))
     {
         // Nothing was removed, so there is no detach to finish.
         let before = AttachmentRecord {
@@ -126,7 +127,7 @@ fn restore_displaced_config(
 ) -> Result<FailedSteps> {
     let place = match presence {
         TargetPresence::Here(place) => place,
-        TargetPresence::Unknown if displaced::needs_restore(record) => {
+        TargetPresence::Unknown if displaced_config::needs_restore(record) => {
             return Err(Error::unreachable(
                 "the container engine does not answer, so the target's previous settings cannot be \
                  restored",
@@ -137,7 +138,7 @@ fn restore_displaced_config(
         }
         TargetPresence::Unknown | TargetPresence::Gone => return Ok(FailedSteps::new()),
     };
-    let failed = displaced::restore_routes_and_sysctls(ctx, place, record)?;
+    let failed = displaced_config::restore_routes_and_sysctls(ctx, place, record)?;
     Ok(downgrade_failures_to_warnings(
         ctx,
         place,
@@ -153,7 +154,7 @@ fn downgrade_failures_to_warnings(
     what: &str,
     mut failed: FailedSteps,
 ) -> FailedSteps {
-    for (step, why) in failed.extract_if(.., |(_, why)| !fault::is_injected_error(why)) {
+    for (step, why) in failed.extract_if(.., |(_, why)| !fault_injection::is_injected_error(why)) {
         let command = step.to_shell_command(&place.nsenter_command());
         ctx.warn(format!("{what}: `{command}`: {why}"));
     }
@@ -168,12 +169,16 @@ fn clean_up_host_objects(
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
     let registry = ctx.registry()?;
-    let table = port_security::delete_table_step(record);
+    let table = port_security::delete_nft_table_step(record);
     let mut failed =
         Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(table.as_slice());
     if !record.restoring {
-        let steps =
-            filtering::plan_disable_after_detach(ctx, host, record, std::slice::from_ref(record))?;
+        let steps = vlan_filtering::plan_disable_after_detach(
+            ctx,
+            host,
+            record,
+            std::slice::from_ref(record),
+        )?;
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
     }
     // Remove the bridge and its rules before the record, so that after any interruption the record
@@ -187,8 +192,8 @@ fn clean_up_host_objects(
         ));
     }
     if failed.is_empty() && record.kind == LinkKind::Bridge && is_last()? {
-        let mut rules = firewall::list_own_bridge_rules(Some(record.link.as_str()))?;
-        if !rules.is_empty() && host_bridge::has_attachments(host, record.link.as_str())? {
+        let mut rules = firewall::list_own_bridge_accept_rules(Some(record.link.as_str()))?;
+        if !rules.is_empty() && linux_bridge::has_attachment_ports(host, record.link.as_str())? {
             // Attachments of another host name or store still need the rules.
             rules.clear();
         }
@@ -197,7 +202,7 @@ fn clean_up_host_objects(
         let steps = teardown::unused_bridge_cleanup_steps(record, rules);
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
         if was_there && !record.restoring {
-            owner::delete_if_auto_bridge_gone(ctx, &record.link)?;
+            bridge_record::delete_if_auto_bridge_gone(ctx, &record.link)?;
         }
     }
     if record.kind == LinkKind::Bridge {
@@ -330,7 +335,7 @@ pub(crate) fn engine_unreachable_error() -> Error {
         .with_hint("repeat the command when the engine is up")
 }
 
-fn link_may_still_exist(
+fn link_exists_or_lookup_fails(
     host: &mut NetlinkSocket,
     site: &mut LinkNetns,
     record: &AttachmentRecord,
@@ -375,13 +380,13 @@ pub fn remove_attachment(
     tear_down_kernel_state(ctx, presence, &record)?;
     publish::withdraw_published_ports(ctx, &[&record])?;
     if let TargetPresence::Here(place) = presence {
-        guard::remove_for_link(&record, &place.netns)?;
+        bypass_guard::release_docker_dns_block_of_link(&record, &place.netns)?;
     }
-    displaced::transfer_to_other_attachments(ctx, &record)?;
+    displaced_config::transfer_to_other_attachments(ctx, &record)?;
     registry.delete_attachment(&record)?;
     // An engine writes the file anew for a container that starts again.
     if !matches!(presence, TargetPresence::Gone) {
-        super::resolver::remove_unreachable_nameserver(ctx, &record);
+        super::resolv_conf::remove_unreachable_nameserver(ctx, &record);
     }
     Ok(())
 }
@@ -458,7 +463,7 @@ pub fn reclaim_nic(ctx: &Context, request: &AttachRequest, target: &Target) -> R
         if found.kind != LinkKind::Phys || owner.target == *target {
             continue;
         }
-        let target_state = target_state::query_before_locking(ctx, &found);
+        let target_state = target_state::query_both_ends_before_locking(ctx, &found);
         let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
             continue;
         };
@@ -477,7 +482,7 @@ pub fn reclaim_nic(ctx: &Context, request: &AttachRequest, target: &Target) -> R
                 );
             }
         }
-        phys::wait_for_nic_return_or_fail(ctx, &found)?;
+        physical_nic::wait_for_nic_return_or_fail(ctx, &found)?;
         remove_attachment(ctx, TargetPresence::Gone, &found)?;
     }
     Ok(())

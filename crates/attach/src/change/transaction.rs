@@ -5,15 +5,15 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::link::displaced;
+use crate::link::displaced_config;
 use crate::{dhcp, publish};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_context::{Context, agent};
-use netpipe_exec::{Executor, fault};
-use netpipe_host::bridge::filtering;
-use netpipe_host::dns::guard;
+use netpipe_exec::{Executor, fault_injection};
+use netpipe_host::bridge::vlan_filtering;
+use netpipe_host::dns::bypass_guard;
 use netpipe_plan::Step;
 use netpipe_plan::router::names;
 use netpipe_registry::AddressConflict;
@@ -26,7 +26,7 @@ use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, services};
 
 /// A pending record to be written.
-pub struct RecordReservation<'a> {
+pub struct PendingRecordAndNewIps<'a> {
     pub pending: &'a AttachmentRecord,
     /// The current record, which is restored on failure.
     pub known: Option<&'a AttachmentRecord>,
@@ -34,7 +34,7 @@ pub struct RecordReservation<'a> {
     pub fresh: Vec<IpAddr>,
 }
 
-impl<'a> RecordReservation<'a> {
+impl<'a> PendingRecordAndNewIps<'a> {
     /// A reservation that replaces `known`, if any.
     pub fn new(pending: &'a AttachmentRecord, known: Option<&'a AttachmentRecord>) -> Self {
         let network = pending.network.as_ref();
@@ -49,10 +49,10 @@ impl<'a> RecordReservation<'a> {
 }
 
 /// The atomic work in one target.
-pub struct TargetChanges<'a, 'p> {
+pub struct TargetStepsAndReservations<'a, 'p> {
     pub site: &'a mut OpenTarget<'p>,
     pub steps: &'a [Step],
-    pub reservations: Vec<RecordReservation<'a>>,
+    pub reservations: Vec<PendingRecordAndNewIps<'a>>,
 }
 
 /// Reserves for all targets in one transaction, runs each one's steps, and activates the finished
@@ -67,7 +67,7 @@ pub struct TargetChanges<'a, 'p> {
 /// The reservation failed. Nothing has changed then, nor if an address was taken.
 pub fn reserve_apply_and_commit(
     ctx: &Context,
-    works: Vec<TargetChanges<'_, '_>>,
+    works: Vec<TargetStepsAndReservations<'_, '_>>,
     mut bridges: Vec<FileLock>,
 ) -> Result<Result<Vec<Result<Vec<AttachmentRecord>>>, AddressConflict>> {
     ctx.interrupt.fail_if_interrupted()?;
@@ -96,10 +96,10 @@ pub fn commit_single_attachment(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     steps: &[Step],
-    reservation: RecordReservation<'_>,
+    reservation: PendingRecordAndNewIps<'_>,
     bridge: Option<FileLock>,
 ) -> Result<Result<AttachmentRecord, AddressConflict>> {
-    let work = TargetChanges {
+    let work = TargetStepsAndReservations {
         site,
         steps,
         reservations: vec![reservation],
@@ -126,7 +126,7 @@ pub fn extract_single_result<T>(
 
 fn reserve_records(
     ctx: &Context,
-    works: &[TargetChanges<'_, '_>],
+    works: &[TargetStepsAndReservations<'_, '_>],
 ) -> Result<Result<(), AddressConflict>> {
     let registry = ctx.registry()?;
     let all: Vec<_> = works.iter().flat_map(|work| &work.reservations).collect();
@@ -157,7 +157,7 @@ fn activate_records(ctx: &Context, all: &mut [Result<OpenTransaction<'_>>]) -> R
         leased
             .zip(active)
             .for_each(|((record, _), active)| *record = active);
-        fault::inject_if_due("the commit")
+        fault_injection::inject_if_due("the commit")
     });
     match noted {
         Err(error) if !is_single || error.kind() == ErrorKind::Unreachable => {
@@ -171,7 +171,7 @@ fn activate_records(ctx: &Context, all: &mut [Result<OpenTransaction<'_>>]) -> R
 /// The steps that have run in a target and can still be undone.
 struct OpenTransaction<'a> {
     executor: Executor<'a>,
-    reservations: Vec<RecordReservation<'a>>,
+    reservations: Vec<PendingRecordAndNewIps<'a>>,
     /// The records with their leases, each with the addresses that it no longer needs.
     leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
     later: &'a [Step],
@@ -192,7 +192,7 @@ impl<'a> OpenTransaction<'a> {
 
     fn begin_and_run_steps(
         ctx: &'a Context,
-        work: TargetChanges<'a, '_>,
+        work: TargetStepsAndReservations<'a, '_>,
         bridges: &mut Vec<FileLock>,
     ) -> Result<Self> {
         let OpenTarget {
@@ -222,7 +222,7 @@ impl<'a> OpenTransaction<'a> {
             needs_netpipe_dns: false,
         };
         let pending = Vec::from_iter(begun.pending_records());
-        let done = fault::inject_if_due("the reservation")
+        let done = fault_injection::inject_if_due("the reservation")
             .and_then(|()| {
                 pending
                     .iter()
@@ -249,7 +249,7 @@ impl<'a> OpenTransaction<'a> {
         record: &AttachmentRecord,
     ) -> Result<()> {
         let network = check_network_unchanged(ctx, record)?;
-        services::admit::ensure_services_still_exist(ctx, record)?;
+        services::allocate::recreate_services_if_removed(ctx, record)?;
         port_claims::claim_fabric_ports(ctx, record)?;
         let list = network
             .as_ref()
@@ -257,7 +257,7 @@ impl<'a> OpenTransaction<'a> {
         let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
         self.needs_netpipe_dns |= !record.awaits_engine_move()
             && (uses_exit || list.is_some_and(|it| it.needs_netpipe_dns()));
-        guard::install_for_new_link(record, network.as_ref(), self.netns)
+        bypass_guard::block_docker_dns_for_new_link(record, network.as_ref(), self.netns)
     }
 
     fn apply_leases(&mut self, ctx: &Context, inside: &NetnsSnapshot) -> Result<()> {
@@ -273,7 +273,9 @@ impl<'a> OpenTransaction<'a> {
         let leftover = self.executor.roll_back();
         let new = self.reservations.iter().filter(|one| one.known.is_none());
         for one in new.filter(|_| self.needs_netpipe_dns) {
-            if let Err(error) = guard::remove_for_link(one.pending, self.netns) {
+            if let Err(error) =
+                bypass_guard::release_docker_dns_block_of_link(one.pending, self.netns)
+            {
                 ctx.warn(error.to_string());
             }
         }
@@ -346,9 +348,9 @@ fn split_steps_before(steps: &[Step], is: impl Fn(&Step) -> bool) -> (&[Step], &
 /// Activates a pending record. The attachment that it replaces passes on what it had displaced.
 pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
     if let Some(before) = &pending.replaces {
-        displaced::transfer_to_other_attachments(ctx, before)?;
+        displaced_config::transfer_to_other_attachments(ctx, before)?;
         let mut host = ctx.open_host_netlink()?;
-        let steps = filtering::plan_disable_after_detach(
+        let steps = vlan_filtering::plan_disable_after_detach(
             ctx,
             &mut host,
             before,
@@ -364,7 +366,7 @@ pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<Atta
 }
 
 /// Undoes a reservation: restores the previous record and frees the fresh addresses.
-fn undo_reservation(ctx: &Context, reservation: &RecordReservation<'_>) -> Result<()> {
+fn undo_reservation(ctx: &Context, reservation: &PendingRecordAndNewIps<'_>) -> Result<()> {
     let pending = reservation.pending;
     let registry = ctx.registry()?;
     // The record may have been activated before the failure.

@@ -6,25 +6,25 @@
 
 use std::collections::BTreeSet;
 
-use super::resolver;
-use super::transaction::{self, RecordReservation};
+use super::resolv_conf;
+use super::transaction::{self, PendingRecordAndNewIps};
 use super::update_steps::{self, LinkUpdatePlan};
-use crate::link::{displaced, nic};
+use crate::link::{displaced_config, nic};
 use crate::{fabric_port, inspect, publish};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state;
-use netpipe_context::undo::commit_or_roll_back;
+use netpipe_context::undo::keep_or_roll_back_steps;
 use netpipe_context::{Context, links};
-use netpipe_exec::{Executor, fault, pretend};
+use netpipe_exec::{Executor, dry_run, fault_injection};
 use netpipe_host::bridge::mtu::update_bridge_mtu;
-use netpipe_host::dns::guard;
+use netpipe_host::dns::bypass_guard;
 use netpipe_plan::{NetnsSide, Step, port_security, update};
 use netpipe_registry::AddressConflict;
 use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_resolve::ResolvedTarget;
-use netpipe_resolve::host::AttachPoint;
+use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{LinkKind, Sysctl};
 use netpipe_tenants::{ConvergeScope, converge, lookup, services};
 
@@ -81,7 +81,7 @@ pub fn update_attachment(
     after.saved = update::config_still_displaced(before, &after);
     let prepared = PreparedUpdate::plan(ctx, place, before, &after)?;
     let steps = [&prepared.plan.steps[..], &prepared.plan.optional_steps].concat();
-    let mut displaced = displaced::collect_from_steps(&after, &steps);
+    let mut displaced = displaced_config::collect_from_steps(&after, &steps);
     displaced.routes.retain(|it| {
         let is_also_added = steps.contains(&Step::AddRoute(it.clone()));
         it.dev != after.owner.ifname && !is_also_added
@@ -89,10 +89,10 @@ pub fn update_attachment(
     displaced
         .sysctls
         .retain(|it| after.required_sysctl_value(&it.key).is_some());
-    after.saved = displaced::merge_configs(&after.saved, displaced);
+    after.saved = displaced_config::merge_configs(&after.saved, displaced);
 
     ctx.interrupt.fail_if_interrupted()?;
-    let claimed = services::admit::ensure_backend_services(ctx, &mut after)?;
+    let claimed = services::allocate::ensure_backend_services(ctx, &mut after)?;
     after.replaces = Some(Box::new(before.clone()));
     let result = reserve_and_apply_update(ctx, place, prepared, before, &after);
     if !matches!(result, Ok(Ok(_))) {
@@ -108,7 +108,7 @@ fn reserve_and_apply_update(
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
 ) -> Result<Result<AttachmentRecord, AddressConflict>> {
-    let fresh = RecordReservation::new(pending, Some(before)).fresh;
+    let fresh = PendingRecordAndNewIps::new(pending, Some(before)).fresh;
     let ports_lock = publish::lock_and_check_ports(ctx, pending, Some(before))?;
     if let Err(taken) = ctx
         .registry()?
@@ -119,7 +119,7 @@ fn reserve_and_apply_update(
     drop(ports_lock);
 
     let run = || {
-        fault::inject_if_due("the reservation")?;
+        fault_injection::inject_if_due("the reservation")?;
         if !fresh.is_empty() {
             transaction::check_network_unchanged(ctx, pending)?;
         }
@@ -231,7 +231,7 @@ impl<'p> PreparedUpdate<'p> {
             Err(_) => false,
         };
         let before_tables = if has_lost_port {
-            Vec::from_iter(port_security::delete_table_step(before))
+            Vec::from_iter(port_security::delete_nft_table_step(before))
         } else {
             update::host_side_update_steps(Some(before), after)?
         };
@@ -245,8 +245,8 @@ impl<'p> PreparedUpdate<'p> {
     /// An interrupted change may have left this sysctl on.
     fn promote_secondaries_reset_step(&self, record: &AttachmentRecord) -> Option<Step> {
         let sysctls = &self.site.as_ref()?.inside.sysctls;
-        let key = update::promote_secondaries_key(record.owner.ifname.as_str());
-        let default = sysctls.get(&update::promote_secondaries_key("default"))?;
+        let key = update::promote_secondaries_sysctl_key(record.owner.ifname.as_str());
+        let default = sysctls.get(&update::promote_secondaries_sysctl_key("default"))?;
         let current = sysctls.get(&key)?;
 
         let is_left = current != default && record.required_sysctl_value(&key).is_none();
@@ -273,7 +273,7 @@ impl<'p> PreparedUpdate<'p> {
         if let Some(site) = &mut self.site {
             let mut executor = site.executor(ctx);
             let outcome = executor.run_steps(&self.plan.steps);
-            commit_or_roll_back(executor, outcome, || Ok(()))?;
+            keep_or_roll_back_steps(executor, outcome, || Ok(()))?;
             let failed = site
                 .executor(ctx)
                 .run_steps_best_effort(&self.plan.optional_steps);
@@ -286,7 +286,7 @@ impl<'p> PreparedUpdate<'p> {
             update_bridge_mtu(ctx, &pending.link)?;
         }
         delete_flows_of_freed_ips(ctx, before, pending)?;
-        resolver::update_nameserver_to_new_gateway(ctx, before, pending);
+        resolv_conf::update_nameserver_to_new_gateway(ctx, before, pending);
 
         let registry = ctx.registry()?;
         for (other, heir) in &self.plan.heirs {
@@ -294,7 +294,7 @@ impl<'p> PreparedUpdate<'p> {
         }
         let active = registry.activate_attachment(pending)?;
         if self.site.is_some() && before.addresses != active.addresses {
-            resolver::remove_unreachable_nameserver(ctx, before);
+            resolv_conf::remove_unreachable_nameserver(ctx, before);
         }
         Ok(active)
     }
@@ -331,8 +331,8 @@ fn update_lists_services_and_ports(
     pending: &AttachmentRecord,
     has_link: bool,
 ) -> Result<()> {
-    services::admit::ensure_services_still_exist(ctx, pending)?;
-    fabric_port::update_claims(ctx, before, pending)?;
+    services::allocate::recreate_services_if_removed(ctx, pending)?;
+    fabric_port::update_port_claims(ctx, before, pending)?;
     if !has_link {
         return converge(ctx, ConvergeScope::Attachments(&[pending])).map(drop);
     }
@@ -343,7 +343,7 @@ fn update_lists_services_and_ports(
     if is_same_client || pending.tenant.is_none() || pending.is_host_target() {
         return update_router();
     }
-    guard::apply_access_list_change(ctx, pending, update_router)
+    bypass_guard::apply_access_list_change(ctx, pending, update_router)
 }
 
 /// The next holder of a freed address must not get the answers to this container's connections.
@@ -356,10 +356,11 @@ fn delete_flows_of_freed_ips(
     let freed = BTreeSet::from_iter(freed.iter().map(|address| address.ip()));
     if let Some(tenant) = &before.tenant
         && !freed.is_empty()
-        && !pretend::is_enabled()
+        && !dry_run::is_enabled()
         && let Some(router) = lookup::open_router_netns(ctx, tenant)?
     {
-        router.run_inside(|| netpipe_exec::access::delete_conntrack_flows_of_ips(&freed))??;
+        router
+            .run_inside(|| netpipe_exec::access_lists::delete_conntrack_flows_of_ips(&freed))??;
     }
     Ok(())
 }

@@ -3,19 +3,19 @@
 use ipnetwork::IpNetwork;
 
 use crate::inspect::self_managed::is_target_self_managed;
-use crate::link::{displaced, nic_side, steps};
+use crate::link::{displaced_config, nic_side, steps};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, RequestOrigin, links};
 use netpipe_plan::port_security::SecuredPort;
-use netpipe_plan::update::{self, RouterPortSteps};
+use netpipe_plan::update::{self, RouterPortUpdateSteps};
 use netpipe_plan::{
-    NetnsSide, PolicyRoutingStep, RouteWithIfName, Step, addressing, default_routes, policy_step,
-    port_security, shape, teardown,
+    NetnsSide, PolicyRoutingStep, RouteWithIfName, Step, addressing, default_routes,
+    policy_routing_step, port_security, shaping, teardown,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::host::AttachPoint;
+use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{IPV6_MIN_MTU, Sysctl};
 use netpipe_sys::qdisc;
 
@@ -41,8 +41,10 @@ pub fn list_needed_sysctl_keys(
 ) -> Vec<String> {
     let mut keys = addressing::sysctl_keys_for_attachment(before, inside);
     keys.extend(addressing::sysctl_keys_for_attachment(after, inside));
-    keys.extend(displaced::list_saved_sysctl_keys(before));
-    keys.extend([after.owner.ifname.as_str(), "default"].map(update::promote_secondaries_key));
+    keys.extend(displaced_config::list_saved_sysctl_keys(before));
+    keys.extend(
+        [after.owner.ifname.as_str(), "default"].map(update::promote_secondaries_sysctl_key),
+    );
     keys.sort();
     keys.dedup();
     keys
@@ -50,7 +52,7 @@ pub fn list_needed_sysctl_keys(
 
 /// Frames that CNI's `bandwidth` redirects skip port security. That plugin fails on a port that is secured from the
 /// start, so only a later change needs this check.
-fn reject_port_security_tc_bypass(
+fn reject_securing_tc_filtered_port(
     site: &mut OpenTarget<'_>,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -79,13 +81,13 @@ pub fn plan_update(
     if let AttachPoint::Ovs(bridge) = attach_point {
         port_security::reject_userspace_ovs(after, bridge)?;
     }
-    reject_port_security_tc_bypass(site, before, after)?;
+    reject_securing_tc_filtered_port(site, before, after)?;
 
     let router = match (attach_point, &after.router_port) {
         (AttachPoint::Router(router), Some(port)) => {
             update::router_port_update_steps(before, after, port, router)
         }
-        _ => RouterPortSteps::default(),
+        _ => RouterPortUpdateSteps::default(),
     };
     let mut plan = LinkUpdatePlan {
         before_tables: [
@@ -138,7 +140,7 @@ fn step_would_bypass_vpn(
     is_requested: bool,
 ) -> bool {
     let dev = &before.owner.ifname;
-    let given = update::list_default_routes(before);
+    let given = update::default_routes_from_record(before);
     if given.is_empty() && is_requested {
         return false;
     }
@@ -187,7 +189,7 @@ fn plan_netns_changes(
     after: &AttachmentRecord,
     inside: &NetnsSnapshot,
 ) -> Result<LinkUpdatePlan> {
-    policy_step::reject_route_conflict(after, inside)?;
+    policy_routing_step::reject_route_conflict(after, inside)?;
     let mut plan = LinkUpdatePlan::default();
 
     // What a detach would restore for the settings that go.
@@ -201,7 +203,7 @@ fn plan_netns_changes(
         .saved
         .sysctls
         .retain(|it| !after.saved.sysctls.contains(it));
-    let shared = displaced::load_shared_sysctl_keys(ctx, &released)?;
+    let shared = displaced_config::load_shared_sysctl_keys(ctx, &released)?;
     let restoring = teardown::restore_displaced_config_steps(&released, &shared, inside);
 
     let mut others = ctx
@@ -210,7 +212,7 @@ fn plan_netns_changes(
         .records;
     others.retain(|other| other.owner != after.owner);
     for other in &mut others {
-        let heir = recompute_displaced_config(other, &released, after);
+        let heir = recompute_other_displaced_config(other, &released, after);
         if heir != *other {
             plan.heirs
                 .push((std::mem::replace(other, heir.clone()), heir));
@@ -227,14 +229,14 @@ fn plan_netns_changes(
 
 /// An attachment that has displaced a default route of this link will restore its successor, or else what that route
 /// had displaced.
-fn recompute_displaced_config(
+fn recompute_other_displaced_config(
     other: &AttachmentRecord,
     released: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> AttachmentRecord {
-    let [old, new] = [released, after].map(update::list_default_routes);
+    let [old, new] = [released, after].map(update::default_routes_from_record);
     let mut heir = other.clone();
-    heir.saved.sysctls = displaced::compute_transferred_config(other, released).sysctls;
+    heir.saved.sysctls = displaced_config::compute_transferred_config(other, released).sysctls;
     heir.saved.routes.clear();
 
     for saved in &other.saved.routes {
@@ -287,12 +289,12 @@ fn plan_mtu_and_shaping(
         ));
     }
 
-    let wanted = shape::desired_qdiscs(after)?;
+    let wanted = shaping::desired_qdiscs(after)?;
     let current = inside.root_qdisc(link.index).netpipe_shaping();
     if (before.shape != after.shape || before.mtu != after.mtu)
         && !wanted.matches_within_rounding(&current)
     {
-        steps.push(shape::set_qdiscs_step(dev, wanted, current));
+        steps.push(shaping::set_qdiscs_step(dev, wanted, current));
     }
     Ok(steps)
 }
@@ -319,7 +321,7 @@ fn plan_addressing(
         matches!(step, Step::Policy(PolicyRoutingStep::DelRoute { route, .. })
             if after.routes.iter().any(|it| it.table == Some(route.table)))
     };
-    let removals = policy_step::plan_removals(before, after, inside).into_iter();
+    let removals = policy_routing_step::plan_removals(before, after, inside).into_iter();
     let (mut steps, old_tables): (Vec<Step>, Vec<Step>) =
         removals.map(Step::Policy).partition(is_in_the_way);
     let stale = update::find_stale_routes(before, after, inside);

@@ -1,19 +1,19 @@
 //! Detaching: removes links, rules, addresses and records, and restores displaced routes.
 
-pub mod preview;
+pub mod dry_run;
 pub mod select;
 
 pub use netpipe_context::undo::combine_errors;
 
 use crate::change::remove;
-use crate::link::displaced::load_shared_sysctl_keys;
+use crate::link::displaced_config::load_shared_sysctl_keys;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::hints::spelling;
 use netpipe_context::locks::TargetLock;
 use netpipe_context::messages::with_error_context;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
-use netpipe_context::undo::first_error;
+use netpipe_context::undo::first_failed_step_error;
 use netpipe_exec::Executor;
 use netpipe_plan::{Step, lease, teardown};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
@@ -63,7 +63,7 @@ pub fn detach_interfaces(
         crate::disconnected::delete_state_files(ctx, target)?;
         if outcome.removed.is_empty() {
             reject_mistyped_names(ctx, target, which)?;
-            outcome.others = list_ifnames(ctx, target)?;
+            outcome.others = list_target_ifnames(ctx, target)?;
         }
         Ok(outcome)
     })?;
@@ -78,7 +78,7 @@ pub fn detach_interfaces(
 }
 
 /// A target's interfaces: its own attachments, and the far ends of other targets' veth pairs.
-pub fn list_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
+pub fn list_target_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let (registry, name) = (ctx.registry()?, ctx.recorded_target_name(target)?);
     let own = registry
         .attachment_list_of_target(&name)?
@@ -379,5 +379,7 @@ fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<
         return Ok(());
     }
     let steps = [Step::DelLinks { names }];
-    first_error(Executor::new(&mut netlink, None, &ctx.interrupt).run_steps_best_effort(&steps))
+    first_failed_step_error(
+        Executor::new(&mut netlink, None, &ctx.interrupt).run_steps_best_effort(&steps),
+    )
 }

@@ -2,12 +2,12 @@
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::targets::listed::{
+use netpipe_context::targets::aliases::matches_name_or_alias;
+use netpipe_context::targets::listed_names::{
     matches_ip_mac_or_host_ifname, retain_records_matching_name,
 };
-use netpipe_context::targets::names::matches_name_or_alias;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_spec::{IfName, ListedName, Target, escape_truncated, join_with_commas};
+use netpipe_spec::{AttachmentLookupName, IfName, Target, escape_truncated, join_with_commas};
 
 /// The most attachments that an error lists.
 const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
@@ -17,7 +17,7 @@ const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
 pub fn select_interface(
     ctx: &Context,
     target: &Target,
-    name: &ListedName,
+    name: &AttachmentLookupName,
 ) -> Result<Option<IfName>> {
     let mut found = ctx.list_target_interfaces(target)?;
     retain_records_matching_name(&mut found, name);
@@ -33,7 +33,7 @@ pub fn select_interface(
     };
 
     // A repeated `detach web eth1` must not go on to remove a macvlan on the host's eth1.
-    if ifname.as_str() != name.as_str() && is_default_ifname(name) {
+    if ifname.as_str() != name.as_str() && is_eth_or_np_numbered_name(name) {
         let why = format!(
             "`{target}` has no attached interface `{name}`, but its `{ifname}` is on `{name}`"
         );
@@ -44,7 +44,7 @@ pub fn select_interface(
 }
 
 /// Whether netpipe gives such names to interfaces in containers.
-fn is_default_ifname(name: &ListedName) -> bool {
+fn is_eth_or_np_numbered_name(name: &AttachmentLookupName) -> bool {
     let stem = name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
     stem != name.as_str() && ["eth", "np"].contains(&stem)
 }
@@ -53,10 +53,10 @@ fn is_default_ifname(name: &ListedName) -> bool {
 ///
 /// # Errors
 /// If the name is in use in another way, such as for a link, whose containers must not all be detached.
-pub fn select_attachment_by_name(
+pub fn select_by_address_or_host_ifname(
     ctx: &Context,
-    name: &ListedName,
-    narrowing: Option<&ListedName>,
+    name: &AttachmentLookupName,
+    narrowing: Option<&AttachmentLookupName>,
 ) -> Result<Option<AttachmentId>> {
     let mut found = ctx.find_local_attachments(name)?;
     if found.is_empty() && name.to_ip().is_some() {
@@ -97,7 +97,7 @@ pub fn select_attachment_by_name(
 }
 
 fn not_a_container_error(
-    name: &ListedName,
+    name: &AttachmentLookupName,
     first: &AttachmentRecord,
     all: &[AttachmentRecord],
 ) -> Error {

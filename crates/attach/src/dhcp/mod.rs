@@ -1,39 +1,39 @@
 //! Addresses from DHCP and SLAAC: requested during an attach, renewed, and released.
 
-pub mod hold;
-pub mod holding;
-pub mod judge;
-pub mod silence;
-mod taken;
+mod decline;
+pub mod lease_fallback;
+pub mod renewer;
+pub mod renewer_process;
+pub mod validate;
 
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
 use crate::inspect::self_managed::is_target_self_managed;
-use crate::link::{displaced, nic_side};
-use judge::{LeaseValidator, response_to_valid_leases};
+use crate::link::{displaced_config, nic_side};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
 use netpipe_context::messages::with_error_context;
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_exec::Executor;
-use netpipe_plan::{DhcpStep, Step, lease as plan, leased_routes, update};
+use netpipe_plan::{DhcpStep, Step, lease as plan, lease_dependent_routes, update};
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, RecordState};
 use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{AttachRequest, IfName, Target, join_with_commas};
-use netpipe_sys::dhcp::AcquiredLease;
+use netpipe_sys::dhcp::DhcpOrSlaacResult;
+use validate::{LeaseValidator, response_to_valid_leases};
 
 /// Validates the servers' answers and turns them into leases.
 fn validate_responses(
     ctx: &Context,
     record: &AttachmentRecord,
     inside: &NetnsSnapshot,
-    given: &[AcquiredLease],
+    given: &[DhcpOrSlaacResult],
 ) -> Result<Vec<AddressLease>> {
     let bench = LeaseValidator {
         record,
@@ -78,7 +78,7 @@ impl LeaseUpdate {
         let on_link = |lease: &AddressLease| plan::is_leased_address_on_link(record, lease, inside);
         // A recreated link has none of the old leases yet.
         let there: Vec<AddressLease> = old.iter().filter(|lease| on_link(lease)).cloned().collect();
-        let change = plan::LeaseChange {
+        let change = plan::OldAndNewLeases {
             record,
             old: &there,
             new: &new,
@@ -180,13 +180,13 @@ pub fn apply_leases(
     record: &AttachmentRecord,
     fresh: &mut Vec<IpAddr>,
 ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
-    let kept = silence::take_reused_leases(ctx, executor);
+    let kept = lease_fallback::take_reused_leases(ctx, executor);
     for times in 0.. {
         let given = executor.acquired_leases();
         if given.is_empty() {
             break;
         }
-        let refusal = match taken::probe_for_conflict(ctx, executor, record)? {
+        let refusal = match decline::probe_for_conflict(ctx, executor, record)? {
             Some(refusal) => refusal,
             None => {
                 let (change, ways) =
@@ -200,10 +200,10 @@ pub fn apply_leases(
                     fresh.extend(&change.fresh);
                     return change.apply(executor, &ways);
                 };
-                taken::reason_from_registry_conflict(ctx, taken)?
+                decline::reason_from_registry_conflict(ctx, taken)?
             }
         };
-        taken::decline_and_request_another(executor, record, refusal, times)?;
+        decline::decline_and_request_another(executor, record, refusal, times)?;
     }
     Ok((record.clone(), Vec::new()))
 }
@@ -214,13 +214,13 @@ fn plan_lease_update(
     executor: &mut Executor<'_>,
     inside: &NetnsSnapshot,
     record: &AttachmentRecord,
-    given: &[AcquiredLease],
+    given: &[DhcpOrSlaacResult],
     kept: &[AddressLease],
 ) -> Result<(LeaseUpdate, Vec<Step>)> {
     let kinds: Vec<LeaseKind> = given.iter().map(response_to_lease_kind).collect();
     let mut new = validate_responses(ctx, record, inside, given)?;
-    silence::backdate_reused_leases(ctx, record, &mut new, kept);
-    for error in leased_routes::unreachable_gateway_errors(record, &new) {
+    lease_fallback::backdate_reused_leases(ctx, record, &mut new, kept);
+    for error in lease_dependent_routes::unreachable_gateway_errors(record, &new) {
         // A new attachment is all or nothing; an existing one survives a move to another subnet.
         if record.state == RecordState::Pending && !record.restoring {
             return Err(error);
@@ -230,16 +230,16 @@ fn plan_lease_update(
     let mut change = LeaseUpdate::plan(record, &kinds, new, inside)?;
     let added: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
     let ways = nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &added)?;
-    let replaced = displaced::collect_from_steps(record, &change.steps);
-    change.after.saved = displaced::merge_configs(&record.saved, replaced);
+    let replaced = displaced_config::collect_from_steps(record, &change.steps);
+    change.after.saved = displaced_config::merge_configs(&record.saved, replaced);
     Ok((change, ways))
 }
 
-fn response_to_lease_kind(given: &AcquiredLease) -> LeaseKind {
+fn response_to_lease_kind(given: &DhcpOrSlaacResult) -> LeaseKind {
     match given {
-        AcquiredLease::V4(_) => LeaseKind::Dhcp,
-        AcquiredLease::V6(_) => LeaseKind::Dhcp6,
-        AcquiredLease::Routers(_) => LeaseKind::Slaac,
+        DhcpOrSlaacResult::V4(_) => LeaseKind::Dhcp,
+        DhcpOrSlaacResult::V6(_) => LeaseKind::Dhcp6,
+        DhcpOrSlaacResult::Routers(_) => LeaseKind::Slaac,
     }
 }
 
@@ -253,7 +253,7 @@ pub fn update_leases(
     site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     questions: &[Step],
-    given: Option<AcquiredLease>,
+    given: Option<DhcpOrSlaacResult>,
 ) -> Result<AttachmentRecord> {
     site.inside.is_self_managed = is_target_self_managed(ctx, site, record)?;
     let registry = ctx.registry()?;
@@ -338,7 +338,7 @@ pub fn find_leases_to_release(
     kinds
 }
 
-fn require_lease_kinds(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
+fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
     match record.leasing.asks.is_empty() {
         false => Ok(record.leasing.asks.clone()),
         true => Err(Error::usage(format!(
@@ -350,7 +350,7 @@ fn require_lease_kinds(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
 }
 
 /// The named attachment of a target, or else its only one with leases.
-pub fn select_attachment(
+pub fn select_leased_attachment(
     ctx: &Context,
     target: &Target,
     ifname: Option<&IfName>,
@@ -385,12 +385,12 @@ fn load_leased_record(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentR
         ))
         .with_hint("`netpipe list` shows all attachments")
     })?;
-    require_lease_kinds(&record)?;
+    require_dhcp_or_slaac(&record)?;
     Ok(record)
 }
 
 /// An attachment's place; an error if its link is not there as recorded.
-fn require_attached_target(
+fn require_target_in_recorded_netns(
     ctx: &Context,
     record: &AttachmentRecord,
     target_state: TargetState,
@@ -427,7 +427,7 @@ fn lock_and_load_record(
 ) -> Result<(ResolvedTarget, AttachmentRecord, Vec<TargetLock>)> {
     let locked = target_state::query_and_lock(ctx, &load_leased_record(ctx, owner)?)?;
     let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
-    let place = require_attached_target(ctx, &locked.record, locked.target_state)?;
+    let place = require_target_in_recorded_netns(ctx, &locked.record, locked.target_state)?;
     Ok((place, locked.record, locked.locks))
 }
 
@@ -450,7 +450,7 @@ pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRec
 pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let doing = format!("cannot release the leases of `{}`", owner.target);
     with_error_context(&doing, || {
-        if let Some(pid) = hold::find_renewer_pid(ctx, owner) {
+        if let Some(pid) = renewer_process::find_renewer_pid(ctx, owner) {
             return Err(Error::conflict(format!("process {pid} renews them"))
                 .with_hint(format!("`kill {pid}` stops it, and it then releases them")));
         }

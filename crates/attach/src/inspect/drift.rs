@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::link::ovs_side::OvsDrift;
-use netpipe_plan::nic_step::NicLinkMode;
+use netpipe_plan::nic_subinterface_step::MacvlanOrIpvlanMode;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BridgeFlag, IfName, PortVlans, Sysctl, TenantName, escape_truncated};
@@ -44,7 +44,7 @@ pub enum Drift {
     Mtu(IfName, u32, u32),
     Mac(IfName),
     /// The mode or the source MACs differ: interface, actual, wanted.
-    Manner(IfName, NicLinkMode, NicLinkMode),
+    Manner(IfName, MacvlanOrIpvlanMode, MacvlanOrIpvlanMode),
     NoShim(IfName),
     NoHostRoute(IpAddr),
     NoAddress(ipnetwork::IpNetwork),

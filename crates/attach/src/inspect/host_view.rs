@@ -84,7 +84,7 @@ impl<'a> HostLinkSnapshot<'a> {
             .map(|bridge| bridge.nf_call)
             .unwrap_or_default();
         let kernels = bridge.map_or(name.as_str(), |bridge| &bridge.name);
-        let rules = firewall::missing_bridge_rules(kernels, nf_call)?;
+        let rules = firewall::missing_bridge_accept_rules(kernels, nf_call)?;
         self.rules.insert(name.clone(), rules.clone());
         Ok(rules)
     }

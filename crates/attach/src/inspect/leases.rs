@@ -67,7 +67,7 @@ pub fn find_drift(
 }
 
 /// The leases that the attachment lacks or that have expired, whatever the link has.
-pub fn find_expired(record: &AttachmentRecord) -> Vec<Drift> {
+pub fn find_missing_or_expired(record: &AttachmentRecord) -> Vec<Drift> {
     collect_lease_drift(record, describe_expiry)
 }
 

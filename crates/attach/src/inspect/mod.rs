@@ -1,6 +1,6 @@
 //! Compares attachment records with the kernel.
 
-pub mod chain;
+pub mod cni_chain;
 pub mod drift;
 pub mod host_view;
 mod leases;
@@ -10,20 +10,20 @@ use std::collections::BTreeSet;
 
 use crate::link::nic_side::NicSideState;
 use crate::link::ovs_side::{self, OvsSideState};
-use crate::link::security::find_unsecured_port;
+use crate::link::port_security::find_port_with_outdated_rules;
 use drift::Drift;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::targets::target_state;
 use netpipe_context::{Context, links};
-use netpipe_plan::nic_step::NicLinkMode;
-use netpipe_plan::{NetnsSide, default_routes, policy_step, shape};
+use netpipe_plan::nic_subinterface_step::MacvlanOrIpvlanMode;
+use netpipe_plan::{NetnsSide, default_routes, policy_routing_step, shaping};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::NetnsSnapshot;
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, LinkKind, PortVlans, Sysctl, sysctl_values_equal};
 use netpipe_sys::bridge_vlan;
 use netpipe_sys::firewall::{self, BridgeAcceptRule};
-use netpipe_sys::link::{self, BridgeNfCall, Link};
+use netpipe_sys::link::{self, BridgeNfCallFlags, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
 
@@ -37,7 +37,7 @@ pub fn read_host_side(
         LinkKind::Ovs => HostSideState::Ovs(ovs_side::read_state(ctx, netlink, record)?),
         // A moved NIC has no part on the host.
         LinkKind::Dummy | LinkKind::Phys => HostSideState::Nothing,
-        LinkKind::Routed => HostSideState::Router(find_router_drift(ctx, record)?),
+        LinkKind::Routed => HostSideState::Router(find_missing_router_port(ctx, record)?),
         LinkKind::Veth => HostSideState::Far(find_peer_drift(ctx, record)?),
         _ if record.nic.is_some() => {
             HostSideState::OnNic(Box::new(NicSideState::read(netlink, record)?))
@@ -47,7 +47,7 @@ pub fn read_host_side(
 }
 
 /// All else in the router is compared with the router.
-fn find_router_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift>> {
+fn find_missing_router_port(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift>> {
     let (Some(tenant), Some(port)) = (&record.tenant, &record.router_port) else {
         return Ok(None);
     };
@@ -74,7 +74,7 @@ fn find_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift
             let (mut inside, _) = NetnsSnapshot::read(&place.netns, |_| list_sysctl_keys(&far))?;
             let processes = place.container_processes();
             let host = &HostSideState::Nothing;
-            self_managed::find_drift_in_managed_parts(
+            self_managed::find_drift_unless_self_managed(
                 ctx,
                 processes.as_ref(),
                 &far,
@@ -128,14 +128,14 @@ pub fn find_drift(
         if link.is_none() && !record.kind.has_host_end() && record.kind != LinkKind::Routed {
             found.push(Drift::NoLink(dev.clone()));
         }
-        found.extend(leases::find_expired(record));
+        found.extend(leases::find_missing_or_expired(record));
         return found;
     }
     match link {
         None => found.push(Drift::NoLink(dev.clone())),
         Some(link) => found.extend(find_target_side_drift(record, others, link, inside)),
     }
-    found.retain(|one| !chain::may_be_plugin_change(record, inside, one));
+    found.retain(|one| !cni_chain::may_be_plugin_change(record, inside, one));
     found
 }
 
@@ -236,11 +236,11 @@ fn find_nic_drift(
         found.push(Drift::Down(record.parent_link().clone()));
     }
     if let (Some(on), Some(link)) = (&record.nic, link) {
-        let wanted = NicLinkMode {
+        let wanted = MacvlanOrIpvlanMode {
             mode: on.mode,
             sources: on.sources.clone(),
         };
-        let is = link.nic_mode.map(|mode| NicLinkMode {
+        let is = link.nic_mode.map(|mode| MacvlanOrIpvlanMode {
             mode,
             sources: link.sources.clone(),
         });
@@ -358,7 +358,7 @@ pub fn find_missing_connected_routes(
     inside: &NetnsSnapshot,
 ) -> Vec<Route> {
     let link = inside.link(&record.owner.ifname);
-    let link = link.filter(|link| link.uses_main_route_table() && !chain::is_chained(record));
+    let link = link.filter(|link| link.uses_main_route_table() && !cni_chain::is_chained(record));
     let held = link
         .into_iter()
         .flat_map(|link| inside.addresses_on_link(link.index));
@@ -410,7 +410,7 @@ fn find_target_side_drift(
         let first = default_routes::find_overriding_engine_route(record, others, default, inside);
         found.extend(first.map(|first| Drift::Overtaken(first.to_string())));
     }
-    let policy = policy_step::plan_additions(record, inside).into_iter();
+    let policy = policy_routing_step::plan_additions(record, inside).into_iter();
     found.extend(policy.map(|step| Drift::NoPolicy(step.to_shell_command(""))));
     for wanted in record.routes.iter().filter(|route| route.table.is_none()) {
         if !leases::has_route(link, inside, wanted) {
@@ -420,7 +420,7 @@ fn find_target_side_drift(
             ));
         }
     }
-    let shape = shape::find_qdisc_mismatch(record, link, inside);
+    let shape = shaping::find_qdisc_mismatch(record, link, inside);
     found.extend(shape.map(|differ| Drift::Shape(record.owner.ifname.clone(), differ)));
     found.extend(find_sysctl_drift(record, others, inside));
     found
@@ -537,7 +537,7 @@ impl BridgeSideState {
             _ => None,
         };
         Ok(Self {
-            unsecured: find_unsecured_port(record, link.as_ref())?,
+            unsecured: find_port_with_outdated_rules(record, link.as_ref())?,
             link,
             bridge,
             elsewhere,
@@ -551,10 +551,10 @@ impl BridgeSideState {
 pub fn find_missing_firewall_rules(
     record: &AttachmentRecord,
     bridge: &str,
-    nf_call: BridgeNfCall,
+    nf_call: BridgeNfCallFlags,
 ) -> Result<Vec<BridgeAcceptRule>> {
     match record.firewall {
-        true => firewall::missing_bridge_rules(bridge, nf_call),
+        true => firewall::missing_bridge_accept_rules(bridge, nf_call),
         false => Ok(Vec::new()),
     }
 }

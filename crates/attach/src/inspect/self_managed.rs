@@ -7,16 +7,16 @@ use super::drift::Drift;
 use super::{HostSideState, find_attachment_link, find_drift};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::targets::site::OpenTarget;
-use netpipe_plan::update::list_default_routes;
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_plan::update::default_routes_from_record;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::processes::NetnsProcesses;
+use netpipe_resolve::net_admin::NetnsProcessSelector;
 
 /// Whether netpipe has finished configuring the record's link, and must leave the rest to the container.
 pub fn is_self_managed(
     ctx: &Context,
-    processes: Option<&NetnsProcesses>,
+    processes: Option<&NetnsProcessSelector>,
     record: &AttachmentRecord,
     inside: &NetnsSnapshot,
 ) -> Result<bool> {
@@ -26,7 +26,7 @@ pub fn is_self_managed(
     {
         return Ok(false);
     }
-    Ok(processes.is_some_and(NetnsProcesses::has_net_admin))
+    Ok(processes.is_some_and(NetnsProcessSelector::has_net_admin))
 }
 
 /// The same for a target that is open.
@@ -40,14 +40,14 @@ pub fn is_target_self_managed(
 }
 
 /// Whether such a container has a default route on another link, although netpipe gave it one on the record's.
-pub fn has_container_set_default_route(
+pub fn has_container_moved_default_route(
     ctx: &Context,
     site: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
     let leases = &record.leasing.leases;
-    let was_given_one =
-        !list_default_routes(record).is_empty() || leases.iter().any(|it| it.default_via.is_some());
+    let was_given_one = !default_routes_from_record(record).is_empty()
+        || leases.iter().any(|it| it.default_via.is_some());
     let own_link = find_attachment_link(record, &site.inside).map(|link| link.index);
     let mut routes = site.inside.routes.iter();
     let has_other = routes.any(|route| route.is_default() && Some(route.link) != own_link);
@@ -56,9 +56,9 @@ pub fn has_container_set_default_route(
 
 /// Compares a record with the kernel, and sets [`Inside::is_self_managed`] if that decides the result. The
 /// container's capabilities are read only if something differs.
-pub fn find_drift_in_managed_parts(
+pub fn find_drift_unless_self_managed(
     ctx: &Context,
-    processes: Option<&NetnsProcesses>,
+    processes: Option<&NetnsProcessSelector>,
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     host: &HostSideState,

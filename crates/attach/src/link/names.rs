@@ -2,7 +2,7 @@
 //! MAC across restarts, and a crash leaves nothing unidentifiable.
 
 use netpipe_base::Result;
-use netpipe_registry::record::{AttachmentId, EngineNetwork};
+use netpipe_registry::record::{AttachmentId, EngineNetworkMembership};
 use netpipe_spec::{IfName, Mac};
 
 /// The host end's name: `np` and 12 hex digits. It depends on the namespace's cookie, because the
@@ -29,7 +29,7 @@ pub fn derive_target_mac(owner: &AttachmentId) -> Mac {
 
 /// A MAC derived from the engine's container id, for when another container on the same bridge has
 /// had its name.
-pub fn derive_mac_from_container_id(network: &EngineNetwork, ifname: &IfName) -> Mac {
+pub fn derive_mac_from_container_id(network: &EngineNetworkMembership, ifname: &IfName) -> Mac {
     Mac::from_seed(format!("container {} {ifname}", network.container).as_bytes())
 }
 

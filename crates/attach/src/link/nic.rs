@@ -2,13 +2,13 @@
 
 use super::ovs_side;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::hints::missing;
+use netpipe_context::hints::not_found;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::port;
-use netpipe_registry::on_nic::{NicLinkRecord, auto_vlan_owner_mark};
+use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::host::{self, AttachPoint};
+use netpipe_resolve::attach_point::{self, AttachPoint};
 use netpipe_resolve::nic::{ParentNic, ShimState};
 use netpipe_spec::{
     AttachRequest, IfName, LinkKind, LinkSpec, Mac, NicMode, PortVlanMode, VlanId, VlanProtocol,
@@ -17,7 +17,7 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Resolves a request's link and VLANs. `known` is the result of an earlier look-up by name.
-pub fn resolve_attach_point(
+pub fn resolve_request_attach_point(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &AttachRequest,
@@ -35,11 +35,11 @@ pub fn resolve_attach_point(
         return Ok(AttachPoint::Router(router));
     }
     let (name, vlan) = (&request.link.name, request.port_vlan());
-    host::resolve_link_spec(netlink, &request.link, known, &ctx.ovs_connect_options())
+    attach_point::resolve_link_spec(netlink, &request.link, known, &ctx.ovs_connect_options())
         .and_then(|attach_point| {
             resolve_vlans(netlink, attach_point, vlan.as_ref(), request.svlan, name)
         })
-        .map_err(|error| missing::add_missing_link_hint(ctx, netlink, request, error))
+        .map_err(|error| not_found::add_missing_link_hint(ctx, netlink, request, error))
 }
 
 pub fn resolve_recorded_attach_point(
@@ -64,7 +64,7 @@ pub fn resolve_recorded_attach_point(
     };
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     let access = ovs_side::build_connect_options(ctx, record);
-    let attach_point = host::resolve_link_spec(netlink, &spec, None, &access)?;
+    let attach_point = attach_point::resolve_link_spec(netlink, &spec, None, &access)?;
     resolve_vlans(
         netlink,
         attach_point,
@@ -139,14 +139,14 @@ fn find_link_by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<
 pub fn build_subinterface_config(
     request: &AttachRequest,
     attach_point: &AttachPoint,
-) -> Result<Option<NicLinkRecord>> {
+) -> Result<Option<MacvlanOrIpvlanRecord>> {
     let mode = request.validated_nic_mode(attach_point.kind())?;
     let (Some(mode), AttachPoint::OnNic(nic)) = (mode, attach_point) else {
         return Ok(None);
     };
     let mut sources = request.source_macs.clone();
     sources.sort_unstable();
-    Ok(Some(NicLinkRecord {
+    Ok(Some(MacvlanOrIpvlanRecord {
         mode,
         sources,
         svlan: request.svlan,
@@ -160,7 +160,7 @@ pub fn build_subinterface_config(
 pub fn choose_requested_or_parent_mac(
     request: &AttachRequest,
     attach_point: &AttachPoint,
-    on: Option<&NicLinkRecord>,
+    on: Option<&MacvlanOrIpvlanRecord>,
 ) -> Result<Option<Mac>> {
     let asked = request.mac.as_ref().map(|mac| mac.0);
     let (Some(on), AttachPoint::OnNic(nic)) = (on, attach_point) else {
@@ -171,7 +171,7 @@ pub fn choose_requested_or_parent_mac(
     }
     let name = &nic.link.name;
     if asked.is_some() {
-        let what = describe_link_kind(nic.kind, on.mode);
+        let what = describe_macvlan_or_ipvlan(nic.kind, on.mode);
         return Err(Error::usage(format!(
             "--mac is not for {what}: it has the MAC of `{name}`"
         ))
@@ -183,7 +183,7 @@ pub fn choose_requested_or_parent_mac(
 }
 
 /// Checks that the NIC allows the new link, and looks up its shim.
-pub fn validate_and_find_shim(
+pub fn validate_parent_and_load_shim(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     attach_point: &mut AttachPoint,
@@ -291,7 +291,7 @@ struct SiblingLink {
     hint: String,
 }
 
-fn describe_link_kind(kind: LinkKind, mode: NicMode) -> String {
+fn describe_macvlan_or_ipvlan(kind: LinkKind, mode: NicMode) -> String {
     match (kind, mode == NicMode::Passthru) {
         (LinkKind::Ipvlan, _) => "an ipvlan".into(),
         (_, true) => "a macvlan in mode `passthru`".into(),
@@ -314,7 +314,7 @@ fn check_sibling_conflicts(
     for other in find_sibling_links(ctx, netlink, parent, record)? {
         let what = format!(
             "{} (`{}`)",
-            describe_link_kind(other.kind, other.mode),
+            describe_macvlan_or_ipvlan(other.kind, other.mode),
             other.who
         );
         let why = if other.kind != record.kind {

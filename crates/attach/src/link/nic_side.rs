@@ -4,17 +4,17 @@ use std::net::IpAddr;
 
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_plan::kind::nic as plan;
-use netpipe_plan::nic_step::NicSubinterfaceStep;
+use netpipe_plan::link_kind::macvlan_ipvlan as plan;
+use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{Step, teardown};
-use netpipe_registry::on_nic::{HostShim, auto_vlan_owner_mark};
+use netpipe_registry::nic_link::{HostShim, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, format_owner_mark};
 use netpipe_resolve::nic::{ShimState, format_vlan_ifname};
 use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
-use netpipe_sys::elsewhere;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::other_netns;
 
 /// The steps that add the host's routes through the shim to further addresses of an attachment.
 pub fn plan_shim_routes(
@@ -141,7 +141,10 @@ pub fn plan_shim_and_vlan_cleanup(
             break;
         };
         let unused = teardown::is_unused_auto_vlan(link, &mark, &links, addresses);
-        if !unused || is_used_by_others(&name)? || is_used_in_other_netns(link, record, gone)? {
+        if !unused
+            || is_used_by_others(&name)?
+            || has_foreign_uppers_in_other_netns(link, record, gone)?
+        {
             break;
         }
         let below = links.iter().find(|below| Some(below.index) == link.peer);
@@ -155,7 +158,7 @@ pub fn plan_shim_and_vlan_cleanup(
 
 /// Whether this link carries links in other namespaces that belong to another store or program, not
 /// to these attachments.
-fn is_used_in_other_netns(
+fn has_foreign_uppers_in_other_netns(
     link: &Link,
     record: &AttachmentRecord,
     gone: &[&AttachmentId],
@@ -170,5 +173,7 @@ fn is_used_in_other_netns(
             .as_ref()
             .is_none_or(|alias| !marks.contains(alias))
     };
-    Ok(elsewhere::find_upper_links(link.index)?.iter().any(strange))
+    Ok(other_netns::find_upper_links(link.index)?
+        .iter()
+        .any(strange))
 }

@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use super::security::find_unsecured_port;
+use super::port_security::find_port_with_outdated_rules;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::host_bridge;
-use netpipe_plan::kind::ovs as plan;
+use netpipe_host::bridge::linux_bridge;
+use netpipe_plan::link_kind::ovs as plan;
 use netpipe_plan::{Step, port_security};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::ovs::{self, OvsBridge};
@@ -81,7 +81,7 @@ pub fn read_state(
         Err(error) => OvsdbState::Silent(error.to_string()),
     };
     Ok(OvsSideState {
-        unsecured: find_unsecured_port(record, link.as_ref())?,
+        unsecured: find_port_with_outdated_rules(record, link.as_ref())?,
         link,
         switch,
     })
@@ -164,7 +164,7 @@ pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Resul
     port_security::reject_userspace_ovs(record, bridge)?;
     let mut steps: Vec<_> = plan::delete_port_step(record).into_iter().collect();
     if bridge.found.is_none() {
-        let accept_ra = host_bridge::read_default_accept_ra();
+        let accept_ra = linux_bridge::read_default_accept_ra();
         steps.extend(plan::create_attachment_bridge_steps(
             record,
             bridge,

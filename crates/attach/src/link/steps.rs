@@ -4,16 +4,16 @@ use ipnetwork::IpNetwork;
 
 use super::names;
 use netpipe_base::{Error, Result};
-use netpipe_host::bridge::host_bridge;
+use netpipe_host::bridge::linux_bridge;
 use netpipe_plan::addressing::{self, DefaultRoute, IpFamilySet};
-use netpipe_plan::kind::bridge::is_half_created;
+use netpipe_plan::link_kind::bridge::is_half_created;
 use netpipe_plan::{
-    NetnsSide, PolicyRoutingStep, Step, default_routes, kind, lease, leased_routes, policy_step,
-    shape,
+    NetnsSide, PolicyRoutingStep, Step, default_routes, lease, lease_dependent_routes, link_kind,
+    policy_routing_step, shaping,
 };
 use netpipe_registry::record::{AttachmentRecord, LO_DISABLE_IPV6_SYSCTL};
 use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::{BridgeAcceptRule, PortIngressTable};
@@ -22,31 +22,39 @@ use netpipe_sys::route::Route;
 use netpipe_sys::sysctl;
 
 /// The `accept_ra` of a bridge that is being created. Any other bridge keeps its own.
-fn read_new_bridge_accept_ra(
+fn read_accept_ra_if_bridge_is_new(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
 ) -> Option<String> {
     match attach_point {
-        AttachPoint::Bridge(BridgeLookup::Missing(_)) => host_bridge::read_default_accept_ra(),
-        AttachPoint::Bridge(BridgeLookup::Existing(link))
+        AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => {
+            linux_bridge::read_default_accept_ra()
+        }
+        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
             if is_half_created(link, record.store) =>
         {
             sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", link.name))
         }
-        AttachPoint::Ovs(bridge) if bridge.found.is_none() => host_bridge::read_default_accept_ra(),
+        AttachPoint::Ovs(bridge) if bridge.found.is_none() => {
+            linux_bridge::read_default_accept_ra()
+        }
         _ => None,
     }
 }
 
 /// Makes the announcement wait until the bridge port forwards; it would be lost before.
-fn insert_forwarding_wait_step(name: &IfName, bridge: &BridgeLookup, steps: &mut Vec<Step>) {
+fn insert_forwarding_wait_step(
+    name: &IfName,
+    bridge: &ExistingOrMissingBridge,
+    steps: &mut Vec<Step>,
+) {
     let Some(at) = find_announce_step_index(steps) else {
         return;
     };
     if let Step::Announce { port, .. } = &mut steps[at] {
         *port = Some(name.clone());
     }
-    if let BridgeLookup::Existing(Link { stp: true, .. }) = bridge {
+    if let ExistingOrMissingBridge::Existing(Link { stp: true, .. }) = bridge {
         let port = name.clone();
         steps.insert(at, Step::AwaitForwarding { port });
     }
@@ -59,10 +67,10 @@ pub fn plan_attachment(
     attach_point: &AttachPoint,
     rules: &[BridgeAcceptRule],
     inside: &NetnsSnapshot,
-    far: Option<kind::veth::VethPeerTarget<'_>>,
+    far: Option<link_kind::veth::VethPeerTarget<'_>>,
 ) -> Result<Vec<Step>> {
-    let accept_ra = read_new_bridge_accept_ra(record, attach_point);
-    let wanted = kind::LinkPlanInput {
+    let accept_ra = read_accept_ra_if_bridge_is_new(record, attach_point);
+    let wanted = link_kind::LinkPlanInput {
         record,
         attach_point,
         rules,
@@ -70,7 +78,7 @@ pub fn plan_attachment(
         far,
     };
     let enter = wanted.far.as_ref().map(|far| far.enter);
-    let mut steps = kind::create_link_steps(&wanted)?;
+    let mut steps = link_kind::create_link_steps(&wanted)?;
     // A name that the user chose may still have the table of a stopped container.
     if let Some(port) = &record.host_ifname
         && (record.has_port_security()
@@ -80,7 +88,7 @@ pub fn plan_attachment(
         steps.insert(0, Step::DelUnusedPortTable(port.clone()));
     }
     // Shape before the link is up, so that no packet leaves unshaped.
-    steps.extend(shape::new_link_qdisc_steps(record, enter)?);
+    steps.extend(shaping::new_link_qdisc_steps(record, enter)?);
     steps.extend(plan_addresses_and_routes(
         record,
         defaults,
@@ -95,7 +103,7 @@ pub fn plan_attachment(
         insert_forwarding_wait_step(port, bridge, &mut steps);
     }
     if *attach_point == AttachPoint::Veth {
-        steps.extend(kind::veth::peer_announce_steps(&wanted)?);
+        steps.extend(link_kind::veth::peer_announce_steps(&wanted)?);
     }
     Ok(steps)
 }
@@ -113,7 +121,7 @@ pub fn plan_addresses_and_routes(
     addresses: &[IpNetwork],
     inside: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let (routes, defaults) = leased_routes::routes_usable_now(record, defaults, inside);
+    let (routes, defaults) = lease_dependent_routes::routes_usable_now(record, defaults, inside);
     let wanted = addressing::DesiredIpConfig {
         dev: &record.owner.ifname,
         mac: record.mac,
@@ -136,7 +144,7 @@ pub fn plan_addresses_and_routes(
             .with_hint("specify only an IPv4 address, or the network's IPv4 subnet as --subnet"));
     }
     let at = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let policy = policy_step::plan_additions(record, inside).into_iter();
+    let policy = policy_routing_step::plan_additions(record, inside).into_iter();
     steps.splice(at..at, policy.map(Step::Policy));
     Ok(steps)
 }

@@ -3,16 +3,16 @@
 use std::iter;
 use std::time::Duration;
 
-use super::{displaced, names};
+use super::{displaced_config, names};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::hints::missing;
+use netpipe_context::hints::not_found;
 use netpipe_context::locks::TargetLock;
-use netpipe_context::targets::site::{OpenPeer, OpenTarget};
+use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_exec::{Executor, FailedSteps};
 use netpipe_plan::{NetnsSide, Step, teardown, veth_step};
-use netpipe_registry::ends::PeerEnd;
+use netpipe_registry::link_ends::PeerEnd;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::{AttachRequest, IfName};
@@ -50,7 +50,7 @@ pub fn resolve_targets(
 ) -> Result<(ResolvedTarget, Option<ResolvedTarget>)> {
     let near = ctx
         .resolve_target(&request.target, wait)
-        .map_err(|error| missing::add_missing_target_hint(ctx, request, error))
+        .map_err(|error| not_found::add_missing_target_hint(ctx, request, error))
         .map_err(|error| ctx.add_owning_target_hint(&request.target, error))?;
     let Some(peer) = &request.peer else {
         return Ok((near, None));
@@ -92,7 +92,7 @@ pub fn draft_peer_end(
         return Err(Error::failed("the other end is not known"));
     };
     let target = &far.place.target;
-    let reserved = list_recorded_peer_ifnames(ctx, far, near)?;
+    let reserved = list_ifnames_taken_in_peer_target(ctx, far, near)?;
     let ifname = match &request.peer_ifname {
         None => far.inside.first_free_ifname(&far.place, &reserved),
         Some(name) if far.inside.link(name).is_some() || reserved.contains(name) => {
@@ -134,9 +134,9 @@ pub fn draft_peer_end(
 
 /// The interface names recorded in the far target, whether their links exist or not. The existing
 /// pair of `near` is left out, since this one replaces it.
-fn list_recorded_peer_ifnames(
+fn list_ifnames_taken_in_peer_target(
     ctx: &Context,
-    far: &OpenPeer,
+    far: &OpenVethPeerTarget,
     near: &AttachmentId,
 ) -> Result<Vec<IfName>> {
     let registry = ctx.registry()?;
@@ -196,14 +196,19 @@ pub fn restore_peer_sysctls(ctx: &Context, record: &AttachmentRecord) -> Result<
         return Ok(FailedSteps::new());
     };
     match target_state::query_for_record(ctx, &far) {
-        Ok(TargetState::Here(place)) => displaced::restore_routes_and_sysctls(ctx, &place, &far),
+        Ok(TargetState::Here(place)) => {
+            displaced_config::restore_routes_and_sysctls(ctx, &place, &far)
+        }
         _ => Ok(FailedSteps::new()),
     }
 }
 
 /// The step that deletes the remains of the far end, under whatever name, before the pair is
 /// recreated. The kernel deletes a dead namespace's links only after a delay.
-pub fn plan_stale_peer_deletion(record: &AttachmentRecord, far: &mut OpenPeer) -> Option<Step> {
+pub fn plan_stale_peer_deletion(
+    record: &AttachmentRecord,
+    far: &mut OpenVethPeerTarget,
+) -> Option<Step> {
     let there = record.peer_view()?;
     let mark = there.owner_mark();
     let is_it = |link: &&netpipe_sys::link::Link| {

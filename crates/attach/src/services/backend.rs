@@ -1,11 +1,11 @@
 //! Changes the services and the health of an attachment in place.
 
-use crate::{amend, fabric_port, publish};
+use crate::{fabric_port, publish, record_update};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{BackendHealth, ServiceName};
-use netpipe_tenants::services::admit::CreatedServices;
+use netpipe_tenants::services::allocate::CreatedServices;
 use netpipe_tenants::{ConvergeScope, converge, services};
 
 /// Makes an attachment a backend of exactly these services, all or nothing. Its link stays. Returns the new record.
@@ -15,7 +15,7 @@ pub fn set_services(
     services: &[ServiceName],
     health: BackendHealth,
 ) -> Result<AttachmentRecord> {
-    update_and_apply(ctx, &record.owner, |record| {
+    edit_record_and_sync_router(ctx, &record.owner, |record| {
         record.set_services(services);
         record.set_health(health);
         Ok(())
@@ -23,20 +23,26 @@ pub fn set_services(
 }
 
 /// Gives an attachment the services and the health of its earlier record back.
-pub fn restore_services(ctx: &Context, before: &AttachmentRecord) -> Result<AttachmentRecord> {
-    update_and_apply(ctx, &before.owner, |now| {
+pub fn roll_back_services_and_health(
+    ctx: &Context,
+    before: &AttachmentRecord,
+) -> Result<AttachmentRecord> {
+    edit_record_and_sync_router(ctx, &before.owner, |now| {
         now.backend.clone_from(&before.backend);
         Ok(())
     })
 }
 
 /// Gives the store those services of a backend that it has lost, and the backend the addresses that they have now.
-pub fn republish_services(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
-    update_and_apply(ctx, owner, |_| Ok(()))
+pub fn restore_lost_service_records(
+    ctx: &Context,
+    owner: &AttachmentId,
+) -> Result<AttachmentRecord> {
+    edit_record_and_sync_router(ctx, owner, |_| Ok(()))
 }
 
 /// Edits the record in one change: claims its services, admits its ports, and has the router follow.
-pub fn update_and_apply(
+pub fn edit_record_and_sync_router(
     ctx: &Context,
     owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
@@ -44,7 +50,7 @@ pub fn update_and_apply(
     let mut claimed = CreatedServices::default();
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         edit(after)?;
-        claimed = services::admit::ensure_backend_services(ctx, after)?;
+        claimed = services::allocate::ensure_backend_services(ctx, after)?;
         match before.published_ports_service() == after.published_ports_service()
             && before.publish == after.publish
         {
@@ -53,11 +59,11 @@ pub fn update_and_apply(
         }
     };
     let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
-        services::admit::ensure_services_still_exist(ctx, after)?;
-        fabric_port::update_claims(ctx, before, after)?;
+        services::allocate::recreate_services_if_removed(ctx, after)?;
+        fabric_port::update_port_claims(ctx, before, after)?;
         converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop)
     };
-    amend::write_and_apply(ctx, owner, "its services", change, follow)
+    record_update::write_and_apply(ctx, owner, "its services", change, follow)
         .inspect_err(|_| claimed.remove_if_unused(ctx))
 }
 
@@ -69,7 +75,8 @@ pub fn set_health(
     owner: &AttachmentId,
     health: BackendHealth,
 ) -> Result<Option<AttachmentRecord>> {
-    let after = amend::write_without_applying(ctx, owner, |record| record.set_health(health))?;
+    let after =
+        record_update::write_without_applying(ctx, owner, |record| record.set_health(health))?;
     let after = after.filter(|record| record.backend.is_some());
     converge(ctx, ConvergeScope::Backends(&Vec::from_iter(&after)))?;
     Ok(after)

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use netpipe_containers::{awake, endpoint};
+use netpipe_containers::{engine_socket, engine_status};
 use netpipe_context::{Context, agent};
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
 use netpipe_resolve::ResolvedTarget;
@@ -45,11 +45,13 @@ pub fn agent_watches_engine(ctx: &Context, engine: Option<&str>) -> bool {
         return false;
     }
     let is_it = |socket: &PathBuf| match engine {
-        Some(engine) => endpoint::is_same_socket(socket, engine),
+        Some(engine) => engine_socket::is_same_socket(socket, engine),
         None => socket.to_string_lossy().contains("podman"),
     };
     match agent::query_status(&ctx.state_dir) {
-        Ok(status) => (status.engines.iter()).any(|it| is_it(it) && awake::is_engine_running(it)),
+        Ok(status) => {
+            (status.engines.iter()).any(|it| is_it(it) && engine_status::is_engine_running(it))
+        }
         // It is about to listen.
         Err(_) => true,
     }

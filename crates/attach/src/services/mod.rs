@@ -2,4 +2,4 @@
 
 pub mod backend;
 pub mod health;
-pub mod offer;
+pub mod service_labels;

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::health::HealthcheckConfig;
+use crate::health::OnDiskHealthcheckConfig;
 use crate::starting::OciMount;
 use netpipe_spec::labels::{IN_LABEL, OUT_LABEL, SERVICE_LABEL};
 
@@ -42,7 +42,7 @@ pub(super) struct PodmanContainerConfig {
     /// The container whose network it uses.
     #[serde(default, rename = "netNsCtr")]
     pub network_of: String,
-    pub healthcheck: Option<HealthcheckConfig>,
+    pub healthcheck: Option<OnDiskHealthcheckConfig>,
     #[serde(default, rename = "namedVolumes")]
     pub volumes: Vec<OciMount>,
     /// The networks up to Podman 5. Only the SQLite database has them here.

@@ -13,17 +13,17 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::container::Container;
-use crate::created::is_full_container_id;
-use crate::health::HealthcheckConfig;
+use crate::health::OnDiskHealthcheckConfig;
 use crate::labels::EngineLabels;
+use crate::runc_init::is_full_container_id;
 use crate::starting::OciMount;
 use config::{PodmanContainerConfig, PodmanLabels, find_container_configs};
 use netpipe_base::{Error, Result, file};
 use netpipe_spec::escape_truncated;
 use netpipe_spec::labels::{
     ATTACH_LABEL, AttachEntryPoint, DISCOVERY_LABEL, IN_LABEL, OUT_LABEL, SERVICE_LABEL,
-    has_image_prefix, is_access_list_label, is_distrusted_from_image, is_netpipe_label,
-    remove_unsupported, strip_image_labels,
+    is_access_list_label, is_distrusted_from_image, is_marked_as_image_label, is_netpipe_label,
+    remove_unsupported_and_warn, strip_image_labels,
 };
 use netpipe_sys::{procfile, syslog};
 
@@ -61,10 +61,7 @@ fn find_parent_pid(pid: u32) -> Option<u32> {
 
 /// The container for which Podman calls this process as a plugin; none if Podman is not the caller. A caller with
 /// another name counts as Podman if Podman's database has the container.
-pub fn find_container_of_calling_podman(
-    id: &str,
-    warn: &dyn Fn(&str),
-) -> Option<Result<Container>> {
+pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<Result<Container>> {
     let parent = std::os::unix::process::parent_id();
     // netavark stands between Podman and its plugins.
     let callers = Vec::from_iter(std::iter::once(parent).chain(find_parent_pid(parent)));
@@ -132,7 +129,7 @@ pub(super) fn find_container(
         && let Some(service) = ContainerSearch::search_with_retries(found.roots.clone(), id).own
     {
         let service = found.effective_labels(&service, &|_| ())?;
-        labels.inherit_compose_service_labels(&EngineLabels::from_container_labels(
+        labels.inherit_hook_service_labels(&EngineLabels::from_container_labels(
             service,
             PodmanLabels::new(),
         ));
@@ -143,7 +140,7 @@ pub(super) fn find_container(
         check: own
             .healthcheck
             .as_ref()
-            .and_then(HealthcheckConfig::initial_health),
+            .and_then(OnDiskHealthcheckConfig::initial_health),
         networks: networks.try_into().unwrap_or(u32::MAX),
         dns: own.dns_servers.clone(),
         has_volume: own
@@ -223,7 +220,7 @@ impl ContainerSearch {
             let wanted = self.effective_labels(member, &|_| ())?;
             let differs = |(name, list): &(&String, &String)| {
                 is_access_list_label(name)
-                    && !has_image_prefix(name)
+                    && !is_marked_as_image_label(name)
                     && labels.get(*name) != Some(*list)
             };
             if let Some((label, _)) = wanted.iter().find(differs) {
@@ -245,10 +242,10 @@ impl ContainerSearch {
     ) -> Result<PodmanLabels> {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
-        remove_unsupported(&mut labels, AttachEntryPoint::Podman, warn);
+        remove_unsupported_and_warn(&mut labels, AttachEntryPoint::Podman, warn);
         annotations.retain(|name, _| is_netpipe_label(name));
         // The hook judges the other annotations.
-        remove_unsupported(&mut annotations, AttachEntryPoint::Podman, &|_| ());
+        remove_unsupported_and_warn(&mut annotations, AttachEntryPoint::Podman, &|_| ());
         let mut names = labels.keys().chain(annotations.keys());
         // A container of `--rootfs` has no image.
         if !config.image.is_empty() && names.clone().any(|name| is_distrusted_from_image(name)) {

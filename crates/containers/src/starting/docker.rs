@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::naming::NetworkAliases;
+use super::network_aliases::NetworkAliases;
 use super::{
     EngineContainersDir, OciConfig, OciState, StartingContainer, docker_resolv_conf_path,
     is_full_container_id, read_json,
 };
-use crate::connected::{ContainerNetworkSettings, parse_dns_servers};
 use crate::container::Container;
-use crate::health::HealthcheckConfig;
+use crate::health::OnDiskHealthcheckConfig;
 use crate::labels::EngineLabels;
+use crate::network_settings::{ContainerNetworkSettings, parse_dns_servers};
 use netpipe_base::{Error, Result, ResultExt};
 use netpipe_spec::labels::{is_distrusted_from_image, is_netpipe_label, strip_image_labels};
 
@@ -79,7 +79,7 @@ struct DockerContainerConfig {
     /// Docker writes this field even if it is empty. A file without it is refused, and never read as "no labels".
     #[serde(deserialize_with = "Option::deserialize")]
     labels: Option<BTreeMap<String, String>>,
-    healthcheck: Option<HealthcheckConfig>,
+    healthcheck: Option<OnDiskHealthcheckConfig>,
 }
 
 /// The options of a container, in `hostconfig.json`.
@@ -117,7 +117,7 @@ pub(super) fn has_netpipe_label(directory: &Path) -> bool {
 
 /// Gives the container of a `pre_start` hook the labels of its service. `read_labels` returns those of a container
 /// in a directory.
-fn inherit_compose_service_labels(
+fn copy_service_labels_to_hook(
     labels: &mut EngineLabels,
     directory: &Path,
     read_labels: impl FnOnce(&Path) -> Result<BTreeMap<String, String>>,
@@ -130,7 +130,7 @@ fn inherit_compose_service_labels(
     // A container that was started with `--volumes-from` may outlive that container.
     if service.exists() {
         let annotations = read_host_config(&service).annotations.unwrap_or_default();
-        labels.inherit_compose_service_labels(&EngineLabels::from_container_labels(
+        labels.inherit_hook_service_labels(&EngineLabels::from_container_labels(
             read_labels(&service)?,
             annotations,
         ));
@@ -140,7 +140,7 @@ fn inherit_compose_service_labels(
 
 /// The labels of the containers that a Docker before 28 may be connecting: it has just written their /etc/hosts
 /// (`setupResolutionFiles` in moby's libnetwork), and they have no process yet.
-pub fn read_starting_container_labels(data_root: &Path) -> Vec<Result<EngineLabels>> {
+pub fn read_labels_of_starting_containers(data_root: &Path) -> Vec<Result<EngineLabels>> {
     const MAX_HOSTS_FILE_AGE: std::time::Duration = std::time::Duration::from_secs(5);
     let all = fs::read_dir(data_root.join("containers"))
         .into_iter()
@@ -166,7 +166,7 @@ fn read_labels_including_image(directory: &Path) -> Result<EngineLabels> {
         Ok(described.config.labels.unwrap_or_default())
     };
     let mut labels = EngineLabels::from_container_labels(read_labels(directory)?, BTreeMap::new());
-    inherit_compose_service_labels(&mut labels, directory, read_labels)?;
+    copy_service_labels_to_hook(&mut labels, directory, read_labels)?;
     Ok(labels)
 }
 
@@ -293,7 +293,7 @@ pub(super) fn read_starting_container(
     let labels = labels_without_image_labels(&described, all, &state.bundle)?;
     // Annotations come from `docker run --annotation` alone; Docker takes none from images.
     let mut labels = EngineLabels::from_container_labels(labels, state.annotations.clone());
-    inherit_compose_service_labels(&mut labels, directory, |service| {
+    copy_service_labels_to_hook(&mut labels, directory, |service| {
         labels_without_image_labels(
             &read_json(&service.join(CONFIG_V2_FILE))?,
             all,

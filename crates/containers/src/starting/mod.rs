@@ -2,7 +2,7 @@
 //! cannot be asked: it keeps the container locked until the hook has ended.
 
 mod docker;
-mod naming;
+mod network_aliases;
 mod podman;
 
 use std::collections::BTreeMap;
@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-pub use docker::read_starting_container_labels;
+pub use docker::read_labels_of_starting_containers;
 
-use crate::container::{Container, is_data_mount_path};
-use crate::created::is_full_container_id;
-use crate::endpoint;
+use crate::container::{Container, mount_path_likely_holds_data};
+use crate::engine_socket;
+use crate::runc_init::is_full_container_id;
 use netpipe_base::{Error, Result, ResultExt, file};
 use netpipe_spec::escape_truncated;
 use netpipe_spec::labels::is_netpipe_label;
@@ -37,7 +37,7 @@ pub struct StartingContainer {
     pub gets_dockers_server: bool,
     /// Whether Docker gives it the network of another container.
     pub shares_network: bool,
-    pub naming: naming::NetworkAliases,
+    pub naming: network_aliases::NetworkAliases,
     siblings: EngineContainersDir,
 }
 
@@ -142,7 +142,9 @@ pub(super) struct OciMount {
 impl OciMount {
     pub(super) fn is_writable_data_volume(&self) -> bool {
         let is_writable = !self.options.iter().any(|it| it == "ro" || it == "rro");
-        is_writable && self.source != Path::new("tmpfs") && is_data_mount_path(&self.destination)
+        is_writable
+            && self.source != Path::new("tmpfs")
+            && mount_path_likely_holds_data(&self.destination)
     }
 }
 
@@ -230,7 +232,7 @@ impl StartingContainer {
     /// Counts Podman's networks again, without these interfaces.
     pub fn recount_networks_excluding(&mut self, known: &[&str]) {
         if let Some(pid) = self.container.pid {
-            self.container.networks = podman::count_other_interfaces(pid, known);
+            self.container.networks = podman::count_interfaces_excluding(pid, known);
         }
     }
 
@@ -247,8 +249,8 @@ impl StartingContainer {
     /// options: a socket that is named there is Docker's, unless its name says otherwise.
     pub fn engine_url(&self, given: Option<String>) -> String {
         let (usual, is_podman) = match self.siblings {
-            EngineContainersDir::Docker(_) => (endpoint::DOCKER_SOCKET, false),
-            EngineContainersDir::Podman(_) => (endpoint::PODMAN_SOCKET, true),
+            EngineContainersDir::Docker(_) => (engine_socket::DOCKER_SOCKET, false),
+            EngineContainersDir::Podman(_) => (engine_socket::PODMAN_SOCKET, true),
         };
         let given = given.filter(|url| url.contains("podman") == is_podman);
         given.unwrap_or_else(|| format!("unix://{usual}"))
@@ -335,7 +337,7 @@ pub fn has_netpipe_labels(bundle: &Path, id: &str) -> bool {
 }
 
 /// Whether a directory is the bundle of a container that starts with this capability, such as `CAP_NET_ADMIN`.
-pub fn grants_capability(bundle: &Path, capability: &str) -> bool {
+pub fn oci_bundle_grants_capability(bundle: &Path, capability: &str) -> bool {
     let file = bundle.join("config.json");
     let bundle = file.is_file().then(|| read_json::<OciConfig>(&file).ok());
     let granted = bundle

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::naming::NetworkAliases;
+use super::network_aliases::NetworkAliases;
 use super::{
     EngineContainersDir, OciConfig, OciHook, OciState, StartingContainer, network_in_hook_args,
     read_json,
@@ -53,7 +53,13 @@ pub(super) fn read_starting_container(
     };
     let mut labels = state.annotations.clone();
     let asks = labels.keys().any(|name| is_netpipe_label(name));
-    if !asks && bundle.hooks.create_runtime.iter().any(is_label_device_hook) {
+    if !asks
+        && bundle
+            .hooks
+            .create_runtime
+            .iter()
+            .any(is_hook_of_label_cdi_device)
+    {
         return Err(Error::usage(format!(
             "`{}` has netpipe's device `label`, but no annotation says what to connect",
             escape_truncated(container_name(&listed))
@@ -86,7 +92,7 @@ pub(super) fn read_starting_container(
             labels_unknown: found.labels_unknown,
             check: found.check,
             hostname: bundle.hostname.clone(),
-            networks: count_other_interfaces(state.pid, &[]),
+            networks: count_interfaces_excluding(state.pid, &[]),
             ..Container::new(listed.id.clone(), container_name(&listed), state.pid.into())
         },
         devices: Vec::new(),
@@ -100,14 +106,14 @@ pub(super) fn read_starting_container(
 
 /// Whether a hook is that of the device for containers that say what they want. The one that
 /// `netpipe-runc` adds has the same words, and an environment.
-fn is_label_device_hook(hook: &OciHook) -> bool {
+fn is_hook_of_label_cdi_device(hook: &OciHook) -> bool {
     let own = hook.args.first().is_some_and(|name| name == "netpipe");
     own && hook.env.is_empty() && network_in_hook_args(hook).is_none()
 }
 
 /// How many interfaces a process has beside its loopback and the `known` ones: those of Podman's networks are
 /// there before the hooks run.
-pub(super) fn count_other_interfaces(pid: u32, known: &[&str]) -> u32 {
+pub(super) fn count_interfaces_excluding(pid: u32, known: &[&str]) -> u32 {
     let text = netpipe_sys::procfile::read(format!("/proc/{pid}/net/dev")).unwrap_or_default();
     let names = text
         .lines()

@@ -1,5 +1,5 @@
 //! Hints and completions for names that users type.
 
-pub mod complete;
-pub mod missing;
+pub mod completion;
+pub mod not_found;
 pub mod spelling;

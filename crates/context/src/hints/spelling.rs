@@ -1,6 +1,6 @@
 //! Suggestions for misspelt target names.
 
-use super::complete;
+use super::completion;
 use crate::Context;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_spec::{Target, escape_truncated, find_similar_name};
@@ -17,7 +17,7 @@ pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
         Target::Netns(name) => ("netns:", name.as_str()),
         _ => return None,
     };
-    let all = complete::list_targets(ctx);
+    let all = completion::list_targets(ctx);
     let namespace = format!("netns:{word}");
     if kind.is_empty() && all.contains(&namespace) {
         return Some(namespace);

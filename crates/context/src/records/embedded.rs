@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{RecordStore, copy};
+use super::{RecordStore, local_copy};
 use netpipe_base::{Error, Result};
 use netpipe_registry::{host, keys};
 use netpipe_store::local::{DEFAULT_LOCK_TIMEOUT, STORE_FILE_NAME};
-use netpipe_store::{Kv, KvUrl, LocalKv, RangeRequest, own_member};
-use netpipe_sys::{boot, host_note};
+use netpipe_store::{Kv, KvUrl, LocalKv, RangeRequest, local_member};
+use netpipe_sys::{boot, saved_hostname};
 
 impl RecordStore {
     pub(super) fn open_embedded(&self) -> Result<Box<dyn Kv>> {
@@ -66,7 +66,7 @@ impl RecordStore {
     fn save_host_name(&self) {
         if self.config.saves_host_name
             && let Err(error) =
-                host_note::write_if_absent(&self.config.state_dir, &self.config.host)
+                saved_hostname::write_if_absent(&self.config.state_dir, &self.config.host)
         {
             tracing::info!(%error, "the host's name cannot be saved");
         }
@@ -76,7 +76,7 @@ impl RecordStore {
 /// The host name that an embedded store's records use, or else the kernel's; and whether it is certain
 /// enough to be saved. The kernel's name may change, but records and link marks keep the first one.
 pub fn resolve_host_name(state_dir: &Path) -> Result<(String, bool)> {
-    if let Some(saved) = host_note::read(state_dir) {
+    if let Some(saved) = saved_hostname::read(state_dir) {
         return Ok((saved, true));
     }
     let now = boot::read_hostname()?;
@@ -98,11 +98,11 @@ pub fn resolve_host_name(state_dir: &Path) -> Result<(String, bool)> {
 /// Fails if the host has used a shared store since it last used the embedded one. Both registries would
 /// have the same id, so each would take the other's links for its own orphans.
 fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
-    let Some((copy, members, host)) = copy::open_if_present(state_dir) else {
+    let Some((copy, members, host)) = local_copy::open_if_present(state_dir) else {
         return Ok(());
     };
     // `kv take-back` has brought the records of the host's own member back.
-    let socket = std::path::absolute(own_member::takeover_socket_path(state_dir)).ok();
+    let socket = std::path::absolute(local_member::host_store_socket_path(state_dir)).ok();
     let own = socket.and_then(|socket| KvUrl::from_socket_path(&socket));
     if own.is_some_and(|own| members.contains(&own.to_string())) {
         return Ok(());

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
 
-use netpipe_registry::entry::HostRegistration;
-use netpipe_registry::own::KeyValueMap;
+use netpipe_registry::host_claim::StoredHostState;
+use netpipe_registry::host_records::KeyValueMap;
 use netpipe_spec::StoreId;
 use netpipe_store::{Op, Revision};
 
@@ -61,17 +61,17 @@ impl JournalHeader {
     }
 }
 
-pub struct JournalHead {
+pub struct JournalPositionAndHeader {
     pub position: Revision,
     pub header: JournalHeader,
     /// The bytes of the changes when it was last rewritten.
     base: u64,
 }
 
-impl JournalHead {
+impl JournalPositionAndHeader {
     /// Whether a store at this position lacks changes. A store that is ahead usually has a change that
     /// is not in the journal yet. But while revisions are being reused, it may be another backup.
-    pub fn store_lacks_changes(&self, store: &HostRegistration) -> bool {
+    pub fn store_lacks_changes(&self, store: &StoredHostState) -> bool {
         let position = store.position;
         position < self.position
             || position > self.position && position <= self.header.lost_at
@@ -150,13 +150,13 @@ impl RecordJournal {
     }
 
     /// None if the journal is empty, or is being rewritten.
-    pub fn read_head(&self) -> Option<JournalHead> {
+    pub fn read_head(&self) -> Option<JournalPositionAndHeader> {
         let mut text = [0; MAX_HEAD_BYTES];
         let length = self.0.read_at(&mut text, 0).ok()?;
         let mut lines = text[..length].split(|byte| *byte == b'\n');
         let position = std::str::from_utf8(lines.next()?).ok()?.parse().ok()?;
         let (header, base) = serde_json::from_slice(lines.next()?).ok()?;
-        Some(JournalHead {
+        Some(JournalPositionAndHeader {
             position,
             header,
             base,
@@ -164,7 +164,7 @@ impl RecordJournal {
     }
 
     /// The same after a rewrite has ended. The caller does not hold the lock.
-    pub fn read_head_blocking(&self) -> Option<JournalHead> {
+    pub fn read_head_blocking(&self) -> Option<JournalPositionAndHeader> {
         self.read_head()
             .or_else(|| self.lock().ok().and_then(|_lock| self.read_head()))
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::membership::{FabricFile, FabricMembership};
 use netpipe_store::KvUrl;
-use netpipe_store::access::MemberDirectory;
+use netpipe_store::client_config::MemberUrlSource;
 
 /// The managers in the host's membership file, which the controller keeps current.
 #[derive(Debug)]
@@ -14,8 +14,8 @@ pub struct ManagerEndpointSource {
     pub first: FabricMembership,
 }
 
-impl MemberDirectory for ManagerEndpointSource {
-    fn list_members(&self) -> Vec<KvUrl> {
+impl MemberUrlSource for ManagerEndpointSource {
+    fn list_member_urls(&self) -> Vec<KvUrl> {
         // Another fabric or epoch is another store, in which the process's revisions mean nothing.
         let store_of = |it: &FabricMembership| (it.fabric.id, it.fabric.epoch());
         let now = FabricMembership::read(&self.state_dir).ok().flatten();

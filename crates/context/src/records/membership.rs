@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::remote::SharedStoreConfig;
+use super::shared_config::SharedStoreConfig;
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_plan::router::LocalOverlayConfig;
@@ -17,7 +17,7 @@ use netpipe_registry::fabric::{self, FabricRecord};
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_spec::IfName;
 use netpipe_store::KvClientConfig;
-use netpipe_store::access::{ClientTlsFiles, UserCredentials};
+use netpipe_store::client_config::{ClientTlsFiles, UserCredentials};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 
@@ -212,12 +212,12 @@ pub struct ExternalEtcdConfig {
     pub server_name: Option<String>,
     pub user: Option<String>,
     #[serde(default)]
-    pub sources: TlsSourcePaths,
+    pub sources: OriginalTlsFilePaths,
 }
 
 /// The files that `fabric init` was given. A host that has them follows their renewals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TlsSourcePaths {
+pub struct OriginalTlsFilePaths {
     pub ca: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,

@@ -1,26 +1,26 @@
-//! This host's records. [`RecordStore::open`] takes a [`StoreAccess`], which decides whether the store, the
+//! This host's records. [`RecordStore::open`] takes a [`StoreAccessMode`], which decides whether the store, the
 //! process's cache or the local copy answers, and what happens while a shared store is unreachable.
 //!
-//! A [`Registry`] may be stale. Code that must not decide on stale records asks for [`UpToDateRegistry`].
+//! A [`Registry`] may be stale. Code that must not decide on stale records asks for [`FreshReadRegistry`].
 
-mod applied;
-mod catch_up;
-mod copy;
-mod dry_run;
+mod dry_run_store;
 mod embedded;
-mod full;
-mod give_back;
+pub mod host_query;
 pub(crate) mod journal;
-mod loss;
+mod journal_catch_up;
+mod local_copy;
+mod loss_detection;
 pub(crate) mod managers;
 pub mod membership;
 mod offline;
-pub mod question;
-pub mod remote;
-pub mod removed;
+mod propagation;
+pub mod removed_hosts;
 mod replay;
-mod shared;
-mod store;
+mod republish_networks;
+pub mod shared_config;
+mod shared_store;
+mod store_full;
+mod tracked_store;
 
 use std::cell::{Cell, OnceCell};
 use std::ops::Deref;
@@ -29,19 +29,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_exec::pretend;
+use netpipe_exec::dry_run;
 use netpipe_registry::Registry;
 use netpipe_registry::cache::{AddressIndex, RecordCache};
-use netpipe_registry::segment::LinkNameCache;
+use netpipe_registry::segment::LinkAltnameCache;
 use netpipe_spec::{HexBytes32, StoreId};
 use netpipe_store::Kv;
 use netpipe_store::local::ensure_state_dir;
 use netpipe_sys::{boot, store_id};
-use remote::SharedStoreConfig;
+use shared_config::SharedStoreConfig;
 
 pub use embedded::resolve_host_name;
-pub use loss::{LOSS_RECOVERY_PERIOD_SECS, STORE_BEHIND_WARNING};
-pub use shared::add_fabric_status_hint;
+pub use loss_detection::{LOSS_RECOVERY_PERIOD_SECS, STORE_BEHIND_WARNING};
+pub use shared_store::add_fabric_status_hint;
 
 /// How long work that can use the local copy waits for a shared store: enough to elect a leader.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -54,7 +54,7 @@ pub const STORE_RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// What the records are opened for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreAccess {
+pub enum StoreAccessMode {
     /// Only reads, and creates no store. In a process with a cache, reads may lag behind the store.
     Read,
     /// Like `Read`, but uses the local copy during an outage, so that status reports still work.
@@ -67,7 +67,7 @@ pub enum StoreAccess {
     Claim,
 }
 
-impl StoreAccess {
+impl StoreAccessMode {
     pub const RESTORE: Self = Self::Restore { timeout: None };
 
     pub const fn restore_with_timeout(timeout: Duration) -> Self {
@@ -112,9 +112,9 @@ pub struct StoreConfig {
 }
 
 /// A registry whose reads come from the store itself, and so include what other hosts have written.
-pub struct UpToDateRegistry<'a>(Registry<'a>);
+pub struct FreshReadRegistry<'a>(Registry<'a>);
 
-impl<'a> Deref for UpToDateRegistry<'a> {
+impl<'a> Deref for FreshReadRegistry<'a> {
     type Target = Registry<'a>;
 
     fn deref(&self) -> &Registry<'a> {
@@ -125,33 +125,33 @@ impl<'a> Deref for UpToDateRegistry<'a> {
 /// The records as one request uses them.
 pub struct RecordStore {
     config: StoreConfig,
-    purpose: StoreAccess,
+    purpose: StoreAccessMode,
     kv: OnceCell<Box<dyn Kv>>,
     /// The shared store's members, if the store was found unreachable.
     unreachable: OnceCell<String>,
     is_full: Cell<bool>,
-    touched: store::TouchedKeys,
-    findings: Arc<loss::LossReport>,
+    touched: tracked_store::ChangedKeysToRefresh,
+    findings: Arc<loss_detection::LossWarningsAndFlags>,
     boot_id: OnceCell<String>,
     store_id: OnceCell<StoreId>,
     /// A cache of the links' alternative names, under which records may be stored.
-    pub link_names: LinkNameCache,
+    pub link_names: LinkAltnameCache,
 }
 
 impl RecordStore {
     /// Does no I/O: the first read connects to the store.
-    pub fn open(config: StoreConfig, purpose: StoreAccess) -> Self {
+    pub fn open(config: StoreConfig, purpose: StoreAccessMode) -> Self {
         Self {
             config,
             purpose,
             kv: OnceCell::new(),
             unreachable: OnceCell::new(),
             is_full: Cell::new(false),
-            touched: store::TouchedKeys::default(),
+            touched: tracked_store::ChangedKeysToRefresh::default(),
             findings: Arc::default(),
             boot_id: OnceCell::new(),
             store_id: OnceCell::new(),
-            link_names: LinkNameCache::default(),
+            link_names: LinkAltnameCache::default(),
         }
     }
 
@@ -159,7 +159,7 @@ impl RecordStore {
         &self.config
     }
 
-    pub fn purpose(&self) -> StoreAccess {
+    pub fn purpose(&self) -> StoreAccessMode {
         self.purpose
     }
 
@@ -172,7 +172,7 @@ impl RecordStore {
         self.config.remote.is_some()
     }
 
-    /// The newest records that the purpose allows. They may be stale: see [`StoreAccess`].
+    /// The newest records that the purpose allows. They may be stale: see [`StoreAccessMode`].
     pub fn registry(&self) -> Result<Registry<'_>> {
         let registry =
             Registry::new(self.kv()?, &self.config.host).with_link_names(&self.link_names);
@@ -186,10 +186,10 @@ impl RecordStore {
     }
 
     /// The records as the store has them now; none if only the cache or the local copy can be read.
-    pub fn up_to_date_registry(&self) -> Result<Option<UpToDateRegistry<'_>>> {
+    pub fn up_to_date_registry(&self) -> Result<Option<FreshReadRegistry<'_>>> {
         let registry = self.registry()?;
         let is_stale = self.is_offline() || self.cache_if_read_only().is_some();
-        Ok((!is_stale).then_some(UpToDateRegistry(registry)))
+        Ok((!is_stale).then_some(FreshReadRegistry(registry)))
     }
 
     /// The keys and values below [`RecordStore::registry`], and as stale as that.
@@ -202,8 +202,8 @@ impl RecordStore {
             (None, Some(remote)) => self.open_shared_or_local_copy(remote)?,
             (None, None) => self.open_embedded()?,
         };
-        if pretend::is_enabled() {
-            kv = Box::new(dry_run::DryRunStore(kv));
+        if dry_run::is_enabled() {
+            kv = Box::new(dry_run_store::DryRunStore(kv));
         }
         Ok(&**self.kv.get_or_init(|| kv))
     }
@@ -227,9 +227,10 @@ impl RecordStore {
     pub fn outage_error(&self) -> Option<Error> {
         let members = self.unreachable.get()?;
         Some(if self.is_host_removed() {
-            Error::unreachable(removed::HOST_REMOVED_MESSAGE).with_hint(removed::REJOIN_HINT)
+            Error::unreachable(removed_hosts::HOST_REMOVED_MESSAGE)
+                .with_hint(removed_hosts::REJOIN_HINT)
         } else if self.is_full() {
-            full::full_store_error()
+            store_full::full_store_error()
         } else {
             offline::outage_error(members)
         })
@@ -314,7 +315,7 @@ mod tests {
             saves_host_name: true,
             cache: None,
         };
-        for purpose in [StoreAccess::Read, StoreAccess::Report] {
+        for purpose in [StoreAccessMode::Read, StoreAccessMode::Report] {
             let records = RecordStore::open(config.clone(), purpose);
             let current = records.up_to_date_registry().unwrap().unwrap();
             assert!(current.networks().unwrap().is_empty());

@@ -3,10 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::full::full_store_error;
+use super::store_full::full_store_error;
 use netpipe_base::Error;
+use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
-use netpipe_registry::own::KeyValueMap;
 use netpipe_store::{
     Kv, KvError, KvResult, LocalKv, Op, RangeRequest, RangeResponse, Txn, TxnResponse,
 };
@@ -73,7 +73,7 @@ fn may_change_offline(key: &[u8], is_new: bool) -> bool {
     if is_new {
         keys::is_index_key(key)
             || keys::parse_attachment(key).is_some()
-            || keys::is_host_address(key)
+            || keys::is_host_link_address_key(key)
     } else {
         !key.starts_with(&keys::networks_prefix())
     }

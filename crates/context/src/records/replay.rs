@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use super::copy::{LocalStoreCopy, has_offline_changes, put_or_delete_op};
+use super::local_copy::{LocalStoreCopy, has_offline_changes, put_or_delete_op};
 use super::offline::{PREVIOUS_VALUE_PREFIX, build_previous_value_entry, lock_local_copy};
 use netpipe_base::Result;
-use netpipe_registry::{Registry, found, keys, own};
+use netpipe_registry::{Registry, attachment_list, host_records, keys};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Kv, LocalKv, Op, Txn};
 
@@ -48,7 +48,7 @@ impl LocalStoreCopy {
             if !replay_atomically(
                 shared,
                 changes,
-                build_freed_address_ops(&registry, changes)?,
+                build_freed_address_record_ops(&registry, changes)?,
             )? {
                 refused += 1;
             }
@@ -69,7 +69,7 @@ fn read_offline_changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<OfflineCha
         let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
         let now = kv.get(&key)?.map(|pair| pair.value);
         let known = before.as_ref().or(now.as_ref());
-        let whole = own::owning_record_key(&key, known.map_or(&[], Vec::as_slice));
+        let whole = host_records::owning_record_key(&key, known.map_or(&[], Vec::as_slice));
         let changed = OfflineChange { key, before, now };
         all.entry(whole).or_default().push(changed);
     }
@@ -77,13 +77,16 @@ fn read_offline_changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<OfflineCha
 }
 
 /// The operations that note the addresses which an attachment has given up or passed on during the outage.
-fn build_freed_address_ops(registry: &Registry<'_>, changes: &[OfflineChange]) -> Result<Vec<Op>> {
+fn build_freed_address_record_ops(
+    registry: &Registry<'_>,
+    changes: &[OfflineChange],
+) -> Result<Vec<Op>> {
     let changed = changes.iter().filter(|it| it.before != it.now);
     let attachments = changes
         .iter()
         .filter(|it| keys::parse_attachment(&it.key).is_some());
-    let mut before =
-        attachments.filter_map(|it| found::decode_attachment(&it.key, it.before.as_ref()?).ok());
+    let mut before = attachments
+        .filter_map(|it| attachment_list::decode_attachment(&it.key, it.before.as_ref()?).ok());
     let notes = before
         .next()
         .map(|record| registry.freed_address_put_ops(&record, changed.map(|it| &it.key)));
@@ -97,13 +100,16 @@ fn replay_atomically(shared: &dyn Kv, changes: &[OfflineChange], notes: Vec<Op>)
         return Ok(true);
     }
     // Docker never uses an endpoint's placeholder again, so it goes even if its health has changed in the store.
-    let before = |it: &OfflineChange| found::decode_attachment(&it.key, it.before.as_ref()?).ok();
+    let before =
+        |it: &OfflineChange| attachment_list::decode_attachment(&it.key, it.before.as_ref()?).ok();
     let is_placeholder = |it| before(it).is_some_and(|it| it.awaits_engine_move());
     // The outage may have lost only the answer to a record's activation.
     let was_activated = |it: &OfflineChange| {
         let pending = before(it).filter(|it| it.is_unfinished() && !it.detaching)?;
         let stored = shared.get(&it.key).ok()??;
-        Some(found::decode_attachment(&it.key, &stored.value).ok()? == pending.to_active())
+        Some(
+            attachment_list::decode_attachment(&it.key, &stored.value).ok()? == pending.to_active(),
+        )
     };
     let goes_anyway = |it| is_placeholder(it) || was_activated(it) == Some(true);
     let compared = real().filter(|it| it.now.is_some() || !goes_anyway(*it));
@@ -120,7 +126,7 @@ fn replay_atomically(shared: &dyn Kv, changes: &[OfflineChange], notes: Vec<Op>)
     }
     let mut are_replayed = true;
     for change in real() {
-        are_replayed &= confirm_or_merge_into_store(shared, change)?;
+        are_replayed &= confirm_replayed_or_merge(shared, change)?;
     }
     Ok(are_replayed)
 }
@@ -128,7 +134,7 @@ fn replay_atomically(shared: &dyn Kv, changes: &[OfflineChange], notes: Vec<Op>)
 /// Whether the shared store already has a change, because a process died after replaying it. If
 /// someone else changed the record, their change wins and only the other fields are merged: only
 /// this host knows the link's namespace and boot.
-fn confirm_or_merge_into_store(shared: &dyn Kv, change: &OfflineChange) -> Result<bool> {
+fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<bool> {
     let theirs = shared.get(&change.key)?;
     if theirs.as_ref().map(|pair| &pair.value) == change.now.as_ref() {
         return Ok(true);

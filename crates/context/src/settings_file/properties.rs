@@ -4,7 +4,7 @@ use super::SettingsFile;
 use netpipe_fuzz::assert_error_printable;
 
 #[test]
-fn settings() {
+fn file_parses_or_error_names_a_valid_line() {
     let samples = [
         "host-name = \"h1\" # a\nstate-dir = 'state'\nengine = \"unix:///run/a.sock\"\n",
         "kv = [\"http://127.0.0.1:2379\", \"[::1]:2379\"]\nkv-user = \"a\"\novs-db = \"/run/a\"\n",

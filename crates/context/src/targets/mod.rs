@@ -1,11 +1,11 @@
 //! Containers and namespaces as the targets of links: their state, and access to them.
 
-pub mod enter;
-pub mod listed;
-pub mod names;
+pub mod aliases;
+pub mod compose_services;
+pub mod interface_wait;
+pub mod listed_names;
+pub mod netns_exec;
 pub mod old_netns;
+pub mod open_target;
 pub mod renamed;
-pub mod services;
-pub mod site;
 pub mod target_state;
-pub mod wait;

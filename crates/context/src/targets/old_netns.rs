@@ -3,7 +3,7 @@
 //! for its addresses.
 
 use crate::Context;
-use crate::undo::first_error;
+use crate::undo::first_failed_step_error;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_exec::Executor;
 use netpipe_plan::teardown;
@@ -56,7 +56,7 @@ pub fn delete_stale_link(ctx: &Context, record: &AttachmentRecord) -> Result<()>
     };
     let mut host = ctx.open_host_netlink()?;
     let there = Some((&old.netns, &mut old.netlink));
-    first_error(
+    first_failed_step_error(
         Executor::new(&mut host, there, &ctx.interrupt)
             .run_steps_best_effort(&teardown::detach_link_steps(record)?),
     )

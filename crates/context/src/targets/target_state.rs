@@ -80,7 +80,7 @@ pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Targ
         });
     }
     if let Some(sandbox) = &record.sandbox {
-        return query_sandbox_state(ctx, record, sandbox);
+        return query_by_sandbox_netns(ctx, record, sandbox);
     }
     match &record.owner.target {
         Target::Container(name) => query_container_state(ctx, record, name),
@@ -102,7 +102,10 @@ pub struct LockedAttachment {
 /// Like [`query_for_record`], for a record whose ends are about to be locked. While an engine starts a container,
 /// it answers only after the hook has ended, and the hook waits for the same lock. So both ends are
 /// queried first, and the answers are cached for use under the locks.
-pub fn query_before_locking(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+pub fn query_both_ends_before_locking(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<TargetState> {
     if let Some(far) = record.peer_view() {
         query_for_record(ctx, &far)?;
     }
@@ -113,7 +116,7 @@ pub fn query_before_locking(ctx: &Context, record: &AttachmentRecord) -> Result<
 pub fn query_and_lock(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<LockedAttachment>> {
     let mut seen = seen.clone();
     loop {
-        let target_state = query_before_locking(ctx, &seen)?;
+        let target_state = query_both_ends_before_locking(ctx, &seen)?;
         let locks = ctx.lock_target_and_peer(&seen)?;
         let Some(record) = ctx.registry()?.attachment(&seen.owner)? else {
             return Ok(None);
@@ -155,7 +158,7 @@ pub fn reject_other_host_netns(ctx: &Context, record: &AttachmentRecord) -> Resu
 
 /// The state of a container whose engine supplied the namespace. After a restart it has another
 /// one.
-fn query_sandbox_state(
+fn query_by_sandbox_netns(
     ctx: &Context,
     record: &AttachmentRecord,
     sandbox: &Target,
@@ -322,7 +325,7 @@ fn query_recreated_container(
 ) -> Result<TargetState> {
     // A container that was found by its id or id prefix has another name.
     let same_name = matches!(&record.owner.target, Target::Container(name) if *name == heir.name);
-    let is_update = same_name && record.at_start.is_none() && heir.compose_role().is_some();
+    let is_update = same_name && record.at_start.is_none() && heir.compose_identity().is_some();
     let place = match same_name {
         true => ResolvedTarget::from_container(engine, heir, &ctx.interrupt),
         false => Err(Error::not_found("it is not running")),
@@ -432,7 +435,7 @@ fn is_abandoned_for_caller(
 }
 
 /// Whether an engine's call could take a record's addresses now.
-pub fn is_reclaimable_by_engine_call(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+pub fn may_engine_reclaim_addresses(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     is_abandoned_for_caller(ctx, record, &query_for_record(ctx, record)?, true)
 }
 

@@ -6,13 +6,13 @@ use ipnetwork::IpNetwork;
 
 use super::DnsServer;
 use super::forward::ForwardingContext;
-use super::histories::read_host_search_domains;
-use super::names::NameCacheState;
-use super::outside::RestrictedQuery;
-use super::serve::{ListenerLocation, ListenerNetns};
+use super::name_cache::NameCacheState;
+use super::query_histories::read_host_search_domains;
+use super::restricted_query::RestrictedQuery;
+use super::serve::{ListenerNetns, ListenerNetnsAndAddress};
 use crate::{
     ClientNameView, ClientQuotaKey, DnsClient, DnsContainer, DnsMessage, LocalLookupOutcome,
-    NamePolicyVerdict, NameTable, OutboundDnsPolicy, wire,
+    NamePolicyVerdict, NameTable, OutboundDnsPolicy, response,
 };
 use netpipe_base::lock_ignoring_poison;
 use netpipe_spec::TenantName;
@@ -35,7 +35,7 @@ impl DnsServer {
         &self,
         question: &[u8],
         asker: DnsClient,
-        at: &ListenerLocation,
+        at: &ListenerNetnsAndAddress,
     ) -> Option<Vec<u8>> {
         self.names.reload_local_copy_if_offline().await;
         // A container's start waits for the probe, and the names may not have that container yet.
@@ -60,11 +60,11 @@ impl DnsServer {
         let answer = match next {
             QueryAction::Send(answer) => Some(answer),
             QueryAction::Forward(client, own) => {
-                self.resolve_via_hosts_or_upstream(&query()?, asker, &client, own)
+                self.resolve_via_etc_hosts_or_upstream(&query()?, asker, &client, own)
                     .await
             }
             QueryAction::Judge(outside) => {
-                self.resolve_and_allowlist(&outside, &query()?, asker).await
+                self.resolve_and_allow_ips(&outside, &query()?, asker).await
             }
             QueryAction::Compare(client, own, subnets) => {
                 let query = query()?;
@@ -80,7 +80,7 @@ impl DnsServer {
     }
 
     /// The answer of the host's /etc/hosts or of other servers. Only Docker's server comes before netpipe's `own`.
-    pub(super) async fn resolve_via_hosts_or_upstream(
+    pub(super) async fn resolve_via_etc_hosts_or_upstream(
         &self,
         query: &DnsMessage<'_>,
         asker: DnsClient,
@@ -104,7 +104,7 @@ impl DnsServer {
         &self,
         question: &[u8],
         asker: DnsClient,
-        at: &ListenerLocation,
+        at: &ListenerNetnsAndAddress,
     ) -> Option<QueryAction> {
         let (known, address) = (self.names.read_lock(), asker.address);
         let names = known.names_for_tenant(at.tenant())?;
@@ -166,9 +166,7 @@ impl DnsServer {
         let client = ForwardingContext {
             address,
             account,
-            sandbox: container
-                .as_ref()
-                .and_then(DnsContainer::forwarding_sandbox),
+            sandbox: container.as_ref().and_then(DnsContainer::netns_upstreams),
             server: view.bridge_listen_address(),
             is_tenants: view.has_tenant_network(),
             asks_host: view.may_use_host_resolvers() && !is_internal && !has_own_servers,
@@ -228,7 +226,7 @@ impl DnsServer {
             .then(|| self.answer_from_hosts_file(&query, asker));
         let own = own
             .flatten()
-            .unwrap_or_else(|| wire::build_nxdomain_response(&query));
+            .unwrap_or_else(|| response::build_nxdomain_response(&query));
         // Docker knows a starting container's names before its record has them.
         let is_starting = known.starting > 0 && !name.starts_with("tasks.");
         let subnets = container.map(|it| it.read_connected_subnets(is_starting));
@@ -254,7 +252,7 @@ impl DnsServer {
     ) -> ForwardingContext {
         let router = lock_ignoring_poison(&self.routers).get(tenant).cloned();
         ForwardingContext {
-            sandbox: container.and_then(DnsContainer::sandbox_with_custom_dns_servers),
+            sandbox: container.and_then(DnsContainer::custom_dns_upstreams),
             server: None,
             asks_host: client.asks_host && router.is_some(),
             router,
@@ -268,7 +266,7 @@ fn identify_client(
     known: &NameCacheState,
     names: &NameTable,
     address: IpAddr,
-    at: &ListenerLocation,
+    at: &ListenerNetnsAndAddress,
 ) -> (ClientQuotaKey, Option<DnsContainer>) {
     if let ListenerNetns::Container(cookie) = at.place {
         return (

@@ -11,11 +11,11 @@ use ipnetwork::IpNetwork;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::exchange::{UpstreamResponse, UpstreamServer};
 use super::limits;
+use super::upstream_query::{UpstreamResponse, UpstreamServer};
+use crate::netns_upstreams::NetnsUpstreamServers;
 use crate::quota::PerClientQuota;
-use crate::sandbox::ForwardingSandbox;
-use crate::{ClientQuotaKey, DnsMessage, DnsResponseStatus, UpstreamDnsConfig};
+use crate::{ClientQuotaKey, DnsMessage, UpstreamDnsConfig, UpstreamResponseQuality};
 use netpipe_base::lock_ignoring_poison;
 
 const DNS_PORT: u16 = 53;
@@ -42,11 +42,11 @@ pub struct ForwardingContext {
     pub is_tenants: bool,
     pub account: ClientQuotaKey,
     /// Where its engine's server, or its own, answer for it.
-    pub sandbox: Option<ForwardingSandbox>,
+    pub sandbox: Option<NetnsUpstreamServers>,
     /// Whether the host's servers are for it: it has none of its own, and a way outside through this host.
     pub asks_host: bool,
     /// The router from which the host's servers are asked, if its tenant has an exit.
-    pub router: Option<ForwardingSandbox>,
+    pub router: Option<NetnsUpstreamServers>,
 }
 
 /// The servers that get a question; Docker's comes first.
@@ -128,7 +128,7 @@ impl DnsForwarder {
     ) -> Option<Vec<u8>> {
         let asked = async {
             let (verdict, answer) = self.forward_deduplicated(query, client, false).await?;
-            if verdict == DnsResponseStatus::Found {
+            if verdict == UpstreamResponseQuality::Found {
                 return Some(answer);
             }
             // It has no IPv6 address of most of its names, and may say the same of unknown ones.
@@ -136,7 +136,7 @@ impl DnsForwarder {
             let (verdict, _) = self
                 .forward_deduplicated(&DnsMessage::parse(&for_ipv4)?, client, false)
                 .await?;
-            (verdict == DnsResponseStatus::Found).then_some(answer)
+            (verdict == UpstreamResponseQuality::Found).then_some(answer)
         };
         timeout(DOCKER_LOOKUP_TIMEOUT, asked).await.ok()?
     }
@@ -329,13 +329,13 @@ fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
 
 type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Option<UpstreamResponse>> + Send + 'a>>;
 
-fn response_status(told: Option<&UpstreamResponse>) -> Option<DnsResponseStatus> {
+fn response_quality(told: Option<&UpstreamResponse>) -> Option<UpstreamResponseQuality> {
     told.map(|(verdict, _)| *verdict)
 }
 
 /// Whether libc asks no further server after it.
 fn is_definitive_response(told: Option<&UpstreamResponse>) -> bool {
-    response_status(told) >= Some(DnsResponseStatus::Absent)
+    response_quality(told) >= Some(UpstreamResponseQuality::Absent)
 }
 
 /// The answer of the earlier server, unless it leaves the question to the later ones.
@@ -344,7 +344,7 @@ fn choose_better_response(
     later: Option<UpstreamResponse>,
 ) -> Option<UpstreamResponse> {
     match is_definitive_response(earlier.as_ref())
-        || response_status(earlier.as_ref()) >= response_status(later.as_ref())
+        || response_quality(earlier.as_ref()) >= response_quality(later.as_ref())
     {
         true => earlier,
         false => later,
@@ -368,7 +368,7 @@ impl ForwardingAttempt<'_> {
         told: Option<UpstreamResponse>,
         server: IpAddr,
     ) -> Option<UpstreamResponse> {
-        if response_status(told.as_ref()) == Some(DnsResponseStatus::Found)
+        if response_quality(told.as_ref()) == Some(UpstreamResponseQuality::Found)
             || !crate::is_port_53_bound_on_host(server)
         {
             return told;
@@ -385,8 +385,8 @@ impl ForwardingAttempt<'_> {
         )
         .await;
         let other = other.ok().flatten();
-        match response_status(other.as_ref()) {
-            Some(DnsResponseStatus::Found) => other,
+        match response_quality(other.as_ref()) {
+            Some(UpstreamResponseQuality::Found) => other,
             _ => choose_better_response(told, other),
         }
     }
@@ -415,8 +415,8 @@ impl ForwardingAttempt<'_> {
                 Err(_) => tokio::select! {
                     biased;
                     told = &mut own => told,
-                    later = &mut later => return match response_status(later.as_ref()) {
-                        Some(DnsResponseStatus::Found) => later,
+                    later = &mut later => return match response_quality(later.as_ref()) {
+                        Some(UpstreamResponseQuality::Found) => later,
                         None => own.await,
                         // The first may be slow, and the only one that knows the name.
                         Some(_) => match timeout_at(due, own).await {

@@ -2,21 +2,21 @@
 //! routers of tenants, and inside Docker's containers.
 
 mod answer;
-mod containers;
-mod control;
-mod exchange;
+mod container_listeners;
+mod control_socket;
 mod forward;
-mod histories;
-mod learner;
-mod life;
+mod host_listeners;
+mod lifecycle;
 mod limits;
-mod listen;
-mod moved;
-mod names;
-mod outside;
-mod routers;
+mod name_cache;
+mod query_histories;
+mod resolv_conf_sync;
+mod resolved_ips_writer;
+mod restricted_query;
+mod router_listeners;
 mod serve;
 mod sockets;
+mod upstream_query;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,27 +25,27 @@ use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, mpsc, watch};
 
-use crate::owners::NameOwnerHistory;
+use crate::name_owners::NameOwnerHistory;
+use crate::netns_upstreams::NetnsUpstreamServers;
 use crate::quota::PerClientQuota;
-use crate::reserved::ReservedNames;
-use crate::sandbox::ForwardingSandbox;
+use crate::reserved_names::NeverForwardedNames;
 use crate::{DockerEndpointFiles, JoinedDockerEndpoints};
-use containers::ContainerListeners;
+use container_listeners::ContainerListeners;
 use forward::DnsForwarder;
-use histories::DnsQueryHistories;
-use learner::DnsAllowlistWriter;
-use listen::HostListeners;
-use moved::ResolvConfUpdater;
-use names::{NameCache, NameCacheState};
+use host_listeners::HostListeners;
+use name_cache::{NameCache, NameCacheState};
 use netpipe_base::{Error, Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::agent::{self, DnsControlRequest};
-use netpipe_context::{HostSettings, StoreAccess};
+use netpipe_context::{HostSettings, StoreAccessMode};
 use netpipe_exec::dns::docker;
 use netpipe_host::dns::fallback::FallbackDnsBlocker;
 use netpipe_spec::TenantName;
-use netpipe_sys::monitor::LinkMonitor;
+use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{inherited, lock};
+use netpipe_sys::{fd_store, lock};
+use query_histories::DnsQueryHistories;
+use resolv_conf_sync::ResolvConfUpdater;
+use resolved_ips_writer::ResolvedIpsNftWriter;
 
 /// The pause after a change of interfaces, of which many come at once.
 const LINK_CHANGE_DEBOUNCE: Duration = Duration::from_millis(200);
@@ -64,16 +64,16 @@ struct DnsServer {
     hosts: std::sync::Mutex<crate::HostsFileCache>,
     others: DnsForwarder,
     /// The namespaces of the routers in which it listens.
-    routers: std::sync::Mutex<BTreeMap<TenantName, ForwardingSandbox>>,
+    routers: std::sync::Mutex<BTreeMap<TenantName, NetnsUpstreamServers>>,
     fallbacks: FallbackDnsBlocker,
-    reserved: std::sync::Mutex<ReservedNames>,
+    reserved: std::sync::Mutex<NeverForwardedNames>,
     addresses: std::sync::Mutex<ResolvConfUpdater>,
     identity: Vec<u8>,
     /// Gets the requests that end the process.
     orders: mpsc::Sender<DnsControlRequest>,
     /// Each unanswered query or connection holds a receiver.
     is_ending: watch::Sender<bool>,
-    learner: DnsAllowlistWriter,
+    learner: ResolvedIpsNftWriter,
     histories: DnsQueryHistories,
 }
 
@@ -92,8 +92,8 @@ pub fn run(mut settings: HostSettings, identity: Vec<u8>, interrupt: &Interrupt)
         .or_fail_with(cannot)?;
     let events = LinkMonitor::subscribe_with_addresses().or_fail_with(cannot)?;
     let entered = runtime.enter();
-    let bind = || control::bind(&agent::dns_socket_path(&state_dir));
-    let (requests, _kept) = inherited::claim_or_create_fd("socket", bind).or_fail_with(cannot)?;
+    let bind = || control_socket::bind(&agent::dns_socket_path(&state_dir));
+    let (requests, _kept) = fd_store::claim_or_create_fd("socket", bind).or_fail_with(cannot)?;
     let requests = UnixListener::from_std(requests.into()).or_fail_with(cannot)?;
     let (joined, sandboxes) = (
         JoinedDockerEndpoints::default(),
@@ -104,7 +104,7 @@ pub fn run(mut settings: HostSettings, identity: Vec<u8>, interrupt: &Interrupt)
     }
     let (orders, mut ordered) = mpsc::channel(1);
     let (changed, changes) = mpsc::channel(1);
-    let ctx = settings.build_context(StoreAccess::Claim, Interrupt::default())?;
+    let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
     let notices = joined.subscribe();
     let (boot, withheld) = (
         ctx.boot_id()?.to_owned(),
@@ -125,7 +125,7 @@ pub fn run(mut settings: HostSettings, identity: Vec<u8>, interrupt: &Interrupt)
         }
     });
     let server = Arc::new(DnsServer {
-        learner: DnsAllowlistWriter::new(settings.clone()),
+        learner: ResolvedIpsNftWriter::new(settings.clone()),
         histories: DnsQueryHistories::default(),
         settings,
         names,
@@ -135,7 +135,7 @@ pub fn run(mut settings: HostSettings, identity: Vec<u8>, interrupt: &Interrupt)
         others: DnsForwarder::new(),
         routers: std::sync::Mutex::default(),
         fallbacks,
-        reserved: ReservedNames::load(state_dir.join("dns-names")).into(),
+        reserved: NeverForwardedNames::load(state_dir.join("dns-names")).into(),
         addresses: std::sync::Mutex::default(),
         identity,
         orders,
@@ -145,12 +145,12 @@ pub fn run(mut settings: HostSettings, identity: Vec<u8>, interrupt: &Interrupt)
     let end = async {
         tokio::select! {
             order = ordered.recv() => order,
-            () = life::wait_until_server_unneeded(&server) => Some(DnsControlRequest::Retire),
-            () = life::wait_until_readable(signal.map(Into::into)) => None,
+            () = lifecycle::wait_until_server_unneeded(&server) => Some(DnsControlRequest::Retire),
+            () = lifecycle::wait_until_readable(signal.map(Into::into)) => None,
         }
     };
     drop(entered);
-    let ended = life::run_with_watchdog(
+    let ended = lifecycle::run_with_watchdog(
         runtime,
         server.serve_until_shutdown(end, changes, notices, requests),
     );
@@ -189,9 +189,9 @@ impl DnsServer {
             ended = async { self.shut_down(end.await, &listeners).await } => return ended,
             () = self.relisten_on_bridge_changes(&listeners, changes, tries_again) => {}
             () = askers => {}
-            () = containers::maintain_listeners(self, &mut inside, notices) => {}
-            () = routers::maintain_listeners(self) => {}
-            () = control::serve(self, requests) => {}
+            () = container_listeners::maintain_listeners(self, &mut inside, notices) => {}
+            () = router_listeners::maintain_listeners(self) => {}
+            () = control_socket::serve(self, requests) => {}
         }
         Err(Error::failed("the DNS server hears of no more changes"))
     }
@@ -209,7 +209,7 @@ impl DnsServer {
                 *listeners = HostListeners::default();
                 tokio::task::yield_now().await;
                 self.fallbacks.unblock_all();
-                let _ = std::fs::remove_dir_all(agent::runtime_dir_path(
+                let _ = std::fs::remove_dir_all(agent::per_boot_state_dir_path(
                     &self.settings.state_dir,
                     "endpoints",
                 ));
@@ -229,9 +229,9 @@ impl DnsServer {
         }
         self.is_ending.send_replace(true);
         let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, self.is_ending.closed()).await;
-        inherited::retain_all_for_restart();
+        fd_store::retain_all_for_restart();
         match order {
-            Some(DnsControlRequest::Restart) => Err(inherited::reexec_with_stored_fds()),
+            Some(DnsControlRequest::Restart) => Err(fd_store::reexec_with_stored_fds()),
             _ => Ok(()),
         }
     }
@@ -239,8 +239,8 @@ impl DnsServer {
     /// Listens at the bridges' addresses. Returns whether something has failed that may work later.
     async fn listen_on_bridges(self: &Arc<Self>, listeners: &Mutex<HostListeners>) -> bool {
         let purpose = match self.names.cache.has_initial_list() {
-            true => StoreAccess::Read,
-            false => StoreAccess::restore_with_timeout(Duration::ZERO),
+            true => StoreAccessMode::Read,
+            false => StoreAccessMode::restore_with_timeout(Duration::ZERO),
         };
         let settings = self.settings.clone();
         let work = move || {

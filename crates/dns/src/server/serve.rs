@@ -13,12 +13,12 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
 use super::DnsServer;
-use super::exchange::{read_tcp_message, write_tcp_message};
 use super::limits::FairDatagramQueue;
 use super::sockets::UdpAndTcpSockets;
+use super::upstream_query::{read_tcp_message, write_tcp_message};
 use crate::{ClientQuotaKey, DnsClient, MAX_EDNS_UDP_BYTES};
 use netpipe_spec::TenantName;
-use netpipe_sys::inherited::StoredFdGuard;
+use netpipe_sys::fd_store::StoredFdGuard;
 
 /// The pause after a connection that could not be accepted, for lack of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ const UDP_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const TCP_SEND_BUFFER_BYTES: usize = 32 << 10;
 
 /// Where a socket listens.
-pub(super) struct ListenerLocation {
+pub(super) struct ListenerNetnsAndAddress {
     pub(super) place: ListenerNetns,
     pub(super) address: IpNetwork,
 }
@@ -52,7 +52,7 @@ pub(super) enum ListenerNetns {
     Container(u64),
 }
 
-impl ListenerLocation {
+impl ListenerNetnsAndAddress {
     pub(super) fn tenant(&self) -> Option<&TenantName> {
         match &self.place {
             ListenerNetns::Router(tenant) => Some(tenant),
@@ -72,7 +72,7 @@ impl DnsServer {
     pub(super) fn spawn_listener(
         self: &Arc<Self>,
         sockets: UdpAndTcpSockets,
-        at: ListenerLocation,
+        at: ListenerNetnsAndAddress,
     ) -> io::Result<ListenerHandle> {
         let (socket, listener, kept) = sockets.into_tokio_sockets()?;
         let (this, at, mut tasks) = (Arc::clone(self), Arc::new(at), JoinSet::new());
@@ -89,7 +89,7 @@ impl DnsServer {
     /// and get no answer, so that nobody else is sent any.
     fn quota_key_if_client_allowed(
         &self,
-        at: &ListenerLocation,
+        at: &ListenerNetnsAndAddress,
         client: IpAddr,
     ) -> Option<ClientQuotaKey> {
         if let ListenerNetns::Container(cookie) = at.place {
@@ -101,7 +101,11 @@ impl DnsServer {
         is_near.then(|| names.quota_key_for(client))
     }
 
-    async fn serve_udp(self: &Arc<Self>, socket: Arc<UdpSocket>, at: &Arc<ListenerLocation>) {
+    async fn serve_udp(
+        self: &Arc<Self>,
+        socket: Arc<UdpSocket>,
+        at: &Arc<ListenerNetnsAndAddress>,
+    ) {
         if setsockopt(&*socket, sockopt::RcvBufForce, &UDP_RECEIVE_BUFFER_BYTES).is_err() {
             let _ = setsockopt(&*socket, sockopt::RcvBuf, &UDP_RECEIVE_BUFFER_BYTES);
         }
@@ -143,7 +147,7 @@ impl DnsServer {
     fn read_datagrams(
         &self,
         socket: &UdpSocket,
-        at: &ListenerLocation,
+        at: &ListenerNetnsAndAddress,
         backlog: &mut FairDatagramQueue<(SocketAddr, Vec<u8>)>,
     ) {
         let mut question = [0; MAX_EDNS_UDP_BYTES];
@@ -161,7 +165,7 @@ impl DnsServer {
         }
     }
 
-    async fn serve_tcp(self: &Arc<Self>, listener: TcpListener, at: &Arc<ListenerLocation>) {
+    async fn serve_tcp(self: &Arc<Self>, listener: TcpListener, at: &Arc<ListenerNetnsAndAddress>) {
         let mut open = JoinSet::new();
         while !*self.is_ending.borrow() {
             let (stream, from) = match await_while_reaping_tasks(&mut open, listener.accept()).await
@@ -200,7 +204,7 @@ impl DnsServer {
         mut stream: TcpStream,
         asker: DnsClient,
         account: ClientQuotaKey,
-        at: Arc<ListenerLocation>,
+        at: Arc<ListenerNetnsAndAddress>,
     ) -> io::Result<()> {
         // If the process is killed, glibc repeats its query after a reset, but not after an orderly close.
         let resets = |l_onoff| nix::libc::linger {

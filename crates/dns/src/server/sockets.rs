@@ -8,7 +8,7 @@ use std::{io, thread};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 
-use netpipe_sys::inherited::{self, StoredFdGuard};
+use netpipe_sys::fd_store::{self, StoredFdGuard};
 
 /// The time in which systemd closes its descriptor of a socket that is no longer kept.
 pub(super) const SYSTEMD_FD_CLOSE_DELAY: Duration = Duration::from_millis(50);
@@ -25,7 +25,7 @@ impl UdpAndTcpSockets {
     pub(super) fn inherit_or_bind(name: &str, at: SocketAddr) -> io::Result<Self> {
         let name = name.replace(':', "-");
         let open = |letter, kind| {
-            inherited::claim_or_create_fd(&format!("{name}{letter}"), || bind_socket(at, kind))
+            fd_store::claim_or_create_fd(&format!("{name}{letter}"), || bind_socket(at, kind))
         };
         let ((datagrams, one), (streams, other)) =
             (open('u', SockType::Datagram)?, open('t', SockType::Stream)?);
@@ -50,8 +50,8 @@ impl UdpAndTcpSockets {
 
 /// Closes what the former server has left under names with this start, and nobody needs any more.
 pub(super) fn close_unused_inherited_sockets(start: &str) {
-    for name in inherited::list_unclaimed_names(start) {
-        close_in_background(inherited::claim_inherited_fd(&name), Duration::ZERO);
+    for name in fd_store::list_unclaimed_names(start) {
+        close_in_background(fd_store::claim_inherited_fd(&name), Duration::ZERO);
     }
 }
 

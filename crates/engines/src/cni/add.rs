@@ -5,18 +5,18 @@ use serde_json::{Value, json};
 use super::call::{CniCall, CniError};
 use super::config::CniConfig;
 use super::delegate::IpamDelegate;
-use super::keys::HostGatewayOptions;
-use super::network::{AddressPlan, CniNetwork, args_without_addresses, ip_to_static_address};
+use super::network::{CniNetwork, KnownIpsAndAutoPool, args_without_addresses, ip_to_address_spec};
+use super::reference_keys::HostGatewayOptions;
 use super::result::CniResult;
-use super::{labels, routes, served};
-use netpipe_attach::access::set_compose_role;
-use netpipe_attach::services::offer;
-use netpipe_attach::{engine_nat, engine_network, multihomed};
+use super::{labels, managed_network, routes};
+use netpipe_attach::access::save_compose_identity;
+use netpipe_attach::services::service_labels;
+use netpipe_attach::{cni_ipmasq, engine_network, multihomed};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::address::neighbours::is_host_in_vlan;
+use netpipe_host::address::neighbour_probe::is_host_in_vlan;
 use netpipe_host::bridge::gateway;
-use netpipe_plan::router::choose;
+use netpipe_plan::router::allocation;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{
@@ -93,7 +93,7 @@ impl AddOperation<'_> {
             labels::read_container_labels(self.call, config, &|text| ctx.warn_once(text.into()))?;
         let mut args = self.network.build_attach_args(ctx, labels.lists?)?;
         let mut inside = None;
-        let AddressPlan { mut given, pool } = match self.delegate {
+        let KnownIpsAndAutoPool { mut given, pool } = match self.delegate {
             Some(_) => self.allocate_from_ipam_plugin(
                 inside.insert(engine_network::read_container_netns_snapshot(ctx, &target)?),
                 &mut args,
@@ -103,7 +103,7 @@ impl AddOperation<'_> {
         let gateway = self.network.keys.gateway;
         let (name, network, lock) = self.resolve_network_and_ensure_nat(&args, &mut given)?;
         self.is_served = network.is_managed();
-        let _ports = served::add_port_and_alias_options(
+        let _ports = managed_network::lock_and_add_ports_and_aliases(
             ctx,
             self.call,
             config,
@@ -113,7 +113,7 @@ impl AddOperation<'_> {
         )?;
         // The reference plugin gives no route that its configuration does not name.
         let has_own_routes = self.is_served
-            && (self.network.keys.masquerades || engine_nat::is_ipmasq_network(ctx, &name)?);
+            && (self.network.keys.masquerades || cni_ipmasq::is_ipmasq_network(ctx, &name)?);
         // A link that is there already does not look for a router by itself.
         let needs_router = self.is_connected && args.options.default_route;
         if needs_router || gateway.is_some_and(|gateway| gateway.is_default) {
@@ -147,12 +147,14 @@ impl AddOperation<'_> {
             request.exclude.extend(gateways.map(AddressRange::from));
             request.ranges = pool.ranges;
         }
-        let mut record =
-            offer::connect_with_optional_ports(ctx, &target, &labels.offer?, |offer| {
-                self.attach_with_services(request.clone(), &network, offer)
-            })?;
+        let mut record = service_labels::connect_or_retry_without_ports(
+            ctx,
+            &target,
+            &labels.offer?,
+            |offer| self.attach_with_services(request.clone(), &network, offer),
+        )?;
         drop(lock);
-        set_compose_role(ctx, &mut record, role);
+        save_compose_identity(ctx, &mut record, role);
         Ok((record, given))
     }
 
@@ -165,13 +167,13 @@ impl AddOperation<'_> {
     ) -> Result<AttachmentRecord> {
         let ctx = self.ctx;
         // No call tells whether the container gets further networks.
-        let others = offer::apply_to_request(ctx, labelled, &mut request, network, true)?;
+        let others = service_labels::apply_to_request(ctx, labelled, &mut request, network, true)?;
         let record = match self.is_connected {
             true => engine_network::add_addresses_and_routes(ctx, &request)?,
             false => engine_network::connect_container(ctx, &request)?.record,
         };
         self.is_connected = true;
-        offer::remove_duplicate_backends(ctx, &record, &others);
+        service_labels::remove_duplicate_backends(ctx, &record, &others);
         Ok(record)
     }
 
@@ -192,7 +194,7 @@ impl AddOperation<'_> {
         }
         let masquerades = keys.masquerades && !is_bare;
         let lock = masquerades
-            .then(|| engine_nat::lock_ipmasq_networks(ctx))
+            .then(|| cni_ipmasq::lock_ipmasq_networks(ctx))
             .transpose()?;
         let (link, name, mut network) = self.network.resolve_link_and_network(ctx, args)?;
         for ip in &mut given.ips {
@@ -200,13 +202,13 @@ impl AddOperation<'_> {
                 .gateway_for(ip.address)
                 .filter(|_| network.is_managed());
             let first = (keys.gateway.is_some() || masquerades)
-                .then(|| choose::default_gateway_for_subnet(ip.address));
+                .then(|| allocation::default_gateway_for_subnet(ip.address));
             ip.gateway = served.or(ip.gateway).or(first);
         }
         if masquerades {
-            served::check_link_supports_nat(&link, &network, false)?;
+            managed_network::check_link_supports_nat(&link, &network, false)?;
             if network.tenant.is_none() {
-                served::ensure_nat_network(ctx, keys, &name, &link.link.name, given)?;
+                managed_network::ensure_nat_network(ctx, keys, &name, &link.link.name, given)?;
                 network = self.network.resolve_link_and_network(ctx, args)?.2;
             }
         }
@@ -218,14 +220,14 @@ impl AddOperation<'_> {
         &mut self,
         inside: &NetnsSnapshot,
         args: &mut AttachLinkArgs,
-    ) -> Result<AddressPlan, CniError> {
+    ) -> Result<KnownIpsAndAutoPool, CniError> {
         let Some(delegate) = &self.delegate else {
-            return Ok(AddressPlan::default());
+            return Ok(KnownIpsAndAutoPool::default());
         };
         let masquerades = self.network.keys.masquerades;
         let (link, _, network) = self.network.resolve_link_and_network(self.ctx, args)?;
         if masquerades {
-            served::check_link_supports_nat(&link, &network, delegate.is_dhcp())?;
+            managed_network::check_link_supports_nat(&link, &network, delegate.is_dhcp())?;
         }
         // After a refusal, DEL would free the addresses of the interface that is there.
         let (target, ifname) = (self.call.container_target()?, self.call.parse_ifname()?);
@@ -246,9 +248,9 @@ impl AddOperation<'_> {
         }
         self.has_asked = true;
         let given = delegate.call_add()?;
-        let addresses = given.ips.iter().map(|ip| ip_to_static_address(ip.address));
+        let addresses = given.ips.iter().map(|ip| ip_to_address_spec(ip.address));
         args.addresses = addresses.collect::<Result<_>>()?;
-        Ok(AddressPlan { given, pool: None })
+        Ok(KnownIpsAndAutoPool { given, pool: None })
     }
 
     /// Makes the host the gateway of the container's addresses.
@@ -323,7 +325,7 @@ impl AddOperation<'_> {
         if let Some(Err(why)) = self.is_connected.then(disconnect) {
             refused = refused.with_failed_undo_hint("the interface stays", &why);
         }
-        let sweep = || engine_nat::delete_unused_networks(&self.ctx.to_uninterruptible());
+        let sweep = || cni_ipmasq::delete_unused_networks(&self.ctx.to_uninterruptible());
         match self.network.keys.masquerades.then(sweep) {
             Some(Err(why)) => refused.with_failed_undo_hint("the network stays", &why.into()),
             _ => refused,

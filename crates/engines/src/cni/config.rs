@@ -30,7 +30,7 @@ const IGNORED_KEYS: &str =
     loadOnlyInlinedPlugins nerdctlID nerdctlLabels plugins";
 
 /// Keys with their values.
-pub type CniConfigSection = BTreeMap<String, Value>;
+pub type CniConfigMap = BTreeMap<String, Value>;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -40,7 +40,7 @@ pub struct CniConfig {
     pub name: String,
     #[serde(rename = "type", default)]
     pub kind: String,
-    pub ipam: Option<CniConfigSection>,
+    pub ipam: Option<CniConfigMap>,
     pub prev_result: Option<Value>,
     pub dns: Option<Value>,
     #[serde(default)]
@@ -53,7 +53,7 @@ pub struct CniConfig {
     #[serde(rename = "cni.dev/attachments", default)]
     also_valid: Vec<GcValidAttachment>,
     #[serde(flatten)]
-    others: CniConfigSection,
+    others: CniConfigMap,
     /// The configuration as it came, for other plugins.
     #[serde(skip)]
     pub text: Vec<u8>,
@@ -113,17 +113,14 @@ pub fn deserialize_value<T: DeserializeOwned>(key: &str, value: Value) -> Result
 }
 
 /// Takes a key out of a section.
-pub fn take_typed_key<T: DeserializeOwned>(
-    all: &mut CniConfigSection,
-    key: &str,
-) -> Result<Option<T>> {
+pub fn take_typed_key<T: DeserializeOwned>(all: &mut CniConfigMap, key: &str) -> Result<Option<T>> {
     all.remove(key)
         .map(|value| deserialize_value(key, value))
         .transpose()
 }
 
 /// The keys that are meant for netpipe.
-fn without_ignored_keys(all: &CniConfigSection) -> CniConfigSection {
+fn without_ignored_keys(all: &CniConfigMap) -> CniConfigMap {
     let is_others = |key: &str| {
         key.contains('.')
             || key.starts_with(['_', '#', '/'])
@@ -136,7 +133,7 @@ fn without_ignored_keys(all: &CniConfigSection) -> CniConfigSection {
 
 impl CniConfig {
     pub fn read_from_stdin() -> Result<Self, CniError> {
-        let error = match file::read_up_to(std::io::stdin(), MAX_CONFIG_BYTES + 1) {
+        let error = match file::read_with_byte_limit(std::io::stdin(), MAX_CONFIG_BYTES + 1) {
             Ok(text) if text.len() as u64 <= MAX_CONFIG_BYTES => {
                 return Self::from_json_bytes(text);
             }
@@ -178,7 +175,7 @@ impl CniConfig {
     }
 
     /// The keys beside `ipam`.
-    pub fn top_level_options(&self) -> CniConfigSection {
+    pub fn top_level_options(&self) -> CniConfigMap {
         without_ignored_keys(&self.others)
     }
 
@@ -196,7 +193,7 @@ impl CniConfig {
     }
 
     /// The keys below `ipam`.
-    pub fn ipam_options(&self) -> CniConfigSection {
+    pub fn ipam_options(&self) -> CniConfigMap {
         let mut all = self
             .ipam
             .as_ref()

@@ -8,11 +8,11 @@ use serde_json::Value;
 
 use super::call::{self, CniCall, CniError};
 use super::config::{CniConfig, take_typed_key};
-use super::ranges::HostLocalConfig;
+use super::host_local::HostLocalConfig;
 use super::result::CniIpConfig;
 use netpipe_attach::engine_host;
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, HostOptions, StoreAccess, WarningPrinter};
+use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode, WarningPrinter};
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanId};
 use netpipe_sys::signal::Interrupt;
@@ -123,11 +123,11 @@ pub fn handle_command(
     let mut given = DriverOptions::new(keys);
     let purpose = match call.command.as_str() {
         // STATUS must fail while no new address can be given out.
-        "STATUS" => StoreAccess::Claim,
-        _ => StoreAccess::RESTORE,
+        "STATUS" => StoreAccessMode::Claim,
+        _ => StoreAccessMode::RESTORE,
     };
     let ctx = given
-        .take_options::<HostOptions>()?
+        .take_options::<HostGlobalOptions>()?
         .build_context(purpose, Interrupt::install_handlers()?)?;
     // A mistake in the other keys must not keep DEL and GC from cleaning up.
     let ranges =
@@ -166,7 +166,7 @@ pub fn handle_command(
             "CHECK" if ipam::has_reserved_address(ctx, &own.name, &own.holder)? => {}
             "CHECK" => return Err(Error::failed("its address is not reserved any more").into()),
             "GC" => own.free_stale_addresses(ctx)?,
-            _ => engine_host::require_free_address(
+            _ => engine_host::require_pool_not_full(
                 ctx,
                 &own.name,
                 &own.build_address_pool(ctx, &ranges, &[])?,

@@ -7,9 +7,10 @@ use serde::Deserialize;
 use super::call::CniCall;
 use super::config::{CniConfig, deserialize_value};
 use netpipe_base::{Error, Result};
-use netpipe_containers::podman_database::find_container_of_calling_podman;
+use netpipe_containers::podman_database::find_container_if_podman_calls;
 use netpipe_spec::labels::{
-    AttachEntryPoint, IN_LABEL, OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL, remove_unsupported,
+    AttachEntryPoint, IN_LABEL, OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL,
+    remove_unsupported_and_warn,
 };
 use netpipe_spec::{AccessLists, ComposeIdentity, ContainerLabels};
 
@@ -56,7 +57,7 @@ pub(super) fn read_container_labels(
     config: &CniConfig,
     warn: &dyn Fn(&str),
 ) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
-    let podmans = find_container_of_calling_podman(&call.container, warn)
+    let podmans = find_container_if_podman_calls(&call.container, warn)
         .transpose()?
         .unwrap_or_default();
     let mut sources = Vec::from(collect_label_sources(call, config)?);
@@ -74,9 +75,9 @@ pub(super) fn read_container_labels(
     } else {
         AttachEntryPoint::Podman
     };
-    remove_unsupported(&mut all, entry, warn);
+    remove_unsupported_and_warn(&mut all, entry, warn);
     let role = podmans
-        .compose_role()
+        .compose_identity()
         .or_else(|| ComposeIdentity::parse(&all, false).map(Box::new));
     Ok((
         ContainerLabels {

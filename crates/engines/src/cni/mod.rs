@@ -6,14 +6,14 @@ mod add;
 mod call;
 mod config;
 mod delegate;
+mod host_local;
 mod ipam;
-mod keys;
 mod labels;
+mod managed_network;
 mod network;
-mod ranges;
+mod reference_keys;
 mod result;
 mod routes;
-mod served;
 
 use std::ffi::OsString;
 
@@ -23,12 +23,12 @@ use crate::PluginReply;
 use call::{CniCall, CniError, SUPPORTED_VERSIONS, run_keeping_error_code};
 use config::CniConfig;
 use delegate::IpamDelegate;
-use netpipe_attach::{engine_host, engine_nat, engine_network};
+use netpipe_attach::{cni_ipmasq, engine_host, engine_network};
 use netpipe_base::Result;
 use netpipe_context::{
-    Context, DriverCall, HostOptions, RequestOrigin, StoreAccess, WarningPrinter,
+    Context, HostGlobalOptions, NetworkDriverCall, RequestOrigin, StoreAccessMode, WarningPrinter,
 };
-use netpipe_registry::record::{EngineNetwork, EngineNetworkName};
+use netpipe_registry::record::{EngineNetworkMembership, EngineNetworkName};
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{AddressSpec, IfName, Target};
 use netpipe_sys::signal::Interrupt;
@@ -78,7 +78,7 @@ fn dispatch_command(
         return ipam::handle_command(call, config, warn);
     }
     // Only ADD and STATUS read the other keys: runtimes call DEL after a refused ADD, until it succeeds.
-    let host = DriverOptions::new(network::merged_config_options(config)).take_options();
+    let host = DriverOptions::new(network::top_level_and_ipam_options(config)).take_options();
     let plugin = CniPlugin {
         call,
         config,
@@ -98,7 +98,7 @@ fn dispatch_command(
 struct CniPlugin<'a> {
     call: &'a CniCall,
     config: &'a CniConfig,
-    host: HostOptions,
+    host: HostGlobalOptions,
     warn: WarningPrinter<'a>,
 }
 
@@ -109,17 +109,17 @@ impl CniPlugin<'_> {
 
     fn build_context(
         &self,
-        purpose: StoreAccess,
+        purpose: StoreAccessMode,
         sandbox: Option<Target>,
     ) -> Result<Context, CniError> {
         let ctx = self
             .host
             .build_context(purpose, Interrupt::install_handlers()?)?;
         let target = self.call.container_target()?;
-        let call = sandbox.map(|sandbox| DriverCall {
+        let call = sandbox.map(|sandbox| NetworkDriverCall {
             target,
             sandbox: Some(sandbox),
-            network: EngineNetwork {
+            network: EngineNetworkMembership {
                 local_address: None,
                 name: self.network_name(),
                 container: self.call.container.clone(),
@@ -133,7 +133,7 @@ impl CniPlugin<'_> {
 
     fn handle_add(&self) -> Result<Value, CniError> {
         self.call.parse_ifname()?;
-        let ctx = self.build_context(StoreAccess::RESTORE, Some(self.call.netns_target()?))?;
+        let ctx = self.build_context(StoreAccessMode::RESTORE, Some(self.call.netns_target()?))?;
         run_keeping_error_code(ctx, self.warn, |ctx| {
             add::connect_container(ctx, self.call, self.config)
         })
@@ -159,8 +159,8 @@ impl CniPlugin<'_> {
         let (target, ifname) = (self.call.container_target()?, self.call.parse_ifname()?);
         // The runtime may leave out the namespace; the record has it.
         let sandbox = match self.call.netns.is_empty() {
-            true => engine_network::find_recorded_sandbox(
-                &self.build_context(StoreAccess::RESTORE, None)?,
+            true => engine_network::find_recorded_container_netns(
+                &self.build_context(StoreAccessMode::RESTORE, None)?,
                 &self.call.container,
                 &ifname,
             )?,
@@ -168,19 +168,19 @@ impl CniPlugin<'_> {
         };
         let is_known = sandbox.is_some();
         run_keeping_error_code(
-            self.build_context(StoreAccess::RESTORE, sandbox)?,
+            self.build_context(StoreAccessMode::RESTORE, sandbox)?,
             self.warn,
             |ctx| {
                 if is_known {
                     engine_network::disconnect_container(ctx, &target, &ifname)?;
                 }
-                Ok(engine_nat::delete_unused_networks(ctx)?)
+                Ok(cni_ipmasq::delete_unused_networks(ctx)?)
             },
         )
     }
 
     fn handle_check(&self) -> Result<(), CniError> {
-        let ctx = self.build_context(StoreAccess::Report, Some(self.call.netns_target()?))?;
+        let ctx = self.build_context(StoreAccessMode::Report, Some(self.call.netns_target()?))?;
         let (target, ifname) = (self.call.container_target()?, self.call.parse_ifname()?);
         let listed = CniResult::parse_prev_result(self.config)?
             .map(|all| all.addresses_and_routes_of(ifname.as_str()));
@@ -191,14 +191,14 @@ impl CniPlugin<'_> {
     }
 
     fn handle_gc(&self) -> Result<(), CniError> {
-        let ctx = self.build_context(StoreAccess::RESTORE, None)?;
-        let is_valid = |own: &EngineNetwork, ifname: &IfName| {
+        let ctx = self.build_context(StoreAccessMode::RESTORE, None)?;
+        let is_valid = |own: &EngineNetworkMembership, ifname: &IfName| {
             self.config
                 .is_in_valid_attachments(&own.container, ifname.as_str())
         };
         let collected =
             engine_network::disconnect_stale_containers(&ctx, &self.network_name(), is_valid);
-        let collected = collected.and(engine_nat::delete_unused_networks(&ctx));
+        let collected = collected.and(cni_ipmasq::delete_unused_networks(&ctx));
         ctx.records.refresh_local_copy(&collected);
         let told = self.call_ipam_plugin("GC");
         collected?;
@@ -209,7 +209,7 @@ impl CniPlugin<'_> {
     fn handle_status(&self) -> Result<(), CniError> {
         let network = CniNetwork::from_config(self.call, self.config)?;
         run_keeping_error_code(
-            self.build_context(StoreAccess::Report, None)?,
+            self.build_context(StoreAccessMode::Report, None)?,
             self.warn,
             |ctx| {
                 ctx.records.kv()?;
@@ -224,19 +224,23 @@ impl CniPlugin<'_> {
                 engine_host::check_link_available(ctx, &bare)?;
                 if let Some(delegate) = IpamDelegate::from_config(self.config) {
                     return match network.keys.masquerades {
-                        true => served::check_link_supports_nat(&bare, &spec, delegate.is_dhcp()),
+                        true => managed_network::check_link_supports_nat(
+                            &bare,
+                            &spec,
+                            delegate.is_dhcp(),
+                        ),
                         false => Ok(()),
                     };
                 }
                 let pool = network.fill_address_args(ctx, &mut args)?.pool;
                 let request = network.build_attach_request(ctx, args)?;
                 if network.keys.masquerades && request.addresses != [AddressSpec::None] {
-                    served::check_link_supports_nat(&request, &spec, false)?;
+                    managed_network::check_link_supports_nat(&request, &spec, false)?;
                 }
                 if request.wants_auto_address() {
                     let (name, spec) = engine_host::find_network_for_request(ctx, &request)?;
                     let spec = spec.with_pool(&pool.unwrap_or_default());
-                    engine_host::require_free_or_reclaimable_ip(ctx, &name, &spec)?;
+                    engine_host::require_pool_free_or_reclaimable(ctx, &name, &spec)?;
                 }
                 Ok(())
             },

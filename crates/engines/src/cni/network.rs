@@ -6,16 +6,18 @@ use ipnetwork::IpNetwork;
 use serde_json::Value;
 
 use super::call::{CniCall, CniError};
-use super::config::{CniConfig, CniConfigSection, deserialize_value};
+use super::config::{CniConfig, CniConfigMap, deserialize_value};
+use super::host_local::HostLocalConfig;
 use super::ipam::parse_requested_ips;
-use super::keys::{ImplicitLink, ReferencePluginOptions, find_ifname_of_device};
-use super::ranges::HostLocalConfig;
+use super::reference_keys::{
+    ReferencePluginOptions, UplinkOrDeviceLink, find_ifname_of_sysfs_device,
+};
 use super::result::{CniIpConfig, CniResult, CniRoute};
-use crate::options::{PluginNetworkOptions, set_or_fail_if_present};
+use crate::options::{CniOrNetavarkOptions, set_or_fail_if_present};
 use netpipe_attach::{attach, engine_host};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_plan::router::choose;
+use netpipe_plan::router::allocation;
 use netpipe_spec::{
     AccessLists, AddressSpec, AttachLinkArgs, AttachRequest, IPV6_MIN_MTU, LinkArg, LinkConfig,
     NetworkName, NetworkSpec, StaticAddress, Sysctl, escape_truncated,
@@ -26,7 +28,7 @@ use netpipe_tenants::ipam;
 pub struct CniNetwork<'a> {
     call: &'a CniCall,
     config: &'a CniConfig,
-    options: PluginNetworkOptions,
+    options: CniOrNetavarkOptions,
     pub keys: ReferencePluginOptions,
     ranges: HostLocalConfig,
     /// The value of `address`.
@@ -35,14 +37,14 @@ pub struct CniNetwork<'a> {
 
 /// A container's addresses before the attach: those that are known, and the pool from which `auto` chooses.
 #[derive(Default)]
-pub struct AddressPlan {
+pub struct KnownIpsAndAutoPool {
     /// The subnets with their gateways, the routes and the DNS settings.
     pub given: CniResult,
     pub pool: Option<NetworkSpec>,
 }
 
 /// The keys for netpipe. Those of its own addresses may stand below `ipam`.
-pub(crate) fn merged_config_options(config: &CniConfig) -> CniConfigSection {
+pub(crate) fn top_level_and_ipam_options(config: &CniConfig) -> CniConfigMap {
     let mut all = config.top_level_options();
     if config.uses_same_plugin_for_ipam() {
         all.extend(config.ipam_options());
@@ -71,8 +73,8 @@ pub fn args_without_addresses(args: &AttachLinkArgs) -> AttachLinkArgs {
     }
 }
 
-pub fn ip_to_static_address(ip: IpNetwork) -> Result<AddressSpec> {
-    netpipe_spec::check_host_address(ip)?;
+pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
+    netpipe_spec::check_assignable_address(ip)?;
     Ok(AddressSpec::Static(StaticAddress { ip, gateway: None }))
 }
 
@@ -111,7 +113,7 @@ impl<'a> CniNetwork<'a> {
             &mut all,
             config.runtime_config.device.as_deref(),
         )?;
-        let options = PluginNetworkOptions::parse(all).map_err(CniError::invalid_config)?;
+        let options = CniOrNetavarkOptions::parse(all).map_err(CniError::invalid_config)?;
         let addresses = addresses.iter().flat_map(|text| text.split(','));
         Ok(Self {
             call,
@@ -127,10 +129,10 @@ impl<'a> CniNetwork<'a> {
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         match &self.keys.unnamed {
             None => Ok(self.options.build_attach_args(Vec::new(), hint)?.link),
-            Some(ImplicitLink::OfDevice(key, path)) => {
-                format!("phys:{}", find_ifname_of_device(key, path)?).parse()
+            Some(UplinkOrDeviceLink::OfDevice(key, path)) => {
+                format!("phys:{}", find_ifname_of_sysfs_device(key, path)?).parse()
             }
-            Some(ImplicitLink::OnUplink(kind)) => {
+            Some(UplinkOrDeviceLink::OnUplink(kind)) => {
                 match engine_host::find_default_route_interface(ctx)? {
                     Some(name) => format!("{kind}:{name}").parse(),
                     None => Err(Error::not_found(
@@ -209,7 +211,7 @@ impl<'a> CniNetwork<'a> {
         &self,
         ctx: &Context,
         args: &mut AttachLinkArgs,
-    ) -> Result<AddressPlan, CniError> {
+    ) -> Result<KnownIpsAndAutoPool, CniError> {
         let asked = self.config.requested_ips(self.call);
         let texts = if asked.is_empty() {
             &self.addresses
@@ -222,7 +224,7 @@ impl<'a> CniNetwork<'a> {
             .iter()
             .filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok());
         request.addresses = ips
-            .filter_map(|ip| ip_to_static_address(ip.into()).ok())
+            .filter_map(|ip| ip_to_address_spec(ip.into()).ok())
             .collect();
         request
             .addresses
@@ -253,7 +255,7 @@ impl<'a> CniNetwork<'a> {
                 )
             };
             args.addresses.push(match text.parse::<IpAddr>() {
-                Ok(ip) => ip_to_static_address(known(ip)?)?,
+                Ok(ip) => ip_to_address_spec(known(ip)?)?,
                 Err(_) => text.parse().map_err(|error: Error| {
                     error.with_prefix(&format!("address `{}`", escape_truncated(text)))
                 })?,
@@ -262,7 +264,7 @@ impl<'a> CniNetwork<'a> {
         let own: Vec<_> = args
             .addresses
             .iter()
-            .filter_map(address_to_static_ip)
+            .filter_map(ip_if_static_address)
             .collect();
         // Each of the configuration's subnets gives an address, also if another has the wanted one.
         if !asked.is_empty() {
@@ -299,7 +301,7 @@ impl<'a> CniNetwork<'a> {
             let gateway = gateway.or(self
                 .keys
                 .gateway
-                .map(|_| choose::default_gateway_for_subnet(*ip)));
+                .map(|_| allocation::default_gateway_for_subnet(*ip)));
             pool.gateways.extend(gateway);
             given.ips.push(CniIpConfig::new(*ip, gateway));
         }
@@ -307,7 +309,7 @@ impl<'a> CniNetwork<'a> {
             args.options.subnets.clone_from(&pool.subnets);
         }
         let pool = Some(pool).filter(|pool| !pool.subnets.is_empty());
-        Ok(AddressPlan { given, pool })
+        Ok(KnownIpsAndAutoPool { given, pool })
     }
 
     /// The network with the subnets of `address`, which tell the length of a wanted address too.
@@ -315,7 +317,7 @@ impl<'a> CniNetwork<'a> {
         let own = self
             .addresses
             .iter()
-            .filter_map(|text| address_to_static_ip(&text.parse().ok()?));
+            .filter_map(|text| ip_if_static_address(&text.parse().ok()?));
         NetworkSpec {
             subnets: network.subnets.iter().copied().chain(own).collect(),
             ..NetworkSpec::default()
@@ -323,7 +325,7 @@ impl<'a> CniNetwork<'a> {
     }
 }
 
-fn address_to_static_ip(address: &AddressSpec) -> Option<IpNetwork> {
+fn ip_if_static_address(address: &AddressSpec) -> Option<IpNetwork> {
     match address {
         AddressSpec::Static(address) => Some(address.ip),
         _ => None,

@@ -51,7 +51,7 @@ fn parse_and_validate_config(text: &[u8]) -> Result<(), CniError> {
 }
 
 #[test]
-fn configurations() {
+fn configs_parse_or_fail_as_bad_input() {
     let samples = SAMPLE_CONFIGS.map(Vec::<u8>::from);
     for sample in &samples {
         assert_eq!(
@@ -79,7 +79,7 @@ fn configurations() {
 
 /// A result is passed on with its addresses and routes, and no two of its routes collide.
 #[test]
-fn results() {
+fn results_round_trip_without_route_clashes() {
     netpipe_fuzz::fuzz_bytes(1500, &[SAMPLE_RESULT.into()], &|text| {
         let read = || serde_json::from_slice::<CniResult>(text);
         let Ok(given) = read() else {

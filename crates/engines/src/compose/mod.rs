@@ -1,18 +1,20 @@
 //! netpipe as a provider of Docker Compose (docs/extension.md of Compose): options in, messages out.
 
 pub mod metadata;
+mod option_names;
 pub mod options;
-mod spelling;
-mod support;
+mod service_edit;
 
-pub use support::ComposeProvider;
+pub use service_edit::ServiceEditCallbacks;
 
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_registry::compose::{AddressKey, ComposeRecord};
-use netpipe_spec::{ComposeName, ProviderRequest, comma_list_or_dash, label_to_env_name};
+use netpipe_registry::compose::{ComposeServiceRecord, NetworkAndIp};
+use netpipe_spec::{
+    ComposeName, ProviderRequest, comma_list_or_dash, reservation_label_to_env_name,
+};
 use netpipe_tenants::compose;
-use netpipe_tenants::users::SharedObject;
+use netpipe_tenants::object_claims::NetworkBridgeOrTunnel;
 
 /// One line for Compose.
 pub enum ProviderMessage {
@@ -50,13 +52,13 @@ pub fn handle_up(
 ) -> Result<Vec<ProviderMessage>> {
     if let Some(known) = compose::find_service_record(ctx, project, service)?
         && compose::has_changed_options(&known, wanted)
-        && let Err(error) = support::release_removed_containers(ctx, &known)
+        && let Err(error) = service_edit::detach_removed_containers(ctx, &known)
     {
         ctx.warn(format!(
             "cannot release the attachments of removed containers: {error}"
         ));
     }
-    let up = compose::bring_up_service(ctx, &ComposeProvider, project, service, wanted)?;
+    let up = compose::bring_up_service(ctx, &ServiceEditCallbacks, project, service, wanted)?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
 
     let mut all: Vec<_> = build_info_messages("removed", &up.removed)
@@ -92,7 +94,7 @@ pub fn handle_up(
         set(&format!("ADDRESS_{nth}"), ip.to_string());
         if let Some(label) = label {
             set(
-                &format!("ADDRESS_{}", label_to_env_name(label)),
+                &format!("ADDRESS_{}", reservation_label_to_env_name(label)),
                 ip.to_string(),
             );
         }
@@ -115,16 +117,16 @@ pub fn handle_down(
 }
 
 /// The netpipe commands equivalent to `down`.
-pub fn dry_run_down(ctx: &Context, record: &ComposeRecord) -> Result<Vec<String>> {
+pub fn dry_run_down(ctx: &Context, record: &ComposeServiceRecord) -> Result<Vec<String>> {
     let mut commands = Vec::new();
-    for AddressKey { network, ip } in compose::list_reserved_addresses(ctx, record)? {
+    for NetworkAndIp { network, ip } in compose::list_reserved_addresses(ctx, record)? {
         commands.push(format!("netpipe ip release {network} {ip}"));
     }
     for object in compose::removable_objects(ctx, record)? {
         commands.push(match object {
-            SharedObject::Tunnel(name) => format!("netpipe tunnel del {name}"),
-            SharedObject::Network(name) => format!("netpipe network del {name}"),
-            SharedObject::Bridge(name) => format!("netpipe bridge del {name}"),
+            NetworkBridgeOrTunnel::Tunnel(name) => format!("netpipe tunnel del {name}"),
+            NetworkBridgeOrTunnel::Network(name) => format!("netpipe network del {name}"),
+            NetworkBridgeOrTunnel::Bridge(name) => format!("netpipe bridge del {name}"),
         });
     }
     Ok(commands)

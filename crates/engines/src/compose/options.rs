@@ -3,12 +3,12 @@
 use clap::Args;
 use clap::builder::BoolishValueParser;
 
-use super::spelling::ProviderOptionGroup;
+use super::option_names::ParsedRenamedOptions;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
-    BridgeOptions, IfName, LinkSpec, NetworkAddOptions, NetworkName, NetworkSpec, ProviderBridge,
-    ProviderRequest, ReservationSpec, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec,
-    VlanId, format_options,
+    BridgeOptions, IfName, IpReservationSpec, LinkSpec, NetworkAddOptions, NetworkName,
+    NetworkSpec, ProviderBridge, ProviderRequest, TunnelBridgeAndIpOptions, TunnelEncapOptions,
+    TunnelKind, TunnelSpec, VlanId, format_as_shell_options,
 };
 
 /// The options of a service. `metadata` returns the help text of each.
@@ -18,7 +18,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "BRIDGE")]
     bridge: Option<LinkSpec>,
     #[command(flatten)]
-    bridge_part: ProviderOptionGroup<BridgeOptions>,
+    bridge_part: ParsedRenamedOptions<BridgeOptions>,
     /// The VLAN of the network on the bridge, and of a tunnel without a trunk
     #[arg(long, value_name = "N")]
     vlan: Option<VlanId>,
@@ -26,11 +26,11 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "NAME")]
     network: Option<NetworkName>,
     #[command(flatten)]
-    network_part: ProviderOptionGroup<NetworkAddOptions>,
+    network_part: ParsedRenamedOptions<NetworkAddOptions>,
     /// An address of the network to reserve, [LABEL=]IP or [LABEL=]auto; may be a list
     #[arg(long, value_name = "ADDRESS")]
     #[arg(value_delimiter = ',')]
-    address: Vec<ReservationSpec>,
+    address: Vec<IpReservationSpec>,
     /// The tunnel to another host, created if it is missing; becomes a port of the bridge
     #[arg(long, value_name = "NAME")]
     tunnel: Option<IfName>,
@@ -38,7 +38,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "KIND", default_value = "gretap")]
     kind: TunnelKind,
     #[command(flatten)]
-    ends: ProviderOptionGroup<TunnelOptions>,
+    ends: ParsedRenamedOptions<TunnelEncapOptions>,
     /// The VLANs that the tunnel carries with tags, such as 10,20-29; may be a list
     #[arg(long, value_name = "LIST")]
     trunk: Vec<String>,
@@ -46,7 +46,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     learning: Option<bool>,
     #[command(flatten)]
-    tunnel_link: ProviderOptionGroup<TunnelLinkOptions>,
+    tunnel_link: ParsedRenamedOptions<TunnelBridgeAndIpOptions>,
     // Compose drops options that are not declared, so these two would be ignored in silence.
     /// Not supported: access lists need a tenant's network, which a provider does not create
     #[arg(long = "in", value_name = "LIST")]
@@ -157,15 +157,15 @@ impl ProviderOptions {
 pub fn dry_run_up(service: &ProviderOptions, segment: &ProviderRequest) -> Vec<String> {
     let mut all = Vec::new();
     if let Some(bridge) = &segment.bridge {
-        let options = format_options(&bridge.options);
+        let options = format_as_shell_options(&bridge.options);
         all.push(format!("netpipe bridge add {}{options}", bridge.link));
     }
     if let Some((name, spec)) = &segment.network {
         all.push(spec.format_add_command(name));
     }
     if let Some(tunnel @ TunnelSpec { kind, name, .. }) = &segment.tunnel {
-        let ends = format_options(&service.ends.options);
-        let link = format_options(&TunnelLinkOptions {
+        let ends = format_as_shell_options(&service.ends.options);
+        let link = format_as_shell_options(&TunnelBridgeAndIpOptions {
             no_learning: !tunnel.learning,
             bridge: tunnel.bridge.clone(),
             vlan: tunnel.vlan,

@@ -6,18 +6,18 @@
 
 use std::sync::atomic::Ordering;
 
-use super::offer::JoiningContainer;
+use super::service_labels::JoiningContainer;
 use super::{DockerDriver, records};
 use crate::format_error_line;
 use netpipe_attach::access;
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_containers::Container;
-use netpipe_containers::{StartingContainer, created, read_starting_container_labels};
+use netpipe_containers::{StartingContainer, read_labels_of_starting_containers, runc_init};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_spec::access::AccessList;
 use netpipe_spec::labels::{compose_dns_alias, compose_project_and_service};
-use netpipe_spec::{AccessLists, Alias, ContainerLabels, NetworkSpec, escape_truncated};
+use netpipe_spec::{AccessLists, ContainerLabels, DnsAlias, NetworkSpec, escape_truncated};
 use netpipe_sys::netns::Netns;
 
 const DENY_ALL_ACCESS_LISTS: AccessLists = AccessLists {
@@ -53,7 +53,7 @@ pub(super) fn apply_lists_and_names_at_join(
         None if responds && apply_provisional_access_lists(driver, ctx, record)? => {
             return Ok(None);
         }
-        None if created::list_starting_container_ids().is_empty() => return Ok(None),
+        None if runc_init::list_starting_container_ids().is_empty() => return Ok(None),
         Some(Err(why)) => {
             return block_unidentified_container(ctx, record, responds, &why).map(|()| None);
         }
@@ -86,7 +86,7 @@ pub(super) fn apply_lists_and_names_at_join(
         ..ContainerDns::default()
     };
     let (has_lists, name) = (!lists.is_empty(), escape_truncated(&found.container.name));
-    let known = (Some(Box::new(dns)), found.container.compose_role());
+    let known = (Some(Box::new(dns)), found.container.compose_identity());
     match access::set_access_lists_and_names(ctx, record, lists, |after| {
         (after.dns, after.compose) = known;
     }) {
@@ -124,7 +124,7 @@ fn apply_provisional_access_lists(
     let Some((_, Some(root))) = &*known else {
         return Ok(false);
     };
-    let all = read_starting_container_labels(root);
+    let all = read_labels_of_starting_containers(root);
     drop(known);
     let each = all.into_iter().map(|labels| {
         let lists = labels.and_then(|labels| ContainerLabels::parse(&labels).lists);
@@ -167,7 +167,7 @@ fn collect_container_dns_names(
     record: &AttachmentRecord,
     network: &str,
     responds: bool,
-) -> Vec<Alias> {
+) -> Vec<DnsAlias> {
     let usual = record.network.as_ref().map(ToString::to_string);
     let asked = || {
         let mut engine = ctx.connect_engine().ok().filter(|_| responds)?;
@@ -179,14 +179,14 @@ fn collect_container_dns_names(
         .aliases_in_network(network, usual.as_deref(), asked);
     let container = &found.container;
     let own = [
-        container.id.get(..created::SHORT_ID_LEN),
+        container.id.get(..runc_init::SHORT_ID_LEN),
         Some(container.name.as_str()),
         container.hostname.as_deref(),
     ];
     let all = own.into_iter().flatten();
     let mut names = Vec::new();
     for text in all.chain(aliases.iter().map(String::as_str)) {
-        let name = text.parse::<Alias>().ok();
+        let name = text.parse::<DnsAlias>().ok();
         let name = name.filter(|name| !names.contains(name));
         names.extend(name);
     }
@@ -218,7 +218,7 @@ pub(super) fn apply_access_lists_after_start(
             let labels = ctx
                 .connect_engine()?
                 .read_effective_labels(found, &ctx.interrupt)?;
-            let role = found.with_labels(labels.clone()).compose_role();
+            let role = found.with_labels(labels.clone()).compose_identity();
             (labels.parse().lists, role)
         }
         Err(error) => (Err(error), None),

@@ -13,23 +13,23 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::holder::{self, ContainerReservation};
+use super::address_owner::{self, ContainerIpReservation};
 use super::pool::DockerPool;
 use super::tenant::pending;
 use super::{DockerCleanupTask, DockerDriver, parse_ip};
-use crate::builtin::first_host_address;
+use crate::builtin_driver_options::first_usable_ip_of_subnet;
 use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
 use netpipe_containers::Container;
 use netpipe_containers::ListedContainer;
-use netpipe_containers::created;
+use netpipe_containers::runc_init;
 use netpipe_context::Context;
-use netpipe_host::unshared;
+use netpipe_host::ipam_warning;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::DockerNetworkRecord;
-use netpipe_registry::note::DockerAddressOwner;
+use netpipe_registry::reservation_note::DockerContainerReservation;
 use netpipe_registry::segment::Segment;
 use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkSpec};
-use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container, network};
+use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container_addresses, network};
 
 /// Docker's options of a request for an address.
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
@@ -123,10 +123,10 @@ fn allocate_container_address(
 ) -> Result<IpNetwork> {
     let spec = ipam::require_network(ctx, &pool.network)?;
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let held = holder::list_pool_reservations(ctx, pool)?;
+        let held = address_owner::list_pool_reservations(ctx, pool)?;
         let ids = list_candidate_container_ids(&held, asker);
         let (id, name) = identify_requesting_container(driver, ctx, &ids, &held, asker);
-        let starting = DockerAddressOwner {
+        let starting = DockerContainerReservation {
             uses: true,
             fixed: asker.ip.is_some(),
             id,
@@ -135,15 +135,16 @@ fn allocate_container_address(
             mac: asker.mac,
         };
         // An earlier attempt at this call may have got an address.
-        let is_given = |ContainerReservation { ip, holder, .. }: &&ContainerReservation| {
+        let is_given = |ContainerIpReservation { ip, holder, .. }: &&ContainerIpReservation| {
             let is_starting = || {
-                holder.id.is_empty() || created::list_starting_container_ids().contains(&holder.id)
+                holder.id.is_empty()
+                    || runc_init::list_starting_container_ids().contains(&holder.id)
             };
             (is_again && holder.mac == asker.mac)
                 && asker.name.is_none_or(|name| holder.name == name)
                 && asker.ip.map_or_else(is_starting, |asked| asked == *ip)
                 && matches!(
-                    holder::find_owner_of_new_address(ctx, &pool.network, *ip),
+                    address_owner::find_owner_of_unattached_address(ctx, &pool.network, *ip),
                     Ok(Some(_))
                 )
         };
@@ -163,19 +164,22 @@ fn allocate_container_address(
             (Some(_), _) => continue,
             _ if ctx.fabric_overlay().is_some()
                 && spec.tenant.is_some()
-                && let Some(ip) = take_address_from_other_host(ctx, pool, asker.ip, &starting)? =>
+                && let Some(ip) =
+                    take_ip_of_remote_stopped_container(ctx, pool, asker.ip, &starting)? =>
             {
                 ip
             }
             (None, None) => {
-                return allocate_or_reclaim_address(driver, ctx, pool, spec, &held, &starting);
+                return reserve_free_or_stopped_container_ip(
+                    driver, ctx, pool, spec, &held, &starting,
+                );
             }
             (None, Some(ip)) => {
                 let (note, link) = (
                     starting.to_note(&ctx.host),
                     find_host_link_for_ip(ctx, &spec, ip)?,
                 );
-                container::ContainerAddressRequest::new_on_link(
+                container_addresses::ContainerAddressRequest::new_on_link(
                     ctx,
                     &pool.network,
                     &spec,
@@ -196,8 +200,8 @@ fn allocate_container_address(
 fn probe_and_free_if_in_use(
     ctx: &Context,
     spec: &NetworkSpec,
-    before: &ContainerReservation,
-    holder: DockerAddressOwner,
+    before: &ContainerIpReservation,
+    holder: DockerContainerReservation,
 ) -> Result<bool> {
     // A routed network has no machines without a record.
     if spec.is_routed() {
@@ -208,12 +212,17 @@ fn probe_and_free_if_in_use(
         holder.to_note(&ctx.host),
         find_host_link_for_ip(ctx, spec, ip)?,
     );
-    let request =
-        container::ContainerAddressRequest::new_on_link(ctx, &network, spec, &note, link.as_ref());
+    let request = container_addresses::ContainerAddressRequest::new_on_link(
+        ctx,
+        &network,
+        spec,
+        &note,
+        link.as_ref(),
+    );
     let Err(error) = request.and_then(|request| request.check_reserved_address_free(ip)) else {
         return Ok(true);
     };
-    let now = ContainerReservation {
+    let now = ContainerIpReservation {
         network,
         ip,
         holder,
@@ -229,14 +238,14 @@ fn probe_and_free_if_in_use(
 
 /// The short ids of the starting containers that may have made this request.
 fn list_candidate_container_ids(
-    held: &[ContainerReservation],
+    held: &[ContainerIpReservation],
     asker: &RequestingContainer<'_>,
 ) -> Vec<String> {
     // A container with a fixed address would have requested it.
-    let is_other = |holder: &DockerAddressOwner| {
+    let is_other = |holder: &DockerContainerReservation| {
         holder.uses || holder.fixed && asker.ip.is_none() && asker.name.is_none()
     };
-    let mut ids = created::list_starting_container_ids();
+    let mut ids = runc_init::list_starting_container_ids();
     let holders = || held.iter().map(|held| &held.holder);
     ids.retain(|id| !holders().any(|holder| holder.id == *id && is_other(holder)));
     ids
@@ -249,7 +258,7 @@ fn identify_requesting_container(
     driver: &DockerDriver,
     ctx: &Context,
     ids: &[String],
-    held: &[ContainerReservation],
+    held: &[ContainerIpReservation],
     asker: &RequestingContainer<'_>,
 ) -> (String, String) {
     let holders = held.iter().map(|held| &held.holder);
@@ -261,8 +270,9 @@ fn identify_requesting_container(
     let responds = || driver.api_responds.load(Ordering::Relaxed);
     let list = |key, values: &[String]| {
         let is_asked = !values.is_empty() && responds();
-        let found = is_asked
-            .then(|| holder::list_containers_with_retries(ctx, Some((key, values)), responds))?;
+        let found = is_asked.then(|| {
+            address_owner::list_containers_with_retries(ctx, Some((key, values)), responds)
+        })?;
         found
             .inspect_err(|_| driver.api_responds.store(false, Ordering::Relaxed))
             .ok()
@@ -272,7 +282,7 @@ fn identify_requesting_container(
     };
     let listed = list("name", std::slice::from_ref(&name)).unwrap_or_default();
     let found = listed.iter().find(|container| container.name == name);
-    let id = found.and_then(|container| container.id.get(..created::SHORT_ID_LEN));
+    let id = found.and_then(|container| container.id.get(..runc_init::SHORT_ID_LEN));
     (id.unwrap_or_default().into(), name)
 }
 
@@ -282,7 +292,7 @@ fn identify_requesting_container(
 fn pick_likeliest_container(
     known: Option<Vec<ListedContainer>>,
     ids: &[String],
-    held: &[ContainerReservation],
+    held: &[ContainerIpReservation],
     asker: &RequestingContainer<'_>,
 ) -> Option<(String, String)> {
     let Some(known) = known else {
@@ -301,15 +311,16 @@ fn pick_likeliest_container(
 
 /// The address that a container has kept, with its old and new holder.
 fn find_retained_address<'h>(
-    held: &'h [ContainerReservation],
-    starting: &DockerAddressOwner,
+    held: &'h [ContainerIpReservation],
+    starting: &DockerContainerReservation,
     asker: &RequestingContainer<'_>,
-) -> Option<(&'h ContainerReservation, DockerAddressOwner)> {
+) -> Option<(&'h ContainerIpReservation, DockerContainerReservation)> {
     let (wanted, named) = (asker.ip, asker.name);
-    let is_again = |holder: &DockerAddressOwner| {
+    let is_again = |holder: &DockerContainerReservation| {
         named.is_some() && !holder.id.is_empty() && holder.id == starting.id
     };
-    let is_own = |ContainerReservation { ip, holder, .. }: &&ContainerReservation| match wanted {
+    let is_own = |ContainerIpReservation { ip, holder, .. }: &&ContainerIpReservation| match wanted
+    {
         // A request for a kept address comes from its holder, unless Docker names another
         // container.
         Some(wanted) => {
@@ -328,11 +339,11 @@ fn find_retained_address<'h>(
 
 /// Takes the address that a stopped container of another host has kept: the one that is asked for, or else
 /// that of the same name.
-fn take_address_from_other_host(
+fn take_ip_of_remote_stopped_container(
     ctx: &Context,
     pool: &DockerPool,
     asked: Option<IpAddr>,
-    starting: &DockerAddressOwner,
+    starting: &DockerContainerReservation,
 ) -> Result<Option<IpAddr>> {
     let (registry, network, after) = (ctx.registry()?, &pool.network, starting.to_note(&ctx.host));
     for (ip, before) in registry.remote_stopped_container_ips(network, asked, &starting.name)? {
@@ -347,20 +358,20 @@ fn take_address_from_other_host(
 
 /// Whether a request without a known holder may be an existing container's, whose own address has gone to another
 /// one that started at the same time. A starting Docker starts only existing containers.
-fn may_be_misidentified_container(driver: &DockerDriver, held: &[ContainerReservation]) -> bool {
-    let ids = created::list_starting_container_ids();
+fn may_be_misidentified_container(driver: &DockerDriver, held: &[ContainerIpReservation]) -> bool {
+    let ids = runc_init::list_starting_container_ids();
     let is_starting =
-        |held: &ContainerReservation| held.holder.uses && ids.contains(&held.holder.id);
+        |held: &ContainerIpReservation| held.holder.uses && ids.contains(&held.holder.id);
     !driver.api_responds.load(Ordering::Relaxed) || held.iter().any(is_starting)
 }
 
-fn allocate_or_reclaim_address(
+fn reserve_free_or_stopped_container_ip(
     driver: &DockerDriver,
     ctx: &Context,
     pool: &DockerPool,
     mut spec: NetworkSpec,
-    held: &[ContainerReservation],
-    starting: &DockerAddressOwner,
+    held: &[ContainerIpReservation],
+    starting: &DockerContainerReservation,
 ) -> Result<IpNetwork> {
     let note = starting.to_note(&ctx.host);
     spec.subnets = vec![pool.subnet];
@@ -381,7 +392,7 @@ fn allocate_or_reclaim_address(
     if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {
         // Skip the first address, where most networks have their router.
         used.extend(
-            first_host_address(pool.subnet)
+            first_usable_ip_of_subnet(pool.subnet)
                 .filter(|_| pool.subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_some()),
         );
     }
@@ -389,7 +400,7 @@ fn allocate_or_reclaim_address(
     if link.is_none() && !spec.is_routed() {
         warn_if_no_shared_store(ctx, pool, &spec)?;
     }
-    let request = container::ContainerAddressRequest::new_on_link(
+    let request = container_addresses::ContainerAddressRequest::new_on_link(
         ctx,
         &pool.network,
         &spec,
@@ -432,7 +443,7 @@ fn warn_if_no_shared_store(ctx: &Context, pool: &DockerPool, spec: &NetworkSpec)
     }
     segments
         .iter()
-        .for_each(|it| unshared::warn_if_peers_may_collide(ctx, it, spec));
+        .for_each(|it| ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, it, spec));
     Ok(())
 }
 
@@ -470,7 +481,7 @@ pub fn handle_release_address(driver: &DockerDriver, call: &IpamAddressRequest) 
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             named => named?,
         };
-        let held = holder::list_pool_reservations(ctx, &pool)?;
+        let held = address_owner::list_pool_reservations(ctx, &pool)?;
         let held = held.iter().find(|held| held.ip == ip);
         held.map_or(Ok(()), |held| held.retain_for_restart_or_free(ctx))
     });
@@ -490,7 +501,7 @@ impl DockerDriver {
         let mut found = None;
         for (network, ip) in lately {
             // An id without a name is a guess from when Docker's API did not respond.
-            if holder::find_owner_of_new_address(ctx, &network, ip)?
+            if address_owner::find_owner_of_unattached_address(ctx, &network, ip)?
                 .is_some_and(|holder| holder.name.is_empty())
             {
                 // Docker sends the connect event before its list has the address; an inspect call waits
@@ -505,7 +516,7 @@ impl DockerDriver {
                 if !found.addresses.contains(&ip) {
                     continue;
                 }
-                holder::record_container_as_owner(ctx, &network, ip, found)?;
+                address_owner::record_container_as_owner(ctx, &network, ip, found)?;
             }
             // Remove only one entry, since the address may have been allocated again meanwhile.
             let (mut left, done) = (lock_ignoring_poison(&self.allocated), (network, ip));
@@ -524,7 +535,8 @@ mod tests {
     #[test]
     fn a_kept_address_goes_back_only_to_its_container() {
         let parse = |state| {
-            DockerAddressOwner::from_note("h", &format!("netpipe:h/docker{state}/7f")).unwrap()
+            DockerContainerReservation::from_note("h", &format!("netpipe:h/docker{state}/7f"))
+                .unwrap()
         };
         let ip = IpAddr::from([10, 0, 0, 5]);
         for (before, starting, is_returned) in [
@@ -537,7 +549,7 @@ mod tests {
             ("/web/4f", "/web/9a", false),
         ] {
             let (network, holder, new) = ("lan".parse().unwrap(), parse(before), parse(starting));
-            let held = [ContainerReservation {
+            let held = [ContainerIpReservation {
                 network,
                 ip,
                 holder,

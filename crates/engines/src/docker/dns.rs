@@ -11,17 +11,17 @@ use ipnetwork::IpNetwork;
 use super::{DockerDriver, records};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_containers::Container;
-use netpipe_containers::connected::ContainerEndpoint;
-use netpipe_containers::{StartingContainer, created};
+use netpipe_containers::network_settings::ContainerEndpoint;
+use netpipe_containers::{StartingContainer, runc_init};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_exec::dns::hosts_file;
-use netpipe_exec::dns::resolver::{NetpipeNameserver, ResolvConf};
+use netpipe_exec::dns::resolv_conf::{NetpipeNameserver, ResolvConf};
 use netpipe_host::dns::fallback::FallbackDnsBlocker;
 use netpipe_host::dns::server::{
-    choose_nameserver, is_disabled_by_label, is_dns_enabled, needs_netpipe_dns,
+    choose_nameserver, is_disabled_by_label, is_dns_enabled_on_host, needs_netpipe_dns,
 };
-use netpipe_host::dns::{guard, server};
+use netpipe_host::dns::{bypass_guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_spec::{NetworkSpec, Target, labels};
 use netpipe_sys::netns::Netns;
@@ -32,7 +32,7 @@ pub(super) fn build_container_dns_settings(
     link: &ContainerEndpoint,
 ) -> ContainerDns {
     let names = [
-        found.id.get(..created::SHORT_ID_LEN),
+        found.id.get(..runc_init::SHORT_ID_LEN),
         found.hostname.as_deref(),
     ]
     .into_iter();
@@ -77,7 +77,7 @@ pub fn block_embedded_dns_if_needed(
     let Some(netns) = netns else { return Ok(()) };
     // The labels have been recorded since the caller has read the record.
     let now = ctx.registry()?.attachment(&record.owner)?;
-    guard::install_for_new_link(now.as_ref().unwrap_or(record), network, &netns)
+    bypass_guard::block_docker_dns_for_new_link(now.as_ref().unwrap_or(record), network, &netns)
 }
 
 /// Gives a container its names in Docker's last call before the first instruction. Docker keeps the container
@@ -107,12 +107,12 @@ pub fn set_up_after_join(
     let endpoint = records::endpoint_id(record);
     driver.sandboxes.write_attachment(endpoint, record, dns);
     let request = DnsControlRequest::Endpoint(endpoint.into());
-    if starting.is_none() || !is_dns_enabled(ctx) {
+    if starting.is_none() || !is_dns_enabled_on_host(ctx) {
         agent::send_dns_control_request(&ctx.state_dir, &request);
         return Ok(());
     }
     let cookie = netns.cookie()?;
-    if ensure_dns_in_container(ctx, &request, cookie, sandbox) {
+    if start_dns_or_block_docker_dns(ctx, &request, cookie, sandbox) {
         return Ok(());
     }
     FallbackDnsBlocker::new(&ctx.state_dir).unblock_docker_dns(cookie);
@@ -125,14 +125,17 @@ pub fn set_up_after_join(
     };
     edit_resolv_conf(&file, |conf| {
         if conf.has_only_docker_nameserver() && conf.listed.is_none() {
-            let (server, process) = (server::find_reachable_from_netns(ctx, record, &netns), None);
+            let (server, process) = (
+                server::find_server_answering_in_netns(ctx, record, &netns),
+                None,
+            );
             conf.listed = server.map(|server| NetpipeNameserver { server, process });
         }
     })
 }
 
 /// Whether netpipe's server answers in a container, or will once it runs again.
-fn ensure_dns_in_container(
+fn start_dns_or_block_docker_dns(
     ctx: &Context,
     request: &DnsControlRequest,
     cookie: u64,
@@ -173,7 +176,7 @@ pub fn update_after_network_change(
     container: &str,
     has_new_link: bool,
 ) -> Result<()> {
-    if !is_dns_enabled(ctx) {
+    if !is_dns_enabled_on_host(ctx) {
         return Ok(());
     }
     let found = ctx
@@ -190,7 +193,7 @@ pub fn update_after_network_change(
             record.netns_cookie,
             record.sandbox.as_ref().and_then(Target::netns_path),
         );
-        ensure_dns_in_container(
+        start_dns_or_block_docker_dns(
             ctx,
             &DnsControlRequest::Follow(cookie),
             cookie,

@@ -14,23 +14,25 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::options::EndpointOptions;
-use super::{DockerDriver, access, dns, gateway, holder, ifname, offer, records, tenant};
+use super::{
+    DockerDriver, access, address_owner, dns, gateway, ifname, records, service_labels, tenant,
+};
 use netpipe_attach::detach::{self, InterfaceSelector};
-use netpipe_attach::{attach, stray};
+use netpipe_attach::{attach, stray_links};
 use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::undo::first_error;
-use netpipe_context::{Context, DriverCall, RequestOrigin, links};
-use netpipe_host::address::neighbours;
+use netpipe_context::undo::first_failed_step_error;
+use netpipe_context::{Context, NetworkDriverCall, RequestOrigin, links};
+use netpipe_host::address::neighbour_probe;
 use netpipe_plan::{RouteWithIfName, Step, default_routes};
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::{
-    AddressSpec, AttachLinkArgs, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
-    StaticAddress,
+    AddressSpec, AttachLinkArgs, LinkKind, LiteralOrHashedMac, Mac, NetworkName, NetworkSpec,
+    RouteSpec, StaticAddress,
 };
 use netpipe_tenants::ipam::network;
 
@@ -184,12 +186,12 @@ impl EndpointLinkRequest<'_> {
         } = *self;
         let (link, mut options) = (network.link_arg()?, network.link_config()?);
         options.ifname = Some(records::endpoint_link_name(endpoint)?);
-        options.mac = mac.map(MacSpec).or(options.mac);
+        options.mac = mac.map(LiteralOrHashedMac).or(options.mac);
         if network.gives_addresses {
             // The IPAM driver has reserved and probed them.
             (options.reserved, options.no_probe) = (true, true);
             if let Some(first) = addresses.first().map(IpNetwork::ip) {
-                match records::managed_network_of_link(ctx, &link)? {
+                match records::managed_network_named_by_link_arg(ctx, &link)? {
                     Some((name, _)) if !ctx.registry()?.is_address_used(&name, first)? => {
                         let why = format!("{first} is not from network `{name}`");
                         let hint =
@@ -205,7 +207,7 @@ impl EndpointLinkRequest<'_> {
                 }
             }
         }
-        let mut called = records::placeholder_driver_call(endpoint)?;
+        let mut called = records::driver_call_for_unknown_container(endpoint)?;
         called.network.internal = network.internal;
         called.network.local_address = local_address;
         let addresses = addresses.iter().map(|ip| ip.to_string().parse());
@@ -236,7 +238,7 @@ fn find_network_of_reserved_ip(
         if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
             continue;
         }
-        match holder::find_owner_of_new_address(ctx, &name, ip)? {
+        match address_owner::find_owner_of_unattached_address(ctx, &name, ip)? {
             Some(holder) if holder.mac.is_some() && holder.mac == mac => return Ok(Some(name)),
             // Notes of earlier releases have no MAC.
             Some(holder) if holder.mac.is_none() => found = found.or(Some(name)),
@@ -248,7 +250,7 @@ fn find_network_of_reserved_ip(
 
 /// The path by which this process finds a sandbox. A Docker with mounts of its own, as in Ubuntu's snap, leaves only
 /// an empty file outside them.
-pub(super) fn resolve_sandbox_path(driver: &DockerDriver, sandbox: &str) -> String {
+pub(super) fn find_accessible_netns_path(driver: &DockerDriver, sandbox: &str) -> String {
     let daemon = driver.daemon.load(std::sync::atomic::Ordering::Relaxed);
     // An absolute link would lead back to this process's mounts.
     let inside = format!(
@@ -265,7 +267,7 @@ pub(super) fn resolve_sandbox_path(driver: &DockerDriver, sandbox: &str) -> Stri
 
 /// `Join`: tells Docker which link to move into the container, and the routes there.
 pub fn handle_join(driver: &DockerDriver, ctx: &Context, call: &EndpointRequest) -> Result<Value> {
-    let sandbox = resolve_sandbox_path(driver, &call.sandbox_key);
+    let sandbox = find_accessible_netns_path(driver, &call.sandbox_key);
     driver.sandboxes.write_netns_path(&call.endpoint, &sandbox);
     let mut network = records::load_network(ctx, &call.network)?;
     let missing = || Error::not_found("netpipe has created no link for this container");
@@ -274,10 +276,10 @@ pub fn handle_join(driver: &DockerDriver, ctx: &Context, call: &EndpointRequest)
     let labelled =
         access::apply_lists_and_names_at_join(driver, ctx, &record, &call.network, &sandbox)?;
     if let Some(joining) = labelled {
-        offer::apply_at_join(driver, ctx, &record, joining, || {
+        service_labels::apply_at_join(driver, ctx, &record, joining, || {
             delete_stale_endpoints(driver, ctx)
         })?;
-        offer::remove_conflicting_routes(
+        service_labels::remove_service_routes_during_join(
             driver,
             ctx,
             &record,
@@ -345,7 +347,7 @@ fn list_usable_gateways(
     let leads_out = match record.kind {
         LinkKind::Bridge => {
             let bridge = links::require_link(&mut host, &record.link)?;
-            neighbours::has_external_ports(ctx, &mut host, &bridge)?
+            neighbour_probe::has_external_ports(ctx, &mut host, &bridge)?
         }
         _ => true,
     };
@@ -412,7 +414,7 @@ fn finish_join(
             &ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?,
         )?;
     }
-    let answers = offer::restore_service_routes(driver, ctx, &record, &sandbox);
+    let answers = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
     renamed
         .and(answers)
         .and(dns::set_up_after_join(driver, ctx, &record, &sandbox))
@@ -430,7 +432,7 @@ fn add_internal_default_routes(
         return Ok(());
     };
     let mut steps = Vec::new();
-    for default in default_routes::list_recorded(record) {
+    for default in default_routes::list_in_attachment_record(record) {
         let route = default.to_route(default_routes::metrics_for_attachment(record))?;
         let key = (route.destination, route.metric);
         let mut routes = site.inside.routes.iter();
@@ -439,7 +441,7 @@ fn add_internal_default_routes(
             steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
         }
     }
-    first_error(site.executor(ctx).run_steps_best_effort(&steps))
+    first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))
 }
 
 /// `DeleteEndpoint`: removes the link, and succeeds if there is none.
@@ -451,7 +453,10 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
     while let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? {
         has_run |= !record.awaits_engine_move();
         if record.host_ifname.is_none() {
-            stray::delete_docker_returned_link(ctx, records::endpoint_link_name(endpoint)?)?;
+            stray_links::delete_link_returned_by_docker(
+                ctx,
+                records::endpoint_link_name(endpoint)?,
+            )?;
         }
         let is_here = matches!(
             target_state::query_for_record(ctx, &record),
@@ -463,17 +468,18 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
             sandbox => sandbox.clone(),
         };
         let AttachmentId { target, ifname, .. } = record.owner;
-        let ctx = &ctx.for_origin(RequestOrigin::Driver(DriverCall {
+        let ctx = &ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
             target: target.clone(),
             sandbox,
-            ..records::placeholder_driver_call(endpoint)?
+            ..records::driver_call_for_unknown_container(endpoint)?
         }));
         detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname))?;
     }
     // `late_sandbox` may have written the note meanwhile.
     driver.sandboxes.remove(endpoint);
-    offer::clean_up_deleted_endpoint(driver, ctx, endpoint, has_run);
-    stray::delete_docker_returned_link(ctx, records::endpoint_link_name(endpoint)?).map(drop)
+    service_labels::drop_state_and_failed_start_services(driver, ctx, endpoint, has_run);
+    stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)
+        .map(drop)
 }
 
 /// Deletes the endpoints whose containers have ended. After a crash, Docker removes its own without telling a driver

@@ -14,13 +14,13 @@ use serde_json::{Value, json};
 
 use super::options::DockerNetworkOptions;
 use super::records;
-use crate::builtin::first_host_address;
+use crate::builtin_driver_options::first_usable_ip_of_subnet;
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_context::{Context, links};
-use netpipe_host::address::{neighbours, occupied};
+use netpipe_host::address::{neighbour_probe, unrecorded_use};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_spec::{IfName, LinkArg, LinkKind};
-use netpipe_tenants::ipam::network::{self, ResolvedLink};
+use netpipe_tenants::ipam::network::{self, ResolvedLinkArg};
 
 /// The time in which Docker goes on from its question to the creation of that network.
 const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ impl PlaceholderGateways {
         let (_, answered) = state
             .as_mut()
             .filter(|(began, _)| now < *began + NETWORK_CREATION_TIMEOUT)?;
-        let first = first_host_address(subnet)?;
+        let first = first_usable_ip_of_subnet(subnet)?;
         answered.push(first);
         IpNetwork::new(first, subnet.prefix()).ok()
     }
@@ -69,7 +69,7 @@ pub(super) fn handle_gw_alloc_check(
     wanted: &DockerNetworkOptions,
 ) -> Result<Value> {
     let is_served = |link: &str| {
-        Ok::<_, Error>(records::managed_network_of_link(ctx, &link.parse()?)?.is_some())
+        Ok::<_, Error>(records::managed_network_named_by_link_arg(ctx, &link.parse()?)?.is_some())
     };
     if wanted.tenant.is_some() || wanted.link.as_deref().map_or(Ok(false), is_served)? {
         // It has gateways. The agent creates such networks at any time, so nothing is noted for them.
@@ -81,7 +81,7 @@ pub(super) fn handle_gw_alloc_check(
         (None, Some(link)) => {
             let mut meant = network::resolve_link_arg(ctx, link.parse()?)?;
             meant.vlan = wanted.options.vlan.or(meant.vlan);
-            let has_first = |v4| is_first_address_in_use(ctx, &meant, v4);
+            let has_first = |v4| is_first_subnet_ip_in_use(ctx, &meant, v4);
             [has_first(true)?, has_first(false)?]
         }
     };
@@ -91,7 +91,7 @@ pub(super) fn handle_gw_alloc_check(
 
 /// What the host knows about the first address of a link's subnet, without a probe.
 #[derive(PartialEq, Eq)]
-enum FirstAddressUsage {
+enum FirstSubnetIpUsage {
     IsUsed(bool),
     /// Nothing is known, so a router is assumed, as in the usual LAN behind a NIC.
     Assumed,
@@ -99,46 +99,50 @@ enum FirstAddressUsage {
     OneOf(Vec<IpAddr>),
 }
 
-fn infer_first_address_usage(
+fn infer_first_subnet_ip_usage(
     ctx: &Context,
-    meant: &ResolvedLink,
+    meant: &ResolvedLinkArg,
     v4: bool,
-) -> Result<FirstAddressUsage> {
+) -> Result<FirstSubnetIpUsage> {
     let registered = meant.network.as_ref().map(|name| network::find(ctx, name));
     let spec = registered.transpose()?.flatten().unwrap_or_default();
     if let Some(gateway) = spec.gateways.iter().find(|ip| ip.is_ipv4() == v4) {
-        let mut firsts = spec.subnets.iter().copied().filter_map(first_host_address);
-        return Ok(FirstAddressUsage::IsUsed(
+        let mut firsts = spec
+            .subnets
+            .iter()
+            .copied()
+            .filter_map(first_usable_ip_of_subnet);
+        return Ok(FirstSubnetIpUsage::IsUsed(
             firsts.any(|first| first == *gateway),
         ));
     }
     let mut host = ctx.open_host_netlink()?;
     let Some(link) = links::find(&mut host, &meant.link.name)? else {
-        return Ok(FirstAddressUsage::IsUsed(false));
+        return Ok(FirstSubnetIpUsage::IsUsed(false));
     };
     let mut held = links::list_addresses(&mut host)?;
     held.retain(|held| held.link == link.index && !held.link_scope && held.ip.is_ipv4() == v4);
     let firsts: Vec<_> = held
         .iter()
-        .filter_map(|held| first_host_address(held.ip))
+        .filter_map(|held| first_usable_ip_of_subnet(held.ip))
         .collect();
     let is_nic = match meant.link.kind {
         Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
         None => !link.is_bridge(),
     };
     Ok(match (firsts.is_empty() || meant.vlan.is_some(), is_nic) {
-        (false, _) => FirstAddressUsage::OneOf(firsts),
-        (true, true) => FirstAddressUsage::Assumed,
-        (true, false) => FirstAddressUsage::IsUsed(false),
+        (false, _) => FirstSubnetIpUsage::OneOf(firsts),
+        (true, true) => FirstSubnetIpUsage::Assumed,
+        (true, false) => FirstSubnetIpUsage::IsUsed(false),
     })
 }
 
 /// Whether something on a link has the first address of its subnet, as far as the host can tell.
-fn is_first_address_in_use(ctx: &Context, meant: &ResolvedLink, v4: bool) -> Result<bool> {
-    match infer_first_address_usage(ctx, meant, v4)? {
-        FirstAddressUsage::IsUsed(is_used) => Ok(is_used),
-        FirstAddressUsage::Assumed => Ok(true),
-        FirstAddressUsage::OneOf(firsts) => {
+fn is_first_subnet_ip_in_use(ctx: &Context, meant: &ResolvedLinkArg, v4: bool) -> Result<bool> {
+    match infer_first_subnet_ip_usage(ctx, meant, v4)? {
+        FirstSubnetIpUsage::IsUsed(is_used) => Ok(is_used),
+        FirstSubnetIpUsage::Assumed => Ok(true),
+        FirstSubnetIpUsage::OneOf(firsts) => {
             for first in firsts {
                 if is_address_in_use(ctx, &meant.link.name, first)? {
                     return Ok(true);
@@ -159,18 +163,18 @@ fn may_be_auto_assigned_gateway(
         .subnets
         .iter()
         .copied()
-        .filter_map(first_host_address);
+        .filter_map(first_usable_ip_of_subnet);
     if !firsts.any(|first| first == gateway) {
         return Ok(false);
     }
     let mut meant = network::resolve_link_arg(ctx, network.link_arg()?)?;
     meant.vlan = network.link_config()?.vlan.or(meant.vlan);
-    Ok(infer_first_address_usage(ctx, &meant, gateway.is_ipv4())? == FirstAddressUsage::Assumed)
+    Ok(infer_first_subnet_ip_usage(ctx, &meant, gateway.is_ipv4())? == FirstSubnetIpUsage::Assumed)
 }
 
 fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
-    let own = occupied::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
-    Ok(own.contains(&ip) || neighbours::is_address_in_use(ctx, ip, link)?)
+    let own = unrecorded_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
+    Ok(own.contains(&ip) || neighbour_probe::is_address_in_use(ctx, ip, link)?)
 }
 
 /// Removes from a network the gateways that Docker has made up and that no machine on `link` has. While

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use super::records;
 use netpipe_base::{Error, Result};
-use netpipe_context::targets::site::OpenTarget;
-use netpipe_context::undo::first_error;
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, links};
 use netpipe_plan::Step;
 use netpipe_resolve::{ContainerWaitOptions, ResolvedTarget};
@@ -123,7 +123,7 @@ pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> 
     if site.inside.link(&before).is_none() {
         return Ok(());
     }
-    first_error(
+    first_failed_step_error(
         site.executor(ctx)
             .run_steps_best_effort(&[Step::Rename { name, before }]),
     )

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::endpoint::{EndpointRequest, resolve_sandbox_path};
+use super::endpoint::{EndpointRequest, find_accessible_netns_path};
 use super::{DockerDriver, dns, records};
 use netpipe_base::Result;
 use netpipe_containers::StartingContainer;
-use netpipe_context::{Context, StoreAccess};
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::dns::fallback::FallbackDnsBlocker;
 use netpipe_host::dns::server::is_disabled_by_label;
 use netpipe_registry::record::AttachmentRecord;
@@ -49,13 +49,14 @@ fn await_sandbox_and_set_up_dns(
 ) -> Option<()> {
     let ctx = driver
         .settings
-        .build_context(StoreAccess::Report, Interrupt::default())
+        .build_context(StoreAccessMode::Report, Interrupt::default())
         .ok()?;
     let daemon = driver.daemon.load(Ordering::Relaxed);
-    let (sandbox, netns) = mounts::wait_for_mount(daemon, SANDBOX_WAIT_TIMEOUT, || {
-        let path = resolve_sandbox_path(driver, &call.sandbox_key);
-        Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
-    })?;
+    let (sandbox, netns) =
+        mounts::retry_lookup_on_mount_changes(daemon, SANDBOX_WAIT_TIMEOUT, || {
+            let path = find_accessible_netns_path(driver, &call.sandbox_key);
+            Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
+        })?;
     StartingContainer::find_by_netns_or_none(&netns)
         .filter(|it| !is_disabled_by_label(&it.container.labels))?;
     let (fallbacks, cookie) = (

@@ -2,22 +2,22 @@
 
 mod access;
 mod address;
-mod bindings;
+pub mod address_owner;
 pub mod dns;
 mod endpoint;
 mod gateway;
-pub mod holder;
 mod ifname;
-pub mod kept;
 mod late_sandbox;
+pub mod mirrored_network;
 mod network;
-mod offer;
 mod options;
 mod pool;
+mod port_bindings;
 mod ports;
 mod reboot;
 mod records;
 pub mod server;
+mod service_labels;
 pub mod sync;
 pub mod tenant;
 
@@ -37,13 +37,13 @@ use crate::format_error_line;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::records::membership::{FabricFile, STORE_SWITCH_LOCK};
 use netpipe_context::records::{ELECTION_TIMEOUT, STORE_RESTART_TIMEOUT, STORE_TIMEOUT_AT_BOOT};
-use netpipe_context::{Context, HostSettings, StoreAccess};
+use netpipe_context::{Context, HostSettings, StoreAccessMode};
 use netpipe_dns::DockerEndpointFiles;
 use netpipe_plan::RouteWithIfName;
 use netpipe_spec::{NetworkName, escape_truncated};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::services::admit::CreatedServices;
+use netpipe_tenants::services::allocate::CreatedServices;
 
 /// The lasting warning that Docker calls the driver, but does not listen at the agent's socket.
 pub const API_UNREACHABLE_WARNING: &str =
@@ -151,7 +151,7 @@ impl DockerDriver {
             && self.settings.cache.iter().any(|it| !it.is_current())
             && let Ok(ctx) = self
                 .settings
-                .build_context(StoreAccess::Read, Interrupt::default())
+                .build_context(StoreAccessMode::Read, Interrupt::default())
         {
             let limit = match is_repeated || creates_network {
                 true => STORE_RESTART_TIMEOUT,
@@ -263,7 +263,7 @@ impl DockerDriver {
     /// Runs before the first call is answered.
     fn recover_at_startup(&self) {
         // A failure is retried below, and by Docker's first request for an address.
-        let at_boot = StoreAccess::restore_with_timeout(STORE_TIMEOUT_AT_BOOT);
+        let at_boot = StoreAccessMode::restore_with_timeout(STORE_TIMEOUT_AT_BOOT);
         let _ = self.run_with_context(at_boot, Interrupt::default(), |ctx| {
             let outcome = self.boot.retain_previous_boot_addresses(ctx);
             // Calls that have waited for this agent come before it follows Docker's events. After a boot, Docker is
@@ -271,9 +271,11 @@ impl DockerDriver {
             if self.boot.is_new.load(Ordering::Relaxed) {
                 return outcome;
             }
-            let sockets = Vec::from_iter(netpipe_containers::endpoint::find(ctx.engine.as_deref()));
-            let mut engines =
-                kept::running_docker_sockets(&sockets).flat_map(|it| kept::connect_to_engine(it));
+            let sockets = Vec::from_iter(netpipe_containers::engine_socket::find(
+                ctx.engine.as_deref(),
+            ));
+            let mut engines = mirrored_network::running_docker_sockets(&sockets)
+                .flat_map(|it| mirrored_network::connect_to_engine(it));
             let (none, stop) = (["0".repeat(64)], &ctx.interrupt);
             let responds =
                 engines.any(|mut it| it.try_list_matching_containers("id", &none, stop).is_some());
@@ -282,7 +284,7 @@ impl DockerDriver {
         });
         let ctx = self
             .settings
-            .build_context(StoreAccess::Claim, Interrupt::default());
+            .build_context(StoreAccessMode::Claim, Interrupt::default());
         // A shared store may be unreachable, and Docker's calls must not wait for it.
         if ctx.is_ok_and(|ctx| ctx.records.is_shared())
             || self
@@ -298,7 +300,7 @@ impl DockerDriver {
         let answer = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
         if let (Ok(network), true) = (network, self.api_responds.load(Ordering::Relaxed)) {
             // The agent tries again after Docker's event, and reports.
-            let _ = self.run_with_store(|ctx| kept::recreate_if_pruned(ctx, &network));
+            let _ = self.run_with_store(|ctx| mirrored_network::recreate_if_pruned(ctx, &network));
         }
         Ok(answer)
     }
@@ -321,31 +323,33 @@ impl DockerDriver {
         interrupt: Interrupt,
     ) -> Result<()> {
         let purpose = match cleanup {
-            DockerCleanupTask::Endpoint(_) => StoreAccess::RESTORE,
-            _ => StoreAccess::Claim,
+            DockerCleanupTask::Endpoint(_) => StoreAccessMode::RESTORE,
+            _ => StoreAccessMode::Claim,
         };
         self.run_with_context(purpose, interrupt, |ctx| match cleanup {
             DockerCleanupTask::Recovery => {
                 // Taking the lock removes unfinished networks.
-                drop(network::lock_and_delete_unfinished(ctx)?);
+                drop(network::lock_networks_and_delete_unfinished(ctx)?);
                 self.boot.retain_previous_boot_addresses(ctx)
             }
             DockerCleanupTask::Endpoint(id) => endpoint::delete(self, ctx, id),
             DockerCleanupTask::Network(id) => {
-                let _lock = network::lock_and_delete_unfinished(ctx)?;
+                let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
                 network::delete(ctx, id)
             }
             // Its addresses go with its network.
             DockerCleanupTask::Pool(pool) if pool.has_placeholder_network() => Ok(()),
-            DockerCleanupTask::Pool(pool) => holder::release_pool(ctx, pool),
-            DockerCleanupTask::Addresses => holder::free_unused_addresses(ctx, &[], true).map(drop),
+            DockerCleanupTask::Pool(pool) => address_owner::release_pool(ctx, pool),
+            DockerCleanupTask::Addresses => {
+                address_owner::free_unused_addresses(ctx, &[], true).map(drop)
+            }
         })
     }
 
     /// Does the work of one call, and keeps the local copy current.
     fn run_with_context<T>(
         &self,
-        purpose: StoreAccess,
+        purpose: StoreAccessMode,
         interrupt: Interrupt,
         work: impl FnOnce(&Context) -> Result<T>,
     ) -> Result<T> {
@@ -371,12 +375,12 @@ impl DockerDriver {
     /// Does work for a container, which the copy is enough for while a shared store is unreachable.
     fn run_with_store_or_copy<T>(&self, work: impl FnMut(&Context) -> Result<T>) -> Result<T> {
         let work = |ctx: &Context| ctx.retry_after_store_outage(work);
-        self.run_with_context(StoreAccess::RESTORE, Interrupt::default(), work)
+        self.run_with_context(StoreAccessMode::RESTORE, Interrupt::default(), work)
     }
 
     /// Does work that needs the store itself.
     fn run_with_store<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
-        self.run_with_context(StoreAccess::Claim, Interrupt::default(), work)
+        self.run_with_context(StoreAccessMode::Claim, Interrupt::default(), work)
     }
 }
 

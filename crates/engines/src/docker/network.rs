@@ -7,24 +7,24 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
 use super::options::{self, DockerNetworkOptions};
-use super::{DockerDriver, holder, parse_ip, pool, records};
+use super::{DockerDriver, address_owner, parse_ip, pool, records};
 use crate::bridge;
-use crate::builtin::{self, DriverOptionMap};
+use crate::builtin_driver_options::{self, DriverOptionMap};
 use netpipe_attach::attach;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::networks::TENANT_OPTION;
 use netpipe_context::{Context, RequestOrigin, links};
-use netpipe_host::bridge::{owner, repair};
+use netpipe_host::bridge::{bridge_record, repair};
 use netpipe_host::tunnel;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_spec::{
     AddressSpec, AttachLinkArgs, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
-    NicMode, Trunk, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
+    NicMode, Trunk, TunnelEncapOptions, TunnelKind, TunnelSpec, VlanId,
 };
 use netpipe_sys::lock::{self, FileLock};
-use netpipe_tenants::ipam::{self, declared, network};
-use netpipe_tenants::users::{self, ObjectUsageQuery, ObjectUser, SharedObject};
+use netpipe_tenants::ipam::{self, docker_declared, network};
+use netpipe_tenants::object_claims::{self, NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser};
 
 /// A new network. Docker's first question about it has the options alone.
 #[derive(Deserialize)]
@@ -54,7 +54,7 @@ pub(super) fn parse_options(
 ) -> Result<DockerNetworkOptions> {
     let options = request.options.clone().unwrap_or_default();
     let mut all = options::get_user_options(&options)?;
-    builtin::split_vlan_from_parent_option(ctx, &mut all)?;
+    builtin_driver_options::split_vlan_from_parent_option(ctx, &mut all)?;
     DockerNetworkOptions::parse(all, options::is_internal_network(&options))
 }
 
@@ -102,7 +102,7 @@ pub(super) fn create(
     let tunnel = ends
         .map(|ends| build_tunnel_spec(ctx, ends, wanted.trunk.take(), &args))
         .transpose()?;
-    let _lock = lock_and_delete_unfinished(ctx)?;
+    let _lock = lock_networks_and_delete_unfinished(ctx)?;
     let network = request.build_record(driver, ctx, &args, wanted)?;
     let mode = args.options.mode.and_then(LinkMode::nic_mode);
     let mode = mode.or_else(|| NicMode::default_for_link_kind(kind?));
@@ -114,7 +114,9 @@ pub(super) fn create(
         .with_hint("leave --ipam-driver out"));
     }
     // A served network was checked when it was added.
-    if network.words.len() > 1 || records::managed_network_of_link(ctx, &args.link)?.is_none() {
+    if network.words.len() > 1
+        || records::managed_network_named_by_link_arg(ctx, &args.link)?.is_none()
+    {
         validate_by_dry_run_attach(ctx, &request.id, args.clone())?;
     }
     if let (LinkArg::Link(link), Some(LinkKind::Bridge | LinkKind::Ovs)) = (&args.link, kind) {
@@ -141,7 +143,7 @@ fn link_arg_kind(link: &LinkArg) -> Option<LinkKind> {
 }
 
 /// The kind of a network's tunnel, the prefix of its name, and its number.
-fn tunnel_kind_prefix_and_id(ends: &TunnelOptions) -> (TunnelKind, &'static str, u32) {
+fn tunnel_kind_prefix_and_id(ends: &TunnelEncapOptions) -> (TunnelKind, &'static str, u32) {
     match ends.vni {
         Some(vni) => (TunnelKind::Vxlan, "vx", vni.0),
         None => (TunnelKind::Gretap, "gr", ends.key.map_or(0, |key| key.0)),
@@ -151,7 +153,7 @@ fn tunnel_kind_prefix_and_id(ends: &TunnelOptions) -> (TunnelKind, &'static str,
 /// The tunnel from the network's bridge to other hosts, in the network's VLAN.
 fn build_tunnel_spec(
     ctx: &Context,
-    ends: TunnelOptions,
+    ends: TunnelEncapOptions,
     trunk: Option<Trunk>,
     args: &AttachLinkArgs,
 ) -> Result<TunnelSpec> {
@@ -170,7 +172,7 @@ fn build_tunnel_spec(
 
 /// Plans a container's link, so that wrong options fail now and not at the first start.
 fn validate_by_dry_run_attach(ctx: &Context, id: &str, args: AttachLinkArgs) -> Result<()> {
-    let called = records::placeholder_driver_call(id)?;
+    let called = records::driver_call_for_unknown_container(id)?;
     let request = attach::build_request(ctx, called.target.clone(), args)?;
     attach::dry_run_attach(
         &ctx.for_origin(RequestOrigin::Driver(called)),
@@ -187,7 +189,7 @@ fn record_and_create_host_links(
     args: &AttachLinkArgs,
     tunnel: Option<TunnelSpec>,
 ) -> Result<()> {
-    let _lock = users::lock_object_users(ctx)?;
+    let _lock = object_claims::lock_object_users(ctx)?;
     if let LinkArg::Link(LinkSpec { kind, name }) = &args.link
         && *kind == Some(LinkKind::Bridge)
     {
@@ -304,9 +306,14 @@ impl CreateNetworkRequest {
         let gives_addresses = all().any(DockerIpamData::is_from_netpipe_ipam);
         let subnets: Vec<_> = all().filter_map(DockerIpamData::pool_subnet).collect();
         if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
-            builtin::require_subnets_in_network(ctx, name, &subnets, "--ipam-driver netpipe ")?;
+            builtin_driver_options::require_subnets_in_network(
+                ctx,
+                name,
+                &subnets,
+                "--ipam-driver netpipe ",
+            )?;
         }
-        if let Some((name, spec)) = records::managed_network_of_link(ctx, &args.link)? {
+        if let Some((name, spec)) = records::managed_network_named_by_link_arg(ctx, &args.link)? {
             // Docker's own allocator makes gateways up.
             given.retain(|_| gives_addresses);
             check_matches_managed_network(&name, &spec, &wanted, &given)?;
@@ -326,9 +333,10 @@ impl CreateNetworkRequest {
         let is_new = links::find(&mut ctx.open_host_netlink()?, &meant.link.name)?.is_none();
         let on_host = wanted.on_host.filter(|_| is_new).unwrap_or_default();
         given.retain(|gateway| on_host[usize::from(gateway.is_ipv6())]);
-        if let Some((subnet, link)) = builtin::find_host_subnet_overlap(ctx, &given)? {
+        if let Some((subnet, link)) = builtin_driver_options::find_host_subnet_overlap(ctx, &given)?
+        {
             let subnet = IpNetwork::new(subnet.network(), subnet.prefix()).unwrap_or(subnet);
-            return Err(builtin::subnet_in_use_error(subnet, &link));
+            return Err(builtin_driver_options::subnet_in_use_error(subnet, &link));
         }
         Ok(DockerNetworkRecord {
             subnets,
@@ -363,7 +371,7 @@ fn check_matches_managed_network(
 }
 
 /// `DeleteNetwork`: removes the bridge and the tunnel unless they have other users, and then the
-/// record. The caller holds the [`lock_and_delete_unfinished()`].
+/// record. The caller holds the [`lock_networks_and_delete_unfinished()`].
 pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     let mut network = match records::load_network(ctx, id) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -372,8 +380,8 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     network.unfinished = true;
     records::write_network(ctx, &network)?;
 
-    for (object, is_creator) in users::objects_of_docker_network(ctx, &network)? {
-        match release_shared_object(ctx, &network, &object, is_creator) {
+    for (object, is_creator) in object_claims::objects_of_docker_network(ctx, &network)? {
+        match release_object_claim(ctx, &network, &object, is_creator) {
             // An object that someone else has replaced or attached to stays.
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 ctx.warn(format!("cannot remove all of a Docker network: {error}"));
@@ -387,22 +395,22 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
         .zip(network.declaration.as_ref())
     {
         // Stopped containers have kept these addresses.
-        holder::free_addresses_of_pools(ctx, &name, &declaration.tokens)?;
+        address_owner::free_addresses_of_pools(ctx, &name, &declaration.tokens)?;
     }
     ctx.registry()?.delete_record(&network)?;
     if network.declaration.is_some() {
-        declared::remove_unused_networks(ctx)?;
+        docker_declared::remove_unused_networks(ctx)?;
     }
     Ok(())
 }
 
-fn release_shared_object(
+fn release_object_claim(
     ctx: &Context,
     network: &DockerNetworkRecord,
-    object: &SharedObject,
+    object: &NetworkBridgeOrTunnel,
     is_creator: bool,
 ) -> Result<()> {
-    let _lock = users::lock_object_users(ctx)?;
+    let _lock = object_claims::lock_object_users(ctx)?;
     let user = ObjectUser::Driver(network.id.clone());
     let is_last = || {
         Ok::<_, Error>(
@@ -413,29 +421,29 @@ fn release_shared_object(
     };
 
     let stays = match object {
-        SharedObject::Bridge(name) if is_last()? => {
-            let made = owner::find(ctx, name)?.and_then(|record| record.made);
+        NetworkBridgeOrTunnel::Bridge(name) if is_last()? => {
+            let made = bridge_record::find(ctx, name)?.and_then(|record| record.made);
             match made.filter(|_| !is_creator) {
                 Some(made) => !made.ovs && bridge::is_in_use(ctx, name, &made.addresses)?,
                 None => bridge::is_in_use(ctx, name, &network.bridge_addresses)?,
             }
         }
-        // `declared::remove_unused_networks` removes a tenant's network, once stopped containers have left it too.
-        SharedObject::Network(name) if network.declaration.is_some() => {
+        // `docker_declared::remove_unused_networks` removes a tenant's network, once stopped containers have left it too.
+        NetworkBridgeOrTunnel::Network(name) if network.declaration.is_some() => {
             let record = ctx.registry()?.network_record(name)?;
             record.is_none_or(|record| record.sharing.topologies.is_empty())
         }
         _ => false,
     };
     if !stays {
-        users::release_object(ctx, object, &user, is_creator)?;
+        object_claims::release_object(ctx, object, &user, is_creator)?;
     }
     Ok(())
 }
 
 /// Locks the creation and removal of networks. Any unfinished network is then left from a crash,
 /// and is removed.
-pub fn lock_and_delete_unfinished(ctx: &Context) -> Result<FileLock> {
+pub fn lock_networks_and_delete_unfinished(ctx: &Context) -> Result<FileLock> {
     let lock = lock::acquire_exclusive(&ctx.state_dir, "docker", "networks", &ctx.interrupt)?;
     let all = ctx.registry()?.docker_networks()?.into_iter();
     for network in all.filter(|network| network.unfinished) {

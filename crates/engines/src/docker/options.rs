@@ -4,17 +4,17 @@
 use serde_json::Value;
 
 use super::deserialize_request;
-use crate::builtin::{
-    self, BRIDGE_NAME_OPTION, DriverOptionMap, take_bool_option, take_requiring_value,
+use crate::builtin_driver_options::{
+    self, BRIDGE_NAME_OPTION, DriverOptionMap, take_bool_option, take_single_supported_value,
     take_text_option, unsupported_option_error,
 };
 use crate::options::{has_link_option, take_attach_options, take_link_option};
 use netpipe_base::{Error, Result};
 use netpipe_containers::networks::TENANT_OPTION;
-use netpipe_context::HostOptions;
+use netpipe_context::HostGlobalOptions;
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
-    AccessLists, IfName, LinkConfig, NicMode, TenantExit, TenantName, Trunk, TunnelOptions,
+    AccessLists, IfName, LinkConfig, NicMode, TenantExit, TenantName, Trunk, TunnelEncapOptions,
     escape_truncated,
 };
 
@@ -96,7 +96,7 @@ pub(super) struct DockerNetworkOptions {
     /// The `options` as records store them.
     pub words: Vec<String>,
     pub options: LinkConfig,
-    pub ends: Option<TunnelOptions>,
+    pub ends: Option<TunnelEncapOptions>,
     /// The `trunk` beside a `vlan`: it is the tunnel's, and not the containers'.
     pub trunk: Option<Trunk>,
     pub internal: bool,
@@ -129,10 +129,10 @@ pub(super) fn is_internal_network(options: &DriverOptionMap) -> bool {
 impl DockerNetworkOptions {
     pub fn parse(mut all: DriverOptionMap, mut internal: bool) -> Result<Self> {
         reject_dhcp_options(&all)?;
-        let bridge = builtin::rewrite_as_netpipe_options(&mut all)?;
+        let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut all)?;
         let has_tunnel = TUNNEL_OPTION_KEYS.iter().any(|key| all.contains_key(*key));
         let mut is_plain = !has_link_option(&all) && !has_tunnel;
-        let mode = builtin::get_nic_mode(&all);
+        let mode = builtin_driver_options::get_nic_mode(&all);
         if bridge.is_some() && all.contains_key(TENANT_OPTION) {
             let why = format!(
                 "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined with `tenant`"
@@ -171,13 +171,13 @@ impl DockerNetworkOptions {
             .then(|| take_text_option(&mut all, "trunk"))
             .flatten();
         let mut given = DriverOptions::new(all);
-        reject_non_network_options(&given)?;
+        reject_agent_or_docker_owned_options(&given)?;
         let link = take_link_option(&mut given)?;
         let words = given.to_args::<LinkConfig>()?;
         let options = take_attach_options(&mut given)?;
         options.check_port_security(tenant.as_ref().map(|_| netpipe_spec::LinkKind::Routed))?;
-        let has_tunnel = given.first_present_key::<TunnelOptions>().is_some();
-        let ends = Some(given.take_options::<TunnelOptions>()?).filter(|_| has_tunnel);
+        let has_tunnel = given.first_present_key::<TunnelEncapOptions>().is_some();
+        let ends = Some(given.take_options::<TunnelEncapOptions>()?).filter(|_| has_tunnel);
         given.reject_unknown()?;
         let has_vlans = options.vlan.is_some() || options.trunk.is_some();
         Ok(Self {
@@ -287,7 +287,7 @@ fn take_bridge_driver_options(
 ) -> Result<[bool; 2]> {
     all.retain(|key, _| !OPTIONS_HANDLED_BY_DOCKER.contains(&key.as_str()));
     for (key, done, hint) in FIXED_VALUE_OPTIONS {
-        take_requiring_value(all, key, done, hint)?;
+        take_single_supported_value(all, key, done, hint)?;
     }
     if take_bool_option(all, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
         return Err(
@@ -317,11 +317,11 @@ fn take_bridge_driver_options(
 }
 
 /// Refuses the options that are the agent's, or that Docker has in another place.
-fn reject_non_network_options(given: &DriverOptions) -> Result<()> {
+fn reject_agent_or_docker_owned_options(given: &DriverOptions) -> Result<()> {
     let refused =
         |key: &str| Error::usage(format!("`{key}` is no option of a network of Docker's"));
     let of_output = ["json", "verbose"].into_iter().find(|key| given.has(key));
-    let of_host = given.first_present_key::<HostOptions>();
+    let of_host = given.first_present_key::<HostGlobalOptions>();
     if let Some(key) = of_host.as_deref().or(of_output) {
         return Err(refused(key).with_hint("it is one of the agent, which serves all networks"));
     }

@@ -19,10 +19,11 @@ use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::PLACEHOLDER_NETWORK_NAME;
 use netpipe_registry::record::{EngineExcludedAddress, NetworkRecord};
 use netpipe_spec::{
-    IfName, NetworkName, NetworkSpec, VlanId, check_host_address, escape_truncated, subnets_overlap,
+    IfName, NetworkName, NetworkSpec, VlanId, check_assignable_address, escape_truncated,
+    subnets_overlap,
 };
 use netpipe_tenants::ipam::{self, address_with_subnet_prefix, network};
-use netpipe_tenants::users::{ObjectUser, SharedObject, release_object};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, ObjectUser, release_object};
 
 /// The placeholder user of a network that was just added.
 const NEW_NETWORK_PLACEHOLDER_USER: &str = "new";
@@ -211,7 +212,7 @@ fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkNam
         subnets: vec![subnet],
         ..NetworkSpec::default()
     };
-    network::add_for_engine_networks(ctx, &name, spec, &[NEW_NETWORK_PLACEHOLDER_USER])?;
+    network::add_on_behalf_of_engine(ctx, &name, spec, &[NEW_NETWORK_PLACEHOLDER_USER])?;
     // Another host may have registered the subnet concurrently, under the name of its own link.
     match ctx.registry()?.oldest_network_with_subnet(subnet)? {
         Some(first) if first != name => {
@@ -249,7 +250,7 @@ impl DockerPool {
         })?;
         let is_free = |ip: &IpAddr| {
             let address = IpNetwork::new(*ip, self.subnet.prefix());
-            address.is_ok_and(|address| check_host_address(address).is_ok())
+            address.is_ok_and(|address| check_assignable_address(address).is_ok())
                 && !taken.contains(ip)
                 && !is_gateway_or_excluded(spec, *ip)
         };
@@ -343,7 +344,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
             // The store's transactions order the users of a network, so this needs no lock.
             match release_object(
                 ctx,
-                &SharedObject::Network(name),
+                &NetworkBridgeOrTunnel::Network(name),
                 &ObjectUser::Pool(NetworkRecord::PLACEHOLDER_USER.into()),
                 false,
             ) {

@@ -9,9 +9,9 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::bindings::{self, RequestedPort};
 use super::endpoint::{EndpointRequest, retry_after_deleting_stale};
-use super::{DockerDriver, deserialize_request, offer, records};
+use super::port_bindings::{self, RequestedPort};
+use super::{DockerDriver, deserialize_request, records, service_labels};
 use netpipe_attach::multihomed::INTERNAL_DEFAULT_ROUTE_METRIC;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::Container;
@@ -67,7 +67,7 @@ pub(super) fn program_external_connectivity(
     if let Some(port) = closed.first() {
         let error = port_needs_ipv6_error(port);
         // After a disconnect, Docker only logs an error, and the other ports would be lost too.
-        if record.awaits_engine_move() && !may_join_ipv6_network(ctx, sandbox().as_ref()) {
+        if record.awaits_engine_move() && !may_later_join_ipv6_network(ctx, sandbox().as_ref()) {
             return Err(error);
         }
         ctx.warn(error.to_string());
@@ -78,8 +78,8 @@ pub(super) fn program_external_connectivity(
     if !ports.is_empty()
         && let Some(netns) = sandbox()
     {
-        offer::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
-        if offer::may_later_link_be_backend(ctx, &record, &spec, &netns)? {
+        service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
+        if service_labels::may_later_link_be_backend(ctx, &record, &spec, &netns)? {
             return publish_or_warn_on_conflict(ctx, endpoint, &ports, &gateways);
         }
     }
@@ -198,12 +198,12 @@ fn partition_publishable_ports(
     ipv6_elsewhere: bool,
 ) -> Result<(Vec<RequestedPort>, Vec<RequestedPort>)> {
     let has_ipv6 = record.addresses.iter().any(|own| own.is_ipv6());
-    let mut ports = bindings::parse(asked, has_ipv6)?;
+    let mut ports = port_bindings::parse(asked, has_ipv6)?;
     let routes = |ipv6| gateways.iter().any(|ip| ip.is_ipv6() == ipv6);
     match (routes(false), routes(true)) {
-        (false, true) => bindings::restrict_to_ip_family(&mut ports, true),
+        (false, true) => port_bindings::restrict_to_ip_family(&mut ports, true),
         (true, false) if has_ipv6 || ipv6_elsewhere => {
-            bindings::restrict_to_ip_family(&mut ports, false);
+            port_bindings::restrict_to_ip_family(&mut ports, false);
         }
         _ => {}
     }
@@ -223,7 +223,7 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
 
 /// Whether Docker may still connect the container in this namespace to a network with IPv6, which then gets
 /// the ports of that family. Docker connects a container's networks one by one.
-fn may_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
+fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
     let container = sandbox.and_then(StartingContainer::find_by_netns_or_none);
     let container = container.map(|starting| starting.container);
     if container.as_ref().is_some_and(|known| known.networks < 2) {
@@ -247,7 +247,7 @@ fn publish_and_record_gateways(
         let _lock = ctx.lock_target(&seen.owner.target)?;
         let now = ctx.registry()?.attachment(&seen.owner)?;
         if let Some(record) = now.filter(|now| now.engine_network == seen.engine_network) {
-            let before = bindings::set_published_ports(ctx, &record, ports)?;
+            let before = port_bindings::choose_host_ports_and_publish(ctx, &record, ports)?;
             let mut after = before.clone();
             (after.default_route, after.gateways) = (!gateways.is_empty(), gateways.to_vec());
             if after != before {

@@ -6,7 +6,7 @@ use netpipe_spec::LinkConfig;
 use netpipe_spec::options::DriverOptions;
 
 #[test]
-fn options() {
+fn options_round_trip_through_stored_args() {
     let samples = [
         "parent=eth0.10|macvlan_mode=vepa|mtu=1400|no-probe=true",
         "com.docker.network.bridge.name=br0|com.docker.network.driver.mtu=1400|trunk=10,20-29",

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::{holder, records};
+use super::{address_owner, records};
 use netpipe_attach::change::recover;
 use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::Context;
@@ -54,7 +54,7 @@ fn release_previous_boot_state(ctx: &Context, boot_id: &str) -> Result<()> {
             tracing::warn!(%error, owner = %record.owner, "cannot keep a container's address after the reboot");
         }
     }
-    let mut used = holder::list_reservations(ctx)?
+    let mut used = address_owner::list_reservations(ctx)?
         .into_iter()
         .filter(|held| held.holder.uses);
     used.try_for_each(|held| held.retain_for_restart_or_free(ctx))

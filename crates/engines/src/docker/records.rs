@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, DriverCall};
+use netpipe_context::{Context, NetworkDriverCall};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::keys;
 use netpipe_registry::query::AttachmentFilter;
-use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
+use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, EngineNetworkName};
 use netpipe_spec::{IfName, LinkArg, NetworkName, NetworkSpec, Target, escape_truncated};
 use netpipe_tenants::ipam::network::find;
 
@@ -26,11 +26,11 @@ pub fn endpoint_link_name(endpoint: &str) -> Result<IfName> {
 }
 
 /// Docker's call for an endpoint whose container is not known yet.
-pub fn placeholder_driver_call(endpoint: &str) -> Result<DriverCall> {
-    Ok(DriverCall {
+pub fn driver_call_for_unknown_container(endpoint: &str) -> Result<NetworkDriverCall> {
+    Ok(NetworkDriverCall {
         target: Target::Container(format!("docker-{}", to_short_id(endpoint)?)),
         sandbox: None,
-        network: EngineNetwork {
+        network: EngineNetworkMembership {
             local_address: None,
             name: EngineNetworkName::Docker(None),
             container: endpoint.to_owned(),
@@ -56,7 +56,7 @@ pub fn load_network(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
 }
 
 /// The served network that a link names.
-pub fn managed_network_of_link(
+pub fn managed_network_named_by_link_arg(
     ctx: &Context,
     link: &LinkArg,
 ) -> Result<Option<(NetworkName, NetworkSpec)>> {
@@ -103,7 +103,8 @@ pub fn find_endpoint_attachment(ctx: &Context, endpoint: &str) -> Result<Option<
     let registry = ctx.registry()?;
     let is_endpoint = |record: &AttachmentRecord| endpoint_id(record) == endpoint;
     // Until its container is known, it has a placeholder name.
-    let new = registry.attachments_of_target(&placeholder_driver_call(endpoint)?.target)?;
+    let new =
+        registry.attachments_of_target(&driver_call_for_unknown_container(endpoint)?.target)?;
     if let Some(new) = new.into_iter().find(is_endpoint) {
         return Ok(Some(new));
     }

@@ -21,8 +21,8 @@ use tokio::task::JoinSet;
 
 use super::{DockerCleanupTask, DockerDriver, error_response};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::{HostOptions, HostSettings};
-use netpipe_sys::{inherited, unanswered::RestartSafeStream, watch, watchdog};
+use netpipe_context::{HostGlobalOptions, HostSettings};
+use netpipe_sys::{fd_store, fd_store_connection::ConnectionKeptAcrossRestart, watch, watchdog};
 
 /// The start of the names of Docker's connections in systemd's descriptor store.
 const FD_STORE_NAME_PREFIX: &str = "call.";
@@ -72,7 +72,7 @@ const DEFAULT_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
 
 /// Whether this process is in one of Docker's containers, where Docker would wait for it at its own start. The
 /// mark of a container is also on machines that were made from an image, but then the daemon sees it too.
-fn is_in_container() -> bool {
+fn is_agent_in_docker_container() -> bool {
     let is_marked = |root: &Path| root.join(".dockerenv").exists();
     let daemon = fs::read_to_string("/run/docker.pid").ok();
     let daemon = daemon.and_then(|pid| pid.trim().parse::<u32>().ok());
@@ -81,10 +81,10 @@ fn is_in_container() -> bool {
 }
 
 /// Listens at the default socket, if this agent is the host's own and systemd does not keep that socket.
-fn listen_default(settings: &HostSettings) -> Option<(UnixListener, &'static Path)> {
+fn listen_on_default_socket(settings: &HostSettings) -> Option<(UnixListener, &'static Path)> {
     let path = Path::new(DEFAULT_SOCKET);
-    let is_own =
-        settings.state_dir == HostOptions::default().state_dir_or_default() && !is_in_container();
+    let is_own = settings.state_dir == HostGlobalOptions::default().state_dir_or_default()
+        && !is_agent_in_docker_container();
     let is_of_systemd = path.exists() && Path::new("/run/systemd/system").exists();
     let listener = (is_own && !is_of_systemd).then(|| listen(path))?;
     let listener = listener.inspect_err(|error| tracing::info!(%error, "Docker is not served"));
@@ -93,7 +93,7 @@ fn listen_default(settings: &HostSettings) -> Option<(UnixListener, &'static Pat
 
 /// Serves Docker beside the agent's other work, if there is a socket for it.
 pub fn start(
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     settings: &HostSettings,
     path: Option<&Path>,
     queue: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
@@ -101,9 +101,11 @@ pub fn start(
 ) -> Result<DockerPluginServer> {
     let found = match path {
         Some(path) => Some((listen(path)?, Some(path))),
-        None => match inherited::socket_activated_listener() {
+        None => match fd_store::socket_activated_listener() {
             Some(listener) => Some((listener, None)),
-            None => listen_default(settings).map(|(listener, path)| (listener, Some(path))),
+            None => {
+                listen_on_default_socket(settings).map(|(listener, path)| (listener, Some(path)))
+            }
         },
     };
     let driver = Arc::new(DockerDriver {
@@ -158,13 +160,13 @@ pub fn start(
 /// Tells the calls that wait in systemd's socket why the agent does not start. Unanswered, each would
 /// hold Docker's own start for 15 seconds.
 pub fn fail_waiting_requests(error: &Error) {
-    let listener = inherited::socket_activated_listener()
-        .filter(|socket| socket.set_nonblocking(true).is_ok());
+    let listener =
+        fd_store::socket_activated_listener().filter(|socket| socket.set_nonblocking(true).is_ok());
     let body = error_response(&error.to_string()).to_string();
     let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
-    let left = inherited::list_unclaimed_names(FD_STORE_NAME_PREFIX).into_iter();
+    let left = fd_store::list_unclaimed_names(FD_STORE_NAME_PREFIX).into_iter();
     let left =
-        left.filter_map(|name| Some(UnixStream::from(inherited::claim_inherited_fd(&name)?.0)));
+        left.filter_map(|name| Some(UnixStream::from(fd_store::claim_inherited_fd(&name)?.0)));
     let new = listener.iter().flat_map(UnixListener::incoming);
     for mut call in left.chain(new.map_while(io::Result::ok)) {
         let _ = call.set_read_timeout(Some(ERROR_WAIT_INTERVAL));
@@ -197,12 +199,12 @@ async fn run_accept_loop(
     mut is_over: oneshot::Receiver<()>,
 ) -> std::io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
-    let left = RestartSafeStream::claim_inherited(FD_STORE_NAME_PREFIX)
+    let left = ConnectionKeptAcrossRestart::claim_inherited(FD_STORE_NAME_PREFIX)
         .map(|it| serve_connection(Ok(it), Arc::clone(&driver), true));
     let mut connections = JoinSet::from_iter(left);
     let new = |stream| {
         serve_connection(
-            RestartSafeStream::register_in_fd_store(FD_STORE_NAME_PREFIX, stream),
+            ConnectionKeptAcrossRestart::register_in_fd_store(FD_STORE_NAME_PREFIX, stream),
             Arc::clone(&driver),
             false,
         )
@@ -233,7 +235,7 @@ async fn run_accept_loop(
 /// Serves one call. An idle connection would have to be closed at shutdown, perhaps just as Docker
 /// writes to it.
 async fn serve_connection(
-    stream: io::Result<RestartSafeStream>,
+    stream: io::Result<ConnectionKeptAcrossRestart>,
     driver: Arc<DockerDriver>,
     is_repeated: bool,
 ) {

@@ -4,9 +4,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::holder::{self, ContainerReservation};
+use super::address_owner::{self, ContainerIpReservation};
 use super::records::{self, endpoint_id};
-use super::{DockerDriver, access, dns, endpoint, offer, ports};
+use super::{DockerDriver, access, dns, endpoint, ports, service_labels};
 use netpipe_attach::change::{remove, repair};
 use netpipe_attach::engine_network::{
     self, build_owner_mark_step, name_conflict_error, rename_running_attachment,
@@ -15,9 +15,9 @@ use netpipe_attach::inspect;
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_containers::Container;
 use netpipe_containers::ListedContainer;
-use netpipe_containers::connected::ContainerEndpoint;
+use netpipe_containers::network_settings::ContainerEndpoint;
 use netpipe_context::Context;
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_plan::Step;
 use netpipe_registry::query::AttachmentFilter;
@@ -42,7 +42,7 @@ pub struct DockerRecordDiff {
 #[derive(Default)]
 pub(super) struct UnclaimedResources {
     endpoints: Vec<String>,
-    addresses: Vec<ContainerReservation>,
+    addresses: Vec<ContainerIpReservation>,
 }
 
 /// Compares the records with Docker's list. Docker is not asked on a host without endpoints.
@@ -53,7 +53,7 @@ pub fn compare_records_with_docker(ctx: &Context) -> Result<DockerRecordDiff> {
     {
         return Ok(DockerRecordDiff::default());
     }
-    let listed = holder::list_containers_with_retries(ctx, None, || true)?;
+    let listed = address_owner::list_containers_with_retries(ctx, None, || true)?;
     Ok(diff_records_and_containers(
         &records::list_attachments(ctx)?,
         &listed,
@@ -61,7 +61,7 @@ pub fn compare_records_with_docker(ctx: &Context) -> Result<DockerRecordDiff> {
 }
 
 /// Whether a record has what only Docker's API tells. Those of earlier releases lack the DNS settings.
-fn has_container_details(record: &AttachmentRecord) -> bool {
+fn is_record_synced_from_docker(record: &AttachmentRecord) -> bool {
     !record.awaits_engine_move() && record.dns.is_some()
 }
 
@@ -78,7 +78,9 @@ fn diff_records_and_containers(
     for record in records {
         let (name, endpoint) = (record.owner.target.to_string(), endpoint_id(record));
         let stale = match by_endpoint.get(endpoint) {
-            Some(container) if has_container_details(record) && container.name == name => None,
+            Some(container) if is_record_synced_from_docker(record) && container.name == name => {
+                None
+            }
             Some(container) => Some(container),
             None => {
                 let unclaimed = record.awaits_engine_move().then(|| endpoint.to_owned());
@@ -112,7 +114,7 @@ impl DockerDriver {
         if !overdue.addresses.is_empty() && keeps_addresses() {
             overdue.addresses.clear();
         }
-        let addresses = holder::free_unused_addresses(ctx, &overdue.addresses, false)?;
+        let addresses = address_owner::free_unused_addresses(ctx, &overdue.addresses, false)?;
         if endpoints.is_empty() && addresses.is_empty() {
             return Ok(None);
         }
@@ -183,7 +185,7 @@ impl DockerDriver {
         });
         let mut synced: Vec<_> = synced.collect();
         synced.extend(
-            offer::apply_to_running_container(ctx, &found)
+            service_labels::apply_to_running_container(ctx, &found)
                 .err()
                 .map(Err),
         );
@@ -204,7 +206,7 @@ fn sync_endpoint(
     sandbox: &Target,
 ) -> Result<Option<AttachmentRecord>> {
     let target = &Target::Container(found.name.clone());
-    if has_container_details(record) && record.owner.target == *target {
+    if is_record_synced_from_docker(record) && record.owner.target == *target {
         return Ok(None);
     }
     let locks = ctx.lock_targets([&record.owner.target, target])?;
@@ -219,7 +221,7 @@ fn sync_endpoint(
     }
     let record = &access::apply_access_lists_after_start(ctx, record, found)?;
     let dns = Some(Box::new(dns::build_container_dns_settings(found, endpoint)));
-    let compose = record.compose.clone().or_else(|| found.compose_role());
+    let compose = record.compose.clone().or_else(|| found.compose_identity());
     if !record.awaits_engine_move() && record.owner.target == *target {
         let after = AttachmentRecord {
             dns,
@@ -246,7 +248,7 @@ fn sync_endpoint(
         .run_steps(&[build_owner_mark_step(record, &after)])?;
     if let Some(space) = &after.network {
         for ip in &after.reserved {
-            holder::record_container_as_owner(ctx, space, *ip, found)?;
+            address_owner::record_container_as_owner(ctx, space, *ip, found)?;
         }
     }
     let all = registry.attachments_of_target(target)?;
@@ -322,7 +324,7 @@ fn evict_record_with_same_name(ctx: &Context, owner: &AttachmentId) -> Result<()
         }
         _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &former),
     };
-    let aside = records::placeholder_driver_call(endpoint_id(&former))?.target;
+    let aside = records::driver_call_for_unknown_container(endpoint_id(&former))?.target;
     rename_running_attachment(ctx, &former, &place, aside)
 }
 

@@ -13,11 +13,11 @@ use super::network::{
     TranslatedOptions, USER_GATEWAYS_KEY,
 };
 use crate::bridge;
-use crate::builtin::{self, DriverOptionMap, first_host_address};
+use crate::builtin_driver_options::{self, DriverOptionMap, first_usable_ip_of_subnet};
 use crate::options::has_link_option;
 use netpipe_attach::engine_host;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::{Context, StoreAccess, WarningPrinter, links};
+use netpipe_context::{Context, StoreAccessMode, WarningPrinter, links};
 use netpipe_spec::{
     AttachLinkArgs, IfName, LinkArg, NetworkName, escape_truncated, subnets_overlap,
 };
@@ -41,7 +41,7 @@ pub(super) fn build_network_reply(
     warn: WarningPrinter<'_>,
 ) -> Result<Value> {
     let host = network.parse_options()?.host;
-    let ctx = host.build_context(StoreAccess::RESTORE, Interrupt::install_handlers()?)?;
+    let ctx = host.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     ctx.run_final_operation(warn, |ctx| validate_and_fill_defaults(ctx, &mut network))?;
     serde_json::to_value(&network).or_fail_with(|| "cannot write the network".into())
 }
@@ -59,7 +59,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         _ => args.options.network.as_ref(),
     };
     if let Some(name) = registered {
-        builtin::require_subnets_in_network(ctx, name, &list_subnets(network), "")?;
+        builtin_driver_options::require_subnets_in_network(ctx, name, &list_subnets(network), "")?;
     }
     let has_addresses = registered.is_some() || !args.options.subnets.is_empty();
     let driver = match network.ipam_driver() {
@@ -67,7 +67,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         Some("none") => "none",
         None if link == LinkChoice::Lan
             && !has_addresses
-            && !has_registered_network(ctx, &args)? =>
+            && !link_has_registered_network(ctx, &args)? =>
         {
             "dhcp"
         }
@@ -144,34 +144,34 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
                 "the interface name `{name}` is not used, because an option specifies the link"
             ));
         }
-        builtin::split_vlan_from_parent_option(ctx, &mut options)?;
+        builtin_driver_options::split_vlan_from_parent_option(ctx, &mut options)?;
         match translated.all.contains_key("parent") {
             true => LinkChoice::Lan,
             false => LinkChoice::Named,
         }
     } else {
-        fill_podman_default_link(ctx, network, &translated, &mut options)?
+        fill_default_bridge_or_parent(ctx, network, &translated, &mut options)?
     };
     network.options = Some(options);
     Ok(link)
 }
 
 /// The link that Podman's own drivers would take. Which of them was meant shows in the other options.
-fn fill_podman_default_link(
+fn fill_default_bridge_or_parent(
     ctx: &Context,
     network: &NetavarkNetwork,
     told: &TranslatedOptions,
     options: &mut DriverOptionMap,
 ) -> Result<LinkChoice> {
-    let is_on_nic =
-        builtin::get_nic_mode(&told.all).is_some() || network.ipam_driver() == Some("dhcp");
+    let is_on_nic = builtin_driver_options::get_nic_mode(&told.all).is_some()
+        || network.ipam_driver() == Some("dhcp");
     let found = told.interface.as_ref();
     let found = found.map(|name| links::find(&mut ctx.open_host_netlink()?, name));
     let found = found.transpose()?.flatten();
     let has_vlan = told.all.contains_key("vlan");
     // A VLAN of a bridge may have the subnet that the host has elsewhere.
-    let shared =
-        builtin::find_host_subnet_overlap(ctx, &list_subnets(network))?.filter(|_| !has_vlan);
+    let shared = builtin_driver_options::find_host_subnet_overlap(ctx, &list_subnets(network))?
+        .filter(|_| !has_vlan);
     let uplink = engine_host::find_default_route_interface(ctx)?;
     // Podman refuses a bridge in a subnet of the host.
     let both = shared.as_ref().zip(uplink.as_ref());
@@ -196,7 +196,9 @@ fn fill_podman_default_link(
             let name = uplink.ok_or_else(|| missing().with_hint("name one: -o parent=eth0"))?;
             ("parent", name, LinkChoice::Lan)
         }
-        (_, Some((subnet, link))) => return Err(builtin::subnet_in_use_error(subnet, &link)),
+        (_, Some((subnet, link))) => {
+            return Err(builtin_driver_options::subnet_in_use_error(subnet, &link));
+        }
         (Some(name), None) => ("bridge", name.clone(), LinkChoice::Own),
         (None, None) => match bridge::name_for_network_id(&network.id) {
             Some(name) => ("bridge", name, LinkChoice::Own),
@@ -207,7 +209,7 @@ fn fill_podman_default_link(
     options.insert(key.into(), name.as_str().into());
     if has_vlan
         && found.is_some_and(|link| link.is_bridge())
-        && builtin::get_nic_mode(&told.all).is_none()
+        && builtin_driver_options::get_nic_mode(&told.all).is_none()
     {
         options.insert("vlan-filtering".into(), "true".into());
     }
@@ -220,7 +222,7 @@ fn list_host_routes(ctx: &Context) -> Result<Vec<Route>> {
 }
 
 /// Whether the link has a registered network, whose addresses go before those of DHCP.
-fn has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<bool> {
+fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<bool> {
     let link = networks::resolve_link_arg(ctx, args.link.clone())?
         .link
         .name;
@@ -293,7 +295,7 @@ fn fill_missing_gateways(ctx: &Context, network: &mut NetavarkNetwork) -> Result
         if one.gateway.is_none() {
             let subnet = one.subnet;
             let router = routers.iter().copied().find(|ip| subnet.contains(*ip));
-            one.gateway = router.or_else(|| first_host_address(subnet));
+            one.gateway = router.or_else(|| first_usable_ip_of_subnet(subnet));
             assumed.extend(one.gateway);
         }
     }

@@ -13,19 +13,21 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::builtin::{DriverOptionMap, take_text_option};
+use crate::builtin_driver_options::{DriverOptionMap, take_text_option};
 use crate::options::{push_valid_aliases, set_or_fail_if_present};
 use crate::{PluginReply, bridge, format_error_line};
-use netpipe_attach::access::{save_labels_unknown_flag, set_compose_role};
-use netpipe_attach::change::resolver::save_upstream_servers;
-use netpipe_attach::services::{health, offer};
+use netpipe_attach::access::{save_compose_identity, save_labels_unreadable_flag};
+use netpipe_attach::change::resolv_conf::record_container_dns_servers;
+use netpipe_attach::services::{health, service_labels};
 use netpipe_attach::{attach, engine_host, engine_network, multihomed, publish};
 use netpipe_base::{Error, Result, ResultExt as _, file};
 use netpipe_containers::Container;
-use netpipe_containers::podman_database::find_container_of_calling_podman;
-use netpipe_context::{Context, DriverCall, RequestOrigin, StoreAccess, WarningPrinter, links};
+use netpipe_containers::podman_database::find_container_if_podman_calls;
+use netpipe_context::{
+    Context, NetworkDriverCall, RequestOrigin, StoreAccessMode, WarningPrinter, links,
+};
 use netpipe_host::bridge::ovs_bridge;
-use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
+use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, EngineNetworkName};
 use netpipe_spec::labels::{intended_access_label, requests_discovery};
 use netpipe_spec::{
     AccessLists, AddressSpec, AttachRequest, ContainerLabels, DhcpHostname, IPV6_MIN_MTU, IfName,
@@ -81,7 +83,7 @@ fn dispatch_command(words: &[OsString], warn: WarningPrinter<'_>) -> Result<Opti
 }
 
 fn read_request_from_stdin<T: DeserializeOwned>() -> Result<T> {
-    let text = file::read_up_to(std::io::stdin(), MAX_REQUEST_BYTES + 1)
+    let text = file::read_with_byte_limit(std::io::stdin(), MAX_REQUEST_BYTES + 1)
         .or_fail_with(|| "cannot read the request".into())?;
     if text.len() as u64 > MAX_REQUEST_BYTES {
         return Err(Error::usage("the request is longer than 4 MiB"));
@@ -163,11 +165,11 @@ fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists
 }
 
 impl ContainerRequest {
-    fn to_driver_call(&self, netns: &str) -> Result<DriverCall> {
-        Ok(DriverCall {
+    fn to_driver_call(&self, netns: &str) -> Result<NetworkDriverCall> {
+        Ok(NetworkDriverCall {
             target: self.container_name.parse()?,
             sandbox: Some(netns.parse::<Target>()?),
-            network: EngineNetwork {
+            network: EngineNetworkMembership {
                 local_address: None,
                 name: EngineNetworkName::Podman(self.network.name.clone()),
                 container: self.container_id.clone(),
@@ -186,28 +188,28 @@ fn handle_setup(
     let call = request.to_driver_call(netns)?;
     let target = call.target.clone();
     let host = request.network.parse_options()?.host;
-    let ctx = host.build_context(StoreAccess::RESTORE, Interrupt::install_handlers()?)?;
+    let ctx = host.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let work = |ctx: &Context| {
         if request.network_options.static_ips.iter().flatten().count() > 0 {
             request.network.fill_subnets_from_registry(ctx)?;
         }
         let network = &request.network;
-        let found = find_container_of_calling_podman(&request.container_id, &|text| {
+        let found = find_container_if_podman_calls(&request.container_id, &|text| {
             ctx.warn_once(text.into());
         });
         let found = found
             .unwrap_or_else(|| Ok(Container::placeholder_for_unreadable(&request.container_id)))?;
-        let record = offer::connect_with_optional_ports(
+        let record = service_labels::connect_or_retry_without_ports(
             ctx,
             &target,
             &found.labels.parse().offer?,
             |offer| connect_container(ctx, &request, target.clone(), &found, offer, warn),
         );
         let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
-        set_compose_role(ctx, &mut record, found.compose_role());
-        save_labels_unknown_flag(ctx, &mut record, found.labels_unknown)?;
+        save_compose_identity(ctx, &mut record, found.compose_identity());
+        save_labels_unreadable_flag(ctx, &mut record, found.labels_unknown)?;
         if requests_discovery(&found.labels) {
-            crate::asker::register_or_warn(ctx, &request.container_id, &record);
+            crate::discovery_client::register_or_warn(ctx, &request.container_id, &record);
         }
         if found.check.is_some()
             && record.backend.is_some()
@@ -230,7 +232,7 @@ fn handle_setup(
             given => (given, own),
         };
         if given.is_none() && !own.is_empty() {
-            save_upstream_servers(ctx, &record, &own, None);
+            record_container_dns_servers(ctx, &record, &own, None);
         }
         // Podman writes a container's own servers only if no network names any.
         let given = given.map(|given| if own.is_empty() { given } else { own });
@@ -297,9 +299,9 @@ fn connect_container(
             .count())
     };
     let is_last = offer.is_empty() || connected()? + 1 >= container.networks as usize;
-    let others = offer::apply_to_request(ctx, offer, &mut request, &spec, is_last)?;
+    let others = service_labels::apply_to_request(ctx, offer, &mut request, &spec, is_last)?;
     let record = engine_network::connect_container(ctx, &request.validated()?)?.record;
-    offer::remove_duplicate_backends(ctx, &record, &others);
+    service_labels::remove_duplicate_backends(ctx, &record, &others);
     Ok(record)
 }
 
@@ -386,7 +388,7 @@ fn build_status_block(
     let mut domains: Vec<_> = domains.map(ToString::to_string).collect();
     domains.dedup();
     if agent.is_some() {
-        domains = crate::hook::dns::choose_search_domains(&domains);
+        domains = crate::oci_hook::dns::choose_search_domains(&domains);
     }
     let subnets = record.static_and_leased_addresses().into_iter().map(|ip| {
         let mut near = record
@@ -418,7 +420,7 @@ fn handle_teardown(
     let network = request.network.parse_options()?;
     let ctx = network
         .host
-        .build_context(StoreAccess::RESTORE, Interrupt::install_handlers()?)?;
+        .build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let target = call.target.clone();
     ctx.for_origin(RequestOrigin::Driver(call))
         .run_final_operation(warn, |ctx| {

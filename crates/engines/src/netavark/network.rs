@@ -7,13 +7,13 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::builtin::{
-    self, DriverOptionMap, take_bool_option, take_requiring_value, unsupported_option_error,
+use crate::builtin_driver_options::{
+    self, DriverOptionMap, take_bool_option, take_single_supported_value, unsupported_option_error,
 };
-use crate::options::{PluginNetworkOptions, has_link_option};
+use crate::options::{CniOrNetavarkOptions, has_link_option};
 use netpipe_base::{Error, Result};
 use netpipe_containers::networks::TENANT_OPTION;
-use netpipe_context::{Context, HostOptions};
+use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_spec::{
     AddressRange, AddressSpec, AttachLinkArgs, IfName, LinkArg, LinkConfig, RouteSpec,
 };
@@ -120,9 +120,9 @@ impl NetavarkNetwork {
                 "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network too",
             ));
         }
-        let bridge = builtin::rewrite_as_netpipe_options(&mut all)?;
+        let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut all)?;
         for (key, done, hint) in FIXED_VALUE_OPTIONS {
-            take_requiring_value(&mut all, key, done, hint)?;
+            take_single_supported_value(&mut all, key, done, hint)?;
         }
         let mode = all.get("mode").and_then(Value::as_str);
         let is_unmanaged = mode == Some("unmanaged");
@@ -139,14 +139,14 @@ impl NetavarkNetwork {
         })
     }
 
-    pub fn parse_options(&self) -> Result<PluginNetworkOptions> {
+    pub fn parse_options(&self) -> Result<CniOrNetavarkOptions> {
         let TranslatedOptions {
             mut all, interface, ..
         } = self.translated_options()?;
         if let Some(name) = interface.filter(|_| !has_link_option(&all)) {
             all.insert("parent".into(), name.as_str().into());
         }
-        PluginNetworkOptions::parse(all)
+        CniOrNetavarkOptions::parse(all)
     }
 
     pub fn subnets(&self) -> impl Iterator<Item = &NetavarkSubnet> {
@@ -234,7 +234,7 @@ impl NetavarkNetwork {
         &self,
         ips: &[IpAddr],
         ifname: &IfName,
-    ) -> Result<(HostOptions, AttachLinkArgs)> {
+    ) -> Result<(HostGlobalOptions, AttachLinkArgs)> {
         let lacks =
             |one: &&NetavarkSubnet| ips.iter().all(|ip| ip.is_ipv4() != one.subnet.is_ipv4());
         let free: Vec<_> = self.subnets().filter(lacks).map(|one| one.subnet).collect();

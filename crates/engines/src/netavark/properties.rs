@@ -10,7 +10,7 @@ const SAMPLE_NETWORK_JSON: &str = r#"{"name":"a","id":"1","driver":"netpipe","ne
     "options":{"mode":"bridge","mtu":"1400"},"ipam_options":{"gateways":"10.0.0.1"}}"#;
 
 #[test]
-fn networks() {
+fn networks_keep_meaning_after_storage() {
     let meaning = |network: &NetavarkNetwork| {
         let args = network.build_attach_args(&[[10, 0, 0, 5].into()], &IfName::eth_numbered(0));
         let args = args.inspect_err(assert_error_printable).ok();

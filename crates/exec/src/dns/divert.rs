@@ -1,12 +1,12 @@
 //! Diverts a container's queries for Docker's DNS server to netpipe's sockets in that container's namespace.
 //!
-//! The packets are not tracked, so Docker's DNAT skips them. As in [`crate::dns::port`], the container's own firewall
+//! The packets are not tracked, so Docker's DNAT skips them. As in [`crate::dns::port_redirect`], the container's own firewall
 //! sees only port 53, and cannot flush the table.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
-use crate::dns::port::{
+use crate::dns::port_redirect::{
     DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT, PRIORITY_FIRST, PRIORITY_LAST,
     build_port_rewrite_rules,
 };
@@ -27,7 +27,7 @@ pub const DISCOVERY_API_ADDR: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, 2375);
 pub const FORWARDER_SOURCE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
 
 /// Creates the table in the network namespace of this thread. It ends with the returned socket.
-pub fn create_nft_table() -> Result<OwnedFd> {
+pub fn create_dns_divert_table() -> Result<OwnedFd> {
     let create = |chains: &[NftChain]| SocketOwnedTable::create("resolver", &[], chains);
     // Recent kernels rewrite no port in a user namespace.
     let by_nat = |_| {
@@ -43,7 +43,7 @@ pub fn create_nft_table() -> Result<OwnedFd> {
 
 /// Has a client that keeps its socket, as nginx does, follow a change of the translation.
 pub(super) fn delete_dns_conntrack_flows() {
-    let _ = conntrack::delete_stale_udp_flows(IpFamily::V4, |it| {
+    let _ = conntrack::delete_matching_udp_flows(IpFamily::V4, |it| {
         it.destination == (DOCKER_DNS_IP, DNS_PORT).into()
     });
 }

@@ -2,7 +2,7 @@
 //! would ask public servers for netpipe's names, so the table that closes it outlasts netpipe's server.
 
 use crate::dns::divert::{self, DISCOVERY_API_ADDR, DOCKER_DNS_IP, DOCKER_DNS_IPV4};
-use crate::dns::port::{DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT};
+use crate::dns::port_redirect::{DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_sys::firewall::docker_dns::{self, DockerDnsRulesState};
 use netpipe_sys::firewall::{L4Protocol, NfHook, NftChain, NftExpr, NftTable, PacketSide};
@@ -20,7 +20,7 @@ pub fn block_embedded_dns() -> Result<()> {
 }
 
 /// Closes the server until netpipe's comes. Queries get no error, so that clients repeat them.
-pub fn block_embedded_dns_silently() -> Result<()> {
+pub fn blackhole_embedded_dns() -> Result<()> {
     let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
     let rules = vec![
         divert::build_forwarder_accept_rule(),
@@ -45,7 +45,7 @@ pub fn unblock_embedded_dns() -> Result<()> {
 }
 
 /// The ports at which to ask the server; none for port 53, which the container's own rules may lead elsewhere.
-pub fn repair_nat_or_find_dns_ports() -> Option<[u16; 2]> {
+pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     match docker_dns::read_rules_state().ok()? {
         DockerDnsRulesState::Missed
             if block_embedded_dns()

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::dns::resolver;
-use crate::pretend;
+use crate::dns::resolv_conf;
+use crate::dry_run;
 
 /// Gives the names of the first address of each pair to the second.
 pub fn rewrite_addresses(path: &Path, pairs: &[(IpAddr, IpAddr)]) -> io::Result<()> {
-    let (file, before) = resolver::open_and_read(path, true)?;
+    let (file, before) = resolv_conf::open_and_read(path, true)?;
     let after = replace_addresses_in_text(&before, pairs);
-    if after == before || pretend::is_enabled() {
+    if after == before || dry_run::is_enabled() {
         return Ok(());
     }
     // The engine has mounted this very file, so it is written and not replaced.

@@ -2,7 +2,7 @@
 
 pub mod divert;
 pub mod docker;
-pub mod guard;
+pub mod docker_dns_guard;
 pub mod hosts_file;
-pub mod port;
-pub mod resolver;
+pub mod port_redirect;
+pub mod resolv_conf;

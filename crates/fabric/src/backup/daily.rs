@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::admin::FabricAdmin;
+use crate::admin::FabricAdminClient;
 use crate::ca;
 use netpipe_base::{Result, ResultExt as _, create_private_dir, file, unix_now_secs};
 use netpipe_context::SharedStoreConfig;
@@ -30,7 +30,7 @@ impl DailyBackupScheduler {
     /// Makes today's backup, unless it exists.
     pub fn back_up_and_prune(
         &mut self,
-        admin: &FabricAdmin,
+        admin: &FabricAdminClient,
         etcd: Option<&SharedStoreConfig>,
         state_dir: &Path,
         own: &FabricMembership,

@@ -7,13 +7,13 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::ca::FabricCa;
-use crate::credentials::EtcdCredentials;
+use crate::etcd_credentials::EtcdCredentials;
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_registry::fabric::{FabricHosts, FabricRecord};
 use netpipe_registry::record::encode;
 use netpipe_registry::trust::RemovedHosts;
-use netpipe_registry::{keys, restored};
+use netpipe_registry::{keys, restore_record};
 use netpipe_spec::HexBytes32;
 use netpipe_store::Revision;
 
@@ -75,7 +75,7 @@ impl FabricBackup {
         let key = keys::last_restore_key();
         let record = self.key_values().find(|pair| pair.0 == key);
         (
-            restored::decode_restore_time(record.map(|pair| pair.1)),
+            restore_record::decode_restore_time(record.map(|pair| pair.1)),
             self.revision,
         )
     }
@@ -97,7 +97,7 @@ impl FabricBackup {
     pub fn read(path: &Path) -> Result<Self> {
         let read = || {
             let file = fs::File::open(path)?;
-            let mut bytes = file::read_up_to(&file, MAGIC.len() as u64)?;
+            let mut bytes = file::read_with_byte_limit(&file, MAGIC.len() as u64)?;
             if bytes == MAGIC.as_bytes() {
                 file.take(MAX_BACKUP_BYTES).read_to_end(&mut bytes)?;
             }

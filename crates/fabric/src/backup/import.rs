@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use super::file::FabricBackup;
-use super::survey::build_host_put_ops;
-use crate::admin::FabricAdmin;
-use crate::admit::JoiningHost;
-use crate::wire::JoinRequest;
+use super::host_survey::build_host_put_ops;
+use crate::admin::FabricAdminClient;
+use crate::admission::JoiningHost;
+use crate::protocol::JoinRequest;
 use netpipe_base::Result;
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_registry::fabric::{self, FabricHosts};
 use netpipe_registry::record::encode;
 use netpipe_registry::trust::RemovedHosts;
-use netpipe_registry::{Registry, keys, restored};
+use netpipe_registry::{Registry, keys, restore_record};
 use netpipe_spec::HexBytes32;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
@@ -29,7 +29,7 @@ pub struct RestoreContents<'b> {
     pub newcomer: Option<JoinRequest>,
 }
 
-impl FabricAdmin {
+impl FabricAdminClient {
     /// Makes `own` the manager of the backup's fabric in this store. An etcd that still has the fabric keeps its
     /// records, which are later than the backup's. The fabric's settings come last, so a repeated call finishes an
     /// interrupted one.
@@ -76,9 +76,10 @@ impl FabricAdmin {
         }
         if is_lost {
             self.restore_hosts(contents, &own.name)?;
-            restored::finalize_restored_store(&self.kv, backup.taken, backup.revision)?;
+            restore_record::finalize_restored_store(&self.kv, backup.taken, backup.revision)?;
         }
-        self.kv.put(&keys::fabric_key(), &encode(&own.fabric)?)?;
+        self.kv
+            .put(&keys::fabric_settings_key(), &encode(&own.fabric)?)?;
         let changed = self.update_ca_record(|record| {
             (record.digest, record.maker) = (contents.ca, None);
             // Any host may have been a manager since the backup.
@@ -116,12 +117,14 @@ impl FabricAdmin {
             ..RangeRequest::for_prefix(keys::root_prefix())
         })?;
         let there: BTreeSet<_> = there.kvs.into_iter().map(|pair| pair.key).collect();
-        let is_rebuilt =
-            |key: &[u8]| key == keys::fabric_key() || keys::parse_node_or_vtep(key).is_some();
+        let is_rebuilt = |key: &[u8]| {
+            key == keys::fabric_settings_key() || keys::parse_node_or_vtep(key).is_some()
+        };
         let missing = backup.key_values();
         let missing = missing.filter(|(key, _)| !is_rebuilt(key) && !there.contains(*key));
         let puts = Vec::from_iter(missing.map(|(key, value)| Op::put(key, value)));
-        for part in netpipe_store::split_into_batches(&puts, MAX_TXN_OPS / 2, Op::put_value_len) {
+        for part in netpipe_store::split_into_txn_batches(&puts, MAX_TXN_OPS / 2, Op::put_value_len)
+        {
             self.kv.txn(&Txn::unconditional(part.to_vec()))?;
         }
         Ok(())

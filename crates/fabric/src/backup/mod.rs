@@ -2,9 +2,9 @@
 
 pub(super) mod daily;
 mod file;
+pub(super) mod host_survey;
 mod import;
 mod restore;
-pub(super) mod survey;
 
 pub use restore::{FabricRestoreOutcome, restore};
 
@@ -12,16 +12,16 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use crate::admin::FabricAdmin;
+use crate::admin::FabricAdminClient;
 use crate::ca::FabricCa;
-use crate::credentials::EtcdCredentials;
+use crate::etcd_credentials::EtcdCredentials;
 use file::FabricBackup;
 use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};
 use netpipe_context::records::membership;
 use netpipe_context::{Context, SharedStoreConfig};
-use netpipe_registry::fabric::BackupRecord;
+use netpipe_registry::fabric::LastBackupRecord;
 use netpipe_registry::record::{RECORD_VERSION, encode};
-use netpipe_registry::{announced, keys};
+use netpipe_registry::{keys, service_announcement};
 use netpipe_store::{Kv as _, RangeRequest};
 
 /// The number of keys that one request reads.
@@ -39,13 +39,13 @@ pub struct BackupSummary {
 /// Writes a backup to `path`, and notes in the store that the administrator has one.
 pub fn save(ctx: &Context, path: &Path) -> Result<BackupSummary> {
     file::require_safe_to_overwrite(path)?;
-    let take = |admin: FabricAdmin| {
+    let take = |admin: FabricAdminClient| {
         Ok((
             read_store_into_backup(&admin, &ctx.state_dir, ctx.records.shared_store_config())?,
             admin,
         ))
     };
-    let taken = FabricAdmin::open_for_command(ctx, "create a backup").and_then(take);
+    let taken = FabricAdminClient::open_for_command(ctx, "create a backup").and_then(take);
     let (backup, admin) = taken.map_err(|error: Error| {
         match membership::list_daily_backups(&ctx.state_dir).pop() {
             Some(latest) if error.kind() == ErrorKind::Unreachable => {
@@ -56,7 +56,7 @@ pub fn save(ctx: &Context, path: &Path) -> Result<BackupSummary> {
     })?;
     backup.write(path)?;
     let (version, at, ca) = (RECORD_VERSION, backup.taken, backup.ca.digest()?);
-    let record = encode(&BackupRecord { version, at, ca })?;
+    let record = encode(&LastBackupRecord { version, at, ca })?;
     if let Err(error) = admin.kv.put(&keys::last_backup_key(), &record) {
         ctx.warn(format!(
             "the backup is complete, but the store has not recorded it: {error}"
@@ -73,12 +73,12 @@ pub fn save(ctx: &Context, path: &Path) -> Result<BackupSummary> {
 /// Whether a key is of use in a restored store. A token may be used up or revoked by then, and marks hold revisions
 /// of this store.
 fn should_back_up_key(key: &[u8]) -> bool {
-    !key.starts_with(&keys::tokens_prefix()) && !key.starts_with(&keys::write_markers_prefix())
+    !key.starts_with(&keys::tokens_prefix()) && !key.starts_with(&keys::host_markers_prefix())
 }
 
 /// Reads the store at one revision: all of the fabric's own, and netpipe's keys in an etcd that others may share.
 fn read_store_into_backup(
-    admin: &FabricAdmin,
+    admin: &FabricAdminClient,
     state_dir: &Path,
     etcd: Option<&SharedStoreConfig>,
 ) -> Result<FabricBackup> {
@@ -91,7 +91,10 @@ fn read_store_into_backup(
     let prefixes = if admin.has_members {
         vec![Vec::new()]
     } else {
-        vec![keys::root_prefix(), announced::SERVICES_KEY_PREFIX.into()]
+        vec![
+            keys::root_prefix(),
+            service_announcement::SERVICES_KEY_PREFIX.into(),
+        ]
     };
     let (taken, mut revision, mut pairs) = (unix_now_secs(), 0, Vec::new());
     for prefix in prefixes {

@@ -10,25 +10,27 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::file::FabricBackup;
+use super::host_survey::{self, HostListResponses, HostListSnapshot};
 use super::import::RestoreContents;
-use super::survey::{self, HostListResponses, HostListSnapshot};
-use crate::admin::{self, FabricAdmin};
+use crate::admin::{self, FabricAdminClient};
 use crate::ca::{self, FabricCa, LockedCaFiles};
-use crate::enter::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
+use crate::enrolment::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
 use crate::pki::PublicKey;
-use crate::wire::JoinRequest;
-use crate::{admit, init, join, listener, member, process, recover, underlay};
+use crate::protocol::JoinRequest;
+use crate::{
+    admission, controller_process, init, join, listener, member_process, recover, underlay,
+};
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
-use netpipe_context::HostOptions;
+use netpipe_context::HostGlobalOptions;
 use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
-use netpipe_context::records::removed;
+use netpipe_context::records::removed_hosts;
 use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::host;
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_registry::trust::HostRemovalRecord;
 use netpipe_spec::{HexBytes32, escape_truncated};
-use netpipe_sys::patience::print;
 use netpipe_sys::signal::Interrupt;
+use netpipe_sys::wait_notice::print;
 
 /// How long the command waits for the hosts that have answered to use the new store.
 const HOST_RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,7 +46,7 @@ pub struct FabricRestoreOutcome {
 }
 
 pub fn restore(
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     path: &Path,
     asked: UnderlayOptions,
     interrupt: &Interrupt,
@@ -157,8 +159,9 @@ impl<'a> RestoreStagingDir<'a> {
                 HostListSnapshot::read(state_dir, own),
             )
         });
-        let answers = survey::query_all_hosts(&self.directory, &self.ca, &known, own.collect())?;
-        let (hosts, removed) = survey::merge_host_lists(&known, &answers);
+        let answers =
+            host_survey::query_all_hosts(&self.directory, &self.ca, &known, own.collect())?;
+        let (hosts, removed) = host_survey::merge_host_lists(&known, &answers);
         let answered = answers
             .keys()
             .filter_map(|key| hosts.find_by_key_digest(*key));
@@ -189,9 +192,9 @@ impl<'a> RestoreStagingDir<'a> {
         } else {
             self.import_into_staged_member(&own, &contents)?;
         }
-        let brought = contents
-            .newcomer
-            .map_or(0, |own| enter::count_attachments_and_networks(&own.records));
+        let brought = contents.newcomer.map_or(0, |own| {
+            enrolment::count_attachments_and_networks(&own.records)
+        });
         Ok(StagedStore {
             own,
             wireguard,
@@ -250,7 +253,7 @@ impl<'a> RestoreStagingDir<'a> {
             .mtu
             .map_or_else(|| underlay::probe_path_mtu(local, &peers), Ok)?;
         let used: BTreeSet<_> = hosts.0.values().map(|(node, _)| node.number).collect();
-        let free = admit::pick_free_host_number(&used, unix_now_secs());
+        let free = admission::pick_free_host_number(&used, unix_now_secs());
         let number = hosts.0.get(name).map(|(node, _)| node.number).or(free);
         Ok(FabricMembership {
             etcd: self.backup.etcd.as_ref().map(|it| it.etcd.clone()),
@@ -293,13 +296,13 @@ impl<'a> RestoreStagingDir<'a> {
             member: None,
         };
         if contents.removed.0.contains_key(&key) {
-            return Err(removed::host_removed_error());
+            return Err(removed_hosts::host_removed_error());
         }
         let before = contents.hosts.0.remove(name);
         if self.host.membership.is_some() {
             let (_, vtep) = before
                 .filter(|(before, _)| before.key == key)
-                .ok_or_else(removed::host_removed_error)?;
+                .ok_or_else(removed_hosts::host_removed_error)?;
             let vtep = VtepRecord {
                 address: own.address,
                 behind_nat: false,
@@ -325,7 +328,7 @@ impl<'a> RestoreStagingDir<'a> {
             };
             contents.removed.0.insert(before.key, removal);
         }
-        let (vtep, wireguard) = enter::check_host_and_build_vtep(&self.host.alone, own)?;
+        let (vtep, wireguard) = enrolment::check_host_and_build_vtep(&self.host.alone, own)?;
         contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
         contents.newcomer = Some(JoinRequest {
             vtep,
@@ -365,7 +368,7 @@ impl<'a> RestoreStagingDir<'a> {
         };
         let remote =
             admin::manager_store_config(files, own, self.host.alone.records.shared_store_config())?;
-        let admin = FabricAdmin::open(&remote, false)?;
+        let admin = FabricAdminClient::open(&remote, false)?;
         let (stored, agents) = (admin.read_hosts()?, host::list_running_agents(&admin.kv)?);
         // An interrupted restore leaves this host a manager without the CA's key.
         let runs = |name: &String, node: &NodeRecord| {
@@ -390,7 +393,7 @@ impl<'a> RestoreStagingDir<'a> {
             }
             Some(_) if is_in_use => Err(store_still_works_error()),
             Some(_) if !is_known(admin.read_ca_record()?.digest) => {
-                Err(survey::ca_replaced_error())
+                Err(host_survey::ca_replaced_error())
             }
             _ => {
                 let imported = admin.import_backup(contents, own);
@@ -423,8 +426,8 @@ impl<'a> RestoreStagingDir<'a> {
             FabricMembership::read(state_dir)
                 .map(|own| own.is_none_or(|own| !own.is_member_superseded))
         };
-        process::start(state_dir)?;
-        let deadline = Interrupt::default().retry_deadline(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
+        controller_process::start(state_dir)?;
+        let deadline = Interrupt::default().retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
         while !has_switched()? && deadline.sleep_before_retry()? {}
         join::resume_enrolment(self.host, own, UnderlayOptions::default())
             .map_err(|error| error.with_hint(FINISH_RESTORE_HINT))
@@ -448,7 +451,7 @@ impl<'a> RestoreStagingDir<'a> {
             if let Some(credentials) = self.backup.etcd.clone() {
                 credentials.save(state_dir)?;
             } else {
-                member::archive_data_dir(state_dir)?;
+                member_process::archive_data_dir(state_dir)?;
                 self.move_member_data_dir(FabricFile::Member)?;
             }
             host.switch_to_fabric_store(own, setup, prepared.brought)
@@ -486,8 +489,8 @@ fn choose_trusted_ca(host: &LockedLocalHost<'_>, backup: &FabricBackup) -> Resul
             ),
         );
     }
-    if removed::is_this_host_removed(host.state_dir()) {
-        return Err(removed::host_removed_error());
+    if removed_hosts::is_this_host_removed(host.state_dir()) {
+        return Err(removed_hosts::host_removed_error());
     }
     let (ca, trusted) = (
         FabricCa::recover_and_read(host.state_dir())?,
@@ -498,7 +501,7 @@ fn choose_trusted_ca(host: &LockedLocalHost<'_>, backup: &FabricBackup) -> Resul
     } else if ca.key.is_some() {
         Ok(ca)
     } else {
-        Err(survey::ca_replaced_error())
+        Err(host_survey::ca_replaced_error())
     }
 }
 
@@ -522,7 +525,7 @@ fn wait_for_hosts_to_reconnect(
 ) -> Result<Vec<String>> {
     let deadline = ctx
         .interrupt
-        .retry_deadline(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
+        .retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
     let missing = || {
         let kv = ctx.records.kv()?;
         let (hosts, agents) = (

@@ -4,10 +4,10 @@ use super::Controller;
 use crate::admin::update_record_with_cas;
 use crate::ca::{self, LockedCaFiles};
 use crate::pki;
-use crate::wire::{self, CertRenewalResponse, ControlRequest};
+use crate::protocol::{self, CertRenewalResponse, ControlRequest};
 use netpipe_base::Result;
 use netpipe_context::records::membership::{FabricFile, FabricMembership};
-use netpipe_context::records::removed;
+use netpipe_context::records::removed_hosts;
 use netpipe_registry::fabric::VtepRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::decode;
@@ -25,20 +25,21 @@ impl Controller {
         if !pki::needs_renewal(FabricFile::Certificate, state_dir, None) {
             return Ok(());
         }
-        let renewed = wire::call_known_managers::<CertRenewalResponse>(
+        let renewed = protocol::call_known_managers::<CertRenewalResponse>(
             state_dir,
             own,
             &ControlRequest::Renew,
         );
         let renewed = renewed.map_err(|error| error.with_prefix("cannot renew the certificate"))?;
         let files = LockedCaFiles::lock_and_recover(state_dir)?;
-        pki::require_fresh_certificate(&renewed.certificate, &files.read()?.certificate)?;
+        pki::require_half_lifetime_left(&renewed.certificate, &files.read()?.certificate)?;
         FabricFile::Certificate.write(state_dir, &renewed.certificate)
     }
 
     /// Gets the CA's key for a new manager. The key of another CA than this host's is refused.
     pub(super) fn fetch_and_install_ca_key(&self, own: &FabricMembership) -> Result<()> {
-        let key = wire::call_known_managers(&self.state_dir, own, &ControlRequest::AuthorityKey)?;
+        let key =
+            protocol::call_known_managers(&self.state_dir, own, &ControlRequest::AuthorityKey)?;
         let files = LockedCaFiles::lock_and_recover(&self.state_dir)?;
         let mut ca = files.read()?;
         ca.key = Some(key);
@@ -55,19 +56,19 @@ impl Controller {
         let state_dir = &self.state_dir;
         let managers = self.hosts.0.values().filter(|(node, _)| node.manager);
         let managers = managers.map(|(_, vtep)| vtep.address);
-        let news = cache.with_contents(|all| {
+        let news = cache.read_contents(|all| {
             RemovedHosts::from_key_values(all.iter_prefix(&keys::removed_hosts_prefix()))
         });
-        removed::save_removals(state_dir, &news)?;
-        let (trusted, key) = (ca::read_trusted_digest(state_dir)?, keys::ca_key());
-        let record = cache.with_contents(|all| decode::<CaRecord>(&key, &all.get(&key)?).ok());
+        removed_hosts::add_to_removed_hosts_file(state_dir, &news)?;
+        let (trusted, key) = (ca::read_trusted_digest(state_dir)?, keys::ca_record_key());
+        let record = cache.read_contents(|all| decode::<CaRecord>(&key, &all.get(&key)?).ok());
         if !cache.is_current() || record.is_some_and(|record| record.digest != trusted) {
             self.inquirer.resume_polling(own, managers);
             return Ok(());
         }
         self.inquirer.pause_polling();
         let key = keys::vtep_key(&own.name);
-        let vtep = cache.with_contents(|all| decode::<VtepRecord>(&key, &all.get(&key)?).ok());
+        let vtep = cache.read_contents(|all| decode::<VtepRecord>(&key, &all.get(&key)?).ok());
         if vtep.is_some_and(|vtep| vtep.ca != Some(trusted)) {
             update_record_with_cas(cache, &key, |vtep: &mut VtepRecord| vtep.ca = Some(trusted))?;
         }

@@ -4,27 +4,27 @@
 
 mod address;
 mod certificates;
-mod etcd_files;
-mod hearing;
-mod member;
+mod etcd_tls_files;
+mod member_supervisor;
+mod nat_reachability;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{Duration, Instant};
 
-use crate::admin::{self, FabricAdmin};
-use crate::answer::ControlRequestHandler;
+use crate::admin::{self, FabricAdminClient};
 use crate::backup::daily::{self, DailyBackupScheduler};
-use crate::member::{self as member_process, MemberProcess};
-use crate::seek::StoreLocator;
-use crate::standing::MembershipPoller;
+use crate::locate_store::StoreLocator;
+use crate::member_process::{self, MemberProcess};
+use crate::membership_check::RemovalAndCaPoller;
+use crate::request_handler::ControlRequestHandler;
 use crate::underlay::VtepPublisher;
-use crate::{listener, manage, process};
+use crate::{acting_manager, controller_process, listener};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::records::membership::{FabricFile, FabricMembership};
-use netpipe_context::records::removed;
-use netpipe_context::{HostOptions, SharedStoreConfig};
+use netpipe_context::records::removed_hosts;
+use netpipe_context::{HostGlobalOptions, SharedStoreConfig};
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::decode;
@@ -56,28 +56,28 @@ struct Controller {
     state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
     etcd: Option<SharedStoreConfig>,
-    refused_files: Option<etcd_files::RejectedTlsFiles>,
+    refused_files: Option<etcd_tls_files::RejectedTlsFiles>,
     wake: SyncSender<()>,
     view: Option<StoreWatchCaches>,
     /// The last known hosts.
     hosts: FabricHosts,
     member: Option<(MemberProcess, Instant)>,
-    health: member::LocalMemberHealth,
-    admin: Option<FabricAdmin>,
+    health: member_supervisor::LocalMemberHealth,
+    admin: Option<FabricAdminClient>,
     publisher: VtepPublisher,
     seeker: StoreLocator,
     daily: DailyBackupScheduler,
-    inquirer: MembershipPoller,
-    hearing: hearing::NatPeerProber,
-    timers: manage::ActingManagerState,
+    inquirer: RemovalAndCaPoller,
+    hearing: nat_reachability::NatPeerProber,
+    timers: acting_manager::ActingManagerTimers,
 }
 
 /// Runs until a signal arrives, or the host is in no fabric any more.
-pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
+pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     let settings = options.load_settings()?;
     let state_dir = settings.state_dir;
     let own = FabricMembership::read(&state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
-    let Some(_only) = process::try_lock_instance(&state_dir)? else {
+    let Some(_only) = controller_process::try_lock_instance(&state_dir)? else {
         return Ok(());
     };
     let etcd = settings
@@ -97,7 +97,7 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         .map(|mesh| mesh.hosts)
         .unwrap_or_default();
     let mut controller = Controller {
-        inquirer: MembershipPoller::start(state_dir.clone()),
+        inquirer: RemovalAndCaPoller::start(state_dir.clone()),
         state_dir,
         etcd,
         wake,
@@ -105,13 +105,13 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         view: None,
         hosts,
         member: None,
-        health: member::LocalMemberHealth::default(),
+        health: member_supervisor::LocalMemberHealth::default(),
         admin: None,
         publisher: VtepPublisher::default(),
         seeker: StoreLocator::default(),
         daily: DailyBackupScheduler::default(),
-        hearing: hearing::NatPeerProber::default(),
-        timers: manage::ActingManagerState::default(),
+        hearing: nat_reachability::NatPeerProber::default(),
+        timers: acting_manager::ActingManagerTimers::default(),
     };
     if member_process::has_data(&controller.state_dir) {
         controller.discover_newer_store(&own, &BTreeSet::new(), FAILURE_RETRY_INTERVAL);
@@ -198,18 +198,22 @@ fn spawn_wakeup_watchers(
 impl Controller {
     /// Reconciles everything once. A failure in one part does not stop the others.
     fn reconcile_once(&mut self, mut own: FabricMembership) -> (Duration, Vec<Error>) {
-        if removed::is_this_host_removed(&self.state_dir) {
+        if removed_hosts::is_this_host_removed(&self.state_dir) {
             self.inquirer.pause_polling();
             (self.view, self.admin) = (None, None);
             return match self.tear_down_after_removal(&mut own) {
-                Ok(()) => (IDLE_ROUND_INTERVAL, vec![removed::host_removed_error()]),
+                Ok(()) => (
+                    IDLE_ROUND_INTERVAL,
+                    vec![removed_hosts::host_removed_error()],
+                ),
                 Err(error) => (FAILURE_RETRY_INTERVAL, vec![error]),
             };
         }
         let mut errors = Vec::new();
         errors.extend(self.update_address_and_mtu(&mut own).err());
         errors.extend(
-            etcd_files::copy_renewed_files(&self.state_dir, &own, &mut self.refused_files).err(),
+            etcd_tls_files::copy_renewed_files(&self.state_dir, &own, &mut self.refused_files)
+                .err(),
         );
         errors.extend(self.renew_certificates_if_due(&own).err());
         errors.extend(self.supervise_member(&mut own).err());
@@ -270,7 +274,7 @@ impl Controller {
         name: &str,
         prefix: Vec<u8>,
     ) -> Result<KvCache> {
-        let location = remote.to_store_location(keys::heartbeat_marker_key(name));
+        let location = remote.to_store_location(keys::agent_last_write_key(name));
         let cache = KvCache::start(location, [KeyRange::from_prefix(prefix)])?;
         let wake = self.wake.clone();
         cache.subscribe(move |_, _| _ = wake.try_send(()));
@@ -309,7 +313,7 @@ impl Controller {
         };
         let cache = self.view.insert(view).hosts.clone();
         self.sync_removals_and_ca(own, &cache)?;
-        if removed::is_this_host_removed(&self.state_dir) {
+        if removed_hosts::is_this_host_removed(&self.state_dir) {
             // The next round finds that out.
             return Ok(BUSY_ROUND_INTERVAL);
         }
@@ -319,9 +323,9 @@ impl Controller {
             }
             return self.resign_if_removed(own).map(|()| MANAGER_ROUND_INTERVAL);
         }
-        let key = keys::fabric_key();
-        let fabric = cache.with_contents(|all| decode::<FabricRecord>(&key, &all.get(&key)?).ok());
-        self.hosts = cache.with_contents(|all| {
+        let key = keys::fabric_settings_key();
+        let fabric = cache.read_contents(|all| decode::<FabricRecord>(&key, &all.get(&key)?).ok());
+        self.hosts = cache.read_contents(|all| {
             FabricHosts::from_key_values(all.iter_prefix(&keys::fabric_prefix()))
         });
         let Some((fabric, (node, vtep))) = fabric.zip(self.hosts.0.get(&own.name).cloned()) else {
@@ -372,7 +376,7 @@ impl Controller {
         if !is_manager || !has_others || !self.has_watched_for(MANAGER_ROUND_INTERVAL) {
             return Ok(());
         }
-        let Some(removal) = crate::query_removal_via_renewal(&state_dir, own) else {
+        let Some(removal) = crate::query_removal_via_cert_renewal(&state_dir, own) else {
             return Ok(());
         };
         self.tear_down_after_removal(own).and(Err(removal))
@@ -392,10 +396,10 @@ impl Controller {
         FabricFile::CaKey.remove(&self.state_dir)
     }
 
-    fn open_admin(&mut self, own: &FabricMembership) -> Result<FabricAdmin> {
+    fn open_admin(&mut self, own: &FabricMembership) -> Result<FabricAdminClient> {
         let open = || {
             let remote = admin::manager_store_config(&self.state_dir, own, self.etcd.as_ref())?;
-            FabricAdmin::open(&remote, own.etcd.is_none())
+            FabricAdminClient::open(&remote, own.etcd.is_none())
         };
         self.admin.take().map_or_else(open, Ok)
     }
@@ -420,7 +424,7 @@ impl Controller {
             cache.wait_until_current()?;
             let key = keys::node_key(&own.name);
             let stored: Option<NodeRecord> =
-                cache.with_contents(|all| decode(&key, &all.get(&key)?).ok());
+                cache.read_contents(|all| decode(&key, &all.get(&key)?).ok());
             if stored.as_ref() != Some(node) {
                 return Ok(BUSY_ROUND_INTERVAL);
             }
@@ -428,7 +432,7 @@ impl Controller {
             self.update_membership(own, |own| own.votes = false)?;
             if node.manager {
                 // The next member begins with new data.
-                self.health = member::LocalMemberHealth::default();
+                self.health = member_supervisor::LocalMemberHealth::default();
             } else {
                 // The backups have the CA's key too, but a failing store is the time when they are needed.
                 if !self.health.has_failed_recently() {
@@ -447,7 +451,7 @@ impl Controller {
         if !node.manager {
             self.view.iter_mut().for_each(|view| view.agents = None);
             return Ok(if own.behind_nat {
-                hearing::PING_INTERVAL
+                nat_reachability::PING_INTERVAL
             } else {
                 IDLE_ROUND_INTERVAL
             });
@@ -466,7 +470,8 @@ impl Controller {
         if let Some(live) = &live {
             self.discover_newer_store(own, live, Duration::ZERO);
         }
-        let live = live.filter(|live| manage::is_acting_manager(&own.name, &self.hosts, live));
+        let live =
+            live.filter(|live| acting_manager::is_acting_manager(&own.name, &self.hosts, live));
         let is_busy = match live {
             Some(live) => self
                 .timers
@@ -503,7 +508,7 @@ impl Controller {
         )?;
         let prefix = keys::agents_prefix();
         let names = || {
-            agents.with_contents(|all| {
+            agents.read_contents(|all| {
                 all.iter_prefix(&prefix)
                     .filter_map(|(key, _)| keys::parse_agent(key))
                     .collect()

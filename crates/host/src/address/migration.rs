@@ -9,7 +9,7 @@ use std::path::Path;
 
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_exec::pretend;
+use netpipe_exec::dry_run;
 
 const DONE_MARKER_FILE: &str = "owners";
 
@@ -37,7 +37,7 @@ pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
 /// Adds the entries that this host's records lack. Repairs do so each time, since an earlier release
 /// may have been at work in between.
 pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
-    let writes = !ctx.records.purpose().is_read_only() && !pretend::is_enabled();
+    let writes = !ctx.records.purpose().is_read_only() && !dry_run::is_enabled();
     let Some(registry) = ctx.records.up_to_date_registry()?.filter(|_| writes) else {
         return Ok(());
     };

@@ -5,14 +5,14 @@
 //! condition that the address is still free. A link of the host is recorded first and admitted once
 //! more, for no container can get the address from then on.
 
+mod conflicts;
+pub mod duplicates;
+pub mod host_link;
 pub mod migration;
-pub mod neighbours;
-pub mod occupied;
-pub mod of_link;
-mod rivals;
-pub mod twice;
+pub mod neighbour_probe;
+pub mod unrecorded_use;
 
-pub use rivals::is_owner_gone;
+pub use conflicts::is_owner_gone;
 
 use std::net::IpAddr;
 
@@ -116,11 +116,11 @@ pub fn reclaim_check_and_queue_probes(
     migration::backfill_host_addresses_once(ctx)?;
     // The transaction of an attachment asks the registry, which saves a read.
     if !matches!(wanted.taker, AddressRequester::Attachment(_)) {
-        rivals::reject_or_reclaim_used_ips(ctx, wanted)?;
+        conflicts::reject_or_reclaim_used_ips(ctx, wanted)?;
     }
-    occupied::reject_host_or_gateway_ip(ctx, host, wanted)?;
+    unrecorded_use::reject_host_or_gateway_ip(ctx, host, wanted)?;
     reject_gateway_addresses(wanted)?;
-    neighbours::reject_used_or_queue_probes(ctx, wanted)
+    neighbour_probe::reject_used_or_queue_probes(ctx, wanted)
 }
 
 /// The same with the probes sent at once.
@@ -134,13 +134,13 @@ pub fn reclaim_probe_and_check_free(
         if ctx.probes.fail_and_schedule_if_pending().is_ok() {
             return Ok(());
         }
-        neighbours::send_probes(ctx)?;
+        neighbour_probe::send_probes(ctx)?;
     }
 }
 
 /// For a preview: refuses what the transaction of a drafted attachment would. `may_leave` tells the
 /// holders that earlier changes of the same run may take away.
-pub fn dry_run_reservation(
+pub fn check_attachment_ips_for_dry_run(
     ctx: &Context,
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
@@ -165,10 +165,10 @@ pub fn dry_run_reservation(
         &ips,
         &spaces,
     );
-    for taken in rivals::find_owners_and_prune_stale(ctx, &wanted)? {
+    for taken in conflicts::find_owners_and_prune_stale(ctx, &wanted)? {
         let held = &taken.held;
         let is_free = match &held.owner {
-            Some(owner) => *owner == record.owner || rivals::is_owner_gone(ctx, owner)?,
+            Some(owner) => *owner == record.owner || conflicts::is_owner_gone(ctx, owner)?,
             None => {
                 held.holder.is_none()
                     && !held.is_engine_reservation()

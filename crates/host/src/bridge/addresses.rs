@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{BridgeRequest, owner};
-use crate::address::of_link::{self, AddressCheckStage};
+use super::{BridgeRequest, bridge_record};
+use crate::address::host_link::{self, AddressCheckStage};
 use netpipe_base::Result;
 use netpipe_context::messages::with_error_context;
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_plan::{HostNetworkStep, NetnsSide, Step};
+use netpipe_plan::{HostIpConfigStep, NetnsSide, Step};
 use netpipe_registry::host_address::{HostLinkId, HostLinkKind};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::addr::InterfaceAddress;
@@ -33,7 +33,7 @@ pub(super) fn find_new_addresses(
     if wanted.addresses.is_empty() {
         return Ok(Vec::new());
     }
-    let made = owner::find(ctx, &wanted.name)?.and_then(|record| record.made);
+    let made = bridge_record::find(ctx, &wanted.name)?.and_then(|record| record.made);
     let recorded = made.map(|made| made.addresses).unwrap_or_default();
     let is_new = |ip: &&IpNetwork| {
         !recorded.contains(ip)
@@ -56,7 +56,7 @@ pub(super) fn reclaim_and_check_addresses(
     stage: AddressCheckStage,
 ) -> Result<()> {
     let link = HostLinkId::new(&ctx.host, HostLinkKind::Bridge, &bridge.name);
-    of_link::reclaim_and_check_addresses(ctx, &link, stage, ips, &bridge.ports)
+    host_link::reclaim_and_check_addresses(ctx, &link, stage, ips, &bridge.ports)
 }
 
 /// A bridge's addresses, except those of link scope; none if it is missing.
@@ -123,7 +123,7 @@ pub fn remove(ctx: &Context, name: &IfName, leaving: &[IpNetwork]) -> Result<()>
     with_error_context(&doing, || {
         let _lock = ctx.lock_bridge(name)?;
         let steps = plan_removal(name, &list_current(ctx, name)?, leaving);
-        owner::unrecord_then_remove_addresses(ctx, name, leaving, || {
+        bridge_record::unrecord_then_remove_addresses(ctx, name, leaving, || {
             run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
         })
     })
@@ -153,7 +153,7 @@ pub(crate) fn plan_replacement(
         {
             Some(&ip) => {
                 additions.retain(|step| ip_added_by_step(step) != Some(ip.ip()));
-                steps.push(Step::Lan(HostNetworkStep::SetPrefix {
+                steps.push(Step::Lan(HostIpConfigStep::SetPrefix {
                     dev: name.clone(),
                     ip,
                     before,
@@ -173,7 +173,7 @@ pub(crate) fn plan_replacement(
 
 /// Splits off the last steps of [`plan_replacement`]. They should run after all that may fail, because no undo
 /// restores the routes that went with an address.
-pub(super) fn split_off_removals(steps: &[Step]) -> (&[Step], &[Step]) {
+pub(super) fn partition_trailing_removal_steps(steps: &[Step]) -> (&[Step], &[Step]) {
     let is_removal = |step: &&Step| match step {
         Step::SetSysctl { setting, .. } => setting.key.ends_with("/promote_secondaries"),
         step => matches!(step, Step::DelAddress { .. }),
@@ -183,7 +183,9 @@ pub(super) fn split_off_removals(steps: &[Step]) -> (&[Step], &[Step]) {
 
 #[cfg(test)]
 mod tests {
-    use super::{HostNetworkStep, NetnsSide, Step, plan_replacement, split_off_removals};
+    use super::{
+        HostIpConfigStep, NetnsSide, Step, partition_trailing_removal_steps, plan_replacement,
+    };
 
     fn plan_change(old: &str, new: &str) -> Vec<Step> {
         let name = "absent0".parse().unwrap();
@@ -196,7 +198,7 @@ mod tests {
     fn an_old_address_goes_last() {
         let steps = plan_change("10.0.0.1/24", "10.1.0.1/24");
         assert!(matches!(
-            split_off_removals(&steps),
+            partition_trailing_removal_steps(&steps),
             ([Step::AddAddress { .. }], [Step::DelAddress { .. }])
         ));
     }
@@ -206,7 +208,7 @@ mod tests {
         let steps = plan_change("fd00::1/64", "fd00::1/48");
         assert!(matches!(
             steps[..],
-            [Step::Lan(HostNetworkStep::SetPrefix { .. })]
+            [Step::Lan(HostIpConfigStep::SetPrefix { .. })]
         ));
     }
 }

@@ -2,18 +2,18 @@
 
 use ipnetwork::IpNetwork;
 
-use super::mtu::{self, MtuLimits};
+use super::mtu::{self, BridgeAndPortMtus};
 use super::{
-    BridgeAddOutcome, BridgeRequest, addresses, loops, ovs_bridge, owner, port, recorded_vlans,
-    repair, transition,
+    BridgeAddOutcome, BridgeRequest, addresses, bridge_record, change_steps, loop_detection,
+    ovs_bridge, port, recorded_vlans, repair,
 };
-use crate::address::of_link::AddressCheckStage;
+use crate::address::host_link::AddressCheckStage;
 use crate::lifecycle::require_same_host_netns;
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::{steps_to_commands, with_error_context};
+use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_context::{Context, links};
-use netpipe_exec::{Executor, fault};
+use netpipe_exec::{Executor, fault_injection};
 use netpipe_plan::Step;
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig, ReplacedBridgeSettings};
 use netpipe_spec::IfName;
@@ -56,14 +56,14 @@ pub fn apply_exact_options_then(
         .before
         .as_ref()
         .is_none_or(|record| !record.records_bridge_itself());
-    let mut record = owner::draft_record(ctx, name, is_new, change.before.as_ref());
+    let mut record = bridge_record::draft_record(ctx, name, is_new, change.before.as_ref());
     record.made = Some(change.after.clone());
     let new_addresses = addresses::find_new_addresses(ctx, wanted, &change.steps)?;
     ctx.registry()?
         .upsert_record(change.before.as_ref(), &record)?;
 
-    let (first_steps, removals) = addresses::split_off_removals(&change.steps);
-    let outcome = fault::inject_if_due("the record")
+    let (first_steps, removals) = addresses::partition_trailing_removal_steps(&change.steps);
+    let outcome = fault_injection::inject_if_due("the record")
         .and_then(|()| {
             addresses::reclaim_and_check_addresses(
                 ctx,
@@ -78,16 +78,16 @@ pub fn apply_exact_options_then(
     // After a failure the lock stays, so that nothing builds on what is about to be undone.
     let lock = outcome.is_err().then_some(lock);
     let outcome = outcome
-        .and_then(|()| transition::update_attachment_mtus(ctx, name, &change.after))
+        .and_then(|()| change_steps::update_attachment_mtus(ctx, name, &change.after))
         .and_then(|()| further_work())
         .and_then(|()| ctx.lock_bridge(name))
         .and_then(|_lock| executor.run_steps(removals))
-        .and_then(|()| transition::commit_change(ctx, name, &change.after));
+        .and_then(|()| change_steps::commit_change(ctx, name, &change.after));
 
     if let Err(error) = outcome {
         ctx.interrupt.clear_received_signal();
         let lock = lock.map_or_else(|| ctx.lock_bridge_uninterruptibly(name), Ok)?;
-        let failed_mtu = mtu::find_port_mtu(ctx, name).ok().flatten();
+        let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
         let leftover = executor.roll_back();
         let restored = ctx
             .registry()?
@@ -107,9 +107,11 @@ pub fn apply_exact_options_then(
     }
 
     executor.commit();
-    crate::direct_route::enable_forwarding_on(ctx, name);
+    crate::direct_route::enable_forwarding_on_new_link(ctx, name);
     super::warn_of_network_managers(ctx, wanted, false);
-    crate::firewall::warn_of_blocking_rules(ctx, |survey| survey.check_bridge(name.as_str(), &[]));
+    crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
+        survey.check_bridge(name.as_str(), &[])
+    });
     Ok(BridgeAddOutcome {
         made: false,
         changes: change.commands,
@@ -123,7 +125,7 @@ fn create_or_complete_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<Br
         mac: None,
         ..wanted.clone()
     };
-    if super::would_merge_with_record(ctx, &rest).unwrap_or(false) {
+    if super::is_existing_permanent_bridge(ctx, &rest).unwrap_or(false) {
         return super::add(ctx, &rest);
     }
     super::add(ctx, wanted)
@@ -133,13 +135,13 @@ fn create_or_complete_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<Br
 pub fn plan_change(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<BridgeChange>> {
     let name = &wanted.name;
     with_error_context(&format!("cannot change bridge `{name}`"), || {
-        let before = owner::find(ctx, name)?;
-        let Some(present) = read_settings(ctx, wanted, before.as_ref())? else {
+        let before = bridge_record::find(ctx, name)?;
+        let Some(present) = read_recorded_settings_and_stp(ctx, wanted, before.as_ref())? else {
             return Ok(None);
         };
         require_same_host_netns(ctx, &present.boot_id, present.host_cookie)?;
 
-        let asked = owner::build_settings(ctx, wanted)?;
+        let asked = bridge_record::build_settings(ctx, wanted)?;
         let replaced = find_replaced_settings(ctx, name, &present, &asked)?;
         let reasons = describe_changes(&present, &asked, &replaced);
         if reasons.is_empty() {
@@ -152,7 +154,7 @@ pub fn plan_change(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<Bridg
             ..asked
         };
 
-        let steps = transition::plan_steps(ctx, name, &after)?;
+        let steps = change_steps::plan_steps(ctx, name, &after)?;
         validate_new_settings(ctx, name, &present, &after)?;
         addresses::reclaim_and_check_addresses(
             ctx,
@@ -161,7 +163,7 @@ pub fn plan_change(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<Bridg
             AddressCheckStage::Planned,
         )?;
 
-        let mut commands = steps_to_commands(&steps, "");
+        let mut commands = steps_to_shell_commands(&steps, "");
         if let Some(earlier) = earlier_mtu {
             let mut more = dry_run_mtu_changes(ctx, name, &after, earlier)?;
             more.retain(|command| !commands.contains(command));
@@ -179,7 +181,7 @@ pub fn plan_change(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<Bridg
 
 /// Warns about the options that the bridge has kept although a plain `bridge add` did not name them.
 pub fn warn_of_kept_options(ctx: &Context, wanted: &BridgeRequest) -> Result<()> {
-    let Some(made) = owner::find(ctx, &wanted.name)?.and_then(|record| record.made) else {
+    let Some(made) = bridge_record::find(ctx, &wanted.name)?.and_then(|record| record.made) else {
         return Ok(());
     };
     super::warn_of_kept_settings(
@@ -219,7 +221,7 @@ pub fn list_kept_options(made: &RecordedBridgeConfig, wanted: &BridgeRequest) ->
 }
 
 /// The recorded settings of an existing bridge, with STP as it runs.
-fn read_settings(
+fn read_recorded_settings_and_stp(
     ctx: &Context,
     wanted: &BridgeRequest,
     record: Option<&BridgeRecord>,
@@ -232,10 +234,10 @@ fn read_settings(
     let runs_stp = if wanted.ovs {
         let found = ovs_bridge::find(ctx, name)?.map(|found| found.bridge);
         found
-            .filter(super::ovs_owner::is_netpipe_bridge)
+            .filter(super::ovs_port_owner::is_netpipe_bridge)
             .map(|bridge| bridge.stp)
     } else {
-        (link.is_bridge() && super::host_bridge::is_created_by_netpipe(&link)).then_some(link.stp)
+        (link.is_bridge() && super::linux_bridge::is_created_by_netpipe(&link)).then_some(link.stp)
     };
     let Some(runs_stp) = runs_stp else {
         return Ok(None);
@@ -245,7 +247,7 @@ fn read_settings(
         Some(made) => made,
         None => RecordedBridgeConfig {
             compose: wanted.compose,
-            ..owner::build_settings(ctx, &BridgeRequest::with_defaults(name))?
+            ..bridge_record::build_settings(ctx, &BridgeRequest::with_defaults(name))?
         },
     };
     present.stp |= runs_stp && !wanted.stp;
@@ -300,7 +302,7 @@ fn find_replaced_settings(
     if replaced.mtu.is_none()
         && (present.mtu != asked.mtu || asked.mtu.is_none() && has_other_ports)
     {
-        replaced.mtu = mtu::find_port_mtu(ctx, name)?;
+        replaced.mtu = mtu::find_default_attachment_mtu(ctx, name)?;
     }
     Ok(replaced)
 }
@@ -392,7 +394,7 @@ fn validate_new_settings(
     }
 
     if present.stp && !after.stp {
-        loops::check_can_disable_stp(ctx, name)?;
+        loop_detection::check_can_disable_stp(ctx, name)?;
     }
     let mut tunnels = ctx.registry()?.tunnels()?.into_iter();
     if after.stp
@@ -427,7 +429,7 @@ fn dry_run_mtu_changes(
     after: &RecordedBridgeConfig,
     earlier: u32,
 ) -> Result<Vec<String>> {
-    let Some(mut limits) = MtuLimits::read(ctx, name)? else {
+    let Some(mut limits) = BridgeAndPortMtus::read(ctx, name)? else {
         return Ok(Vec::new());
     };
     if port::bridge_has_nic_addresses(ctx, name)? {
@@ -462,7 +464,7 @@ impl BridgeChange {
         if self.after.ports.iter().any(is_new)
             || before.is_some_and(|made| made.stp && !self.after.stp)
         {
-            loops::check_no_loop(ctx, name)?;
+            loop_detection::check_no_loop(ctx, name)?;
         }
         Ok(())
     }

@@ -5,10 +5,10 @@ use ipnetwork::IpNetwork;
 use super::{BridgeRequest, addresses};
 use crate::address::AddressCheckStage;
 use netpipe_base::{Error, Result};
-use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
+use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_plan::kind::bridge::is_created_by_netpipe;
+use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::{forwarding, sysctl};
@@ -70,7 +70,7 @@ pub fn enable_forwarding_then(
     let mut netlink = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
     let outcome = executor.run_steps(&steps).and_then(|()| then());
-    commit_or_roll_back(executor, outcome, || Ok(()))
+    keep_or_roll_back_steps(executor, outcome, || Ok(()))
 }
 
 /// A bridge of netpipe's gets a record with the addresses, as from `bridge add`.

@@ -1,39 +1,39 @@
 //! Bridges, of Linux and of Open vSwitch, with their ports and VLANs. This file adds and removes them.
 
 pub mod addresses;
+pub mod bridge_record;
 pub mod change;
-pub mod filtering;
+mod change_steps;
 pub mod gateway;
-pub mod host_bridge;
-pub mod loops;
+pub mod linux_bridge;
+pub mod loop_detection;
 pub mod mtu;
 pub mod ovs_bridge;
-pub mod ovs_owner;
-pub mod owner;
+pub mod ovs_port_owner;
 pub mod port;
 pub(crate) mod recorded_vlans;
 pub mod repair;
-mod transition;
+pub mod vlan_filtering;
 
-pub use host_bridge::{LinuxBridge, find, list};
+pub use linux_bridge::{LinuxBridge, find, list};
 
 use ipnetwork::IpNetwork;
 
-use crate::address::of_link::AddressCheckStage;
-use crate::manager;
-use host_bridge::{default_mac, read_default_accept_ra};
+use crate::address::host_link::AddressCheckStage;
+use crate::network_manager;
+use linux_bridge::{default_mac, read_default_accept_ra};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::{steps_to_commands, with_error_context};
-use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
+use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
+use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_plan::kind::bridge as plan;
+use netpipe_plan::link_kind::bridge as plan;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::record::{
     PERMANENT_BRIDGE_OWNER_MARK, format_owner_mark, is_auto_bridge_mark,
 };
 use netpipe_spec::topology::BridgeItem;
-use netpipe_spec::{Datapath, IfName, Mac, OWNER_MARK_PREFIX, VlanProtocol};
+use netpipe_spec::{IfName, Mac, OWNER_MARK_PREFIX, OvsDatapath, VlanProtocol};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{firewall, sysctl};
@@ -51,7 +51,7 @@ pub struct BridgeRequest {
     pub ports: Vec<IfName>,
     /// Whether it is an Open vSwitch bridge.
     pub ovs: bool,
-    pub datapath: Option<Datapath>,
+    pub datapath: Option<OvsDatapath>,
     /// Whether it is created for a Compose service.
     pub compose: bool,
 }
@@ -110,18 +110,18 @@ pub fn add(ctx: &Context, wanted: &BridgeRequest) -> Result<BridgeAddOutcome> {
         let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
         addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Planned)?;
         // An automatic bridge that becomes permanent counts as new, and so joins this topology.
-        owner::record_then_create(ctx, wanted, !is_permanent(&mark), || {
+        bridge_record::record_then_create(ctx, wanted, !has_permanent_bridge_mark(&mark), || {
             addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Recorded)?;
             apply_bridge_steps(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
         })?;
-        crate::direct_route::enable_forwarding_on(ctx, &wanted.name);
+        crate::direct_route::enable_forwarding_on_new_link(ctx, &wanted.name);
         warn_of_network_managers(ctx, wanted, mark.is_none());
-        crate::firewall::warn_of_blocking_rules(ctx, |survey| {
+        crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_bridge(wanted.name.as_str(), &[])
         });
         Ok(BridgeAddOutcome {
             made: mark.is_none(),
-            changes: mark.map_or_else(Vec::new, |_| steps_to_commands(&steps, "")),
+            changes: mark.map_or_else(Vec::new, |_| steps_to_shell_commands(&steps, "")),
         })
     })
 }
@@ -139,14 +139,17 @@ pub(crate) fn apply_bridge_steps(
     let done = executor
         .run_steps(steps)
         .and_then(|()| recorded_vlans::apply_and_check_loops(ctx, &mut executor, bridge, probes));
-    commit_or_roll_back(executor, done, || Ok(()))
+    keep_or_roll_back_steps(executor, done, || Ok(()))
 }
 
 fn warn_of_network_managers(ctx: &Context, wanted: &BridgeRequest, is_new: bool) {
     // An older bridge may have the host's addresses from that very file.
-    let own = [(wanted.name.as_str(), "bridge"), manager::VETH_LINK_PATTERN];
+    let own = [
+        (wanted.name.as_str(), "bridge"),
+        network_manager::VETH_LINK_PATTERN,
+    ];
     let own = is_new
-        .then(|| manager::find_catch_all_config(&own))
+        .then(|| network_manager::find_catch_all_config(&own))
         .flatten();
     let ports = wanted.ports.iter();
     let ports = ports.filter_map(|nic| port::build_unrecorded_port_advice(ctx, &wanted.name, nic));
@@ -155,13 +158,13 @@ fn warn_of_network_managers(ctx: &Context, wanted: &BridgeRequest, is_new: bool)
     }
 }
 
-fn is_permanent(mark: &Option<Option<String>>) -> bool {
+fn has_permanent_bridge_mark(mark: &Option<Option<String>>) -> bool {
     mark.iter().flatten().any(|mark| !is_auto_bridge_mark(mark))
 }
 
 /// Whether [`add`] would merge this request with the bridge's record, and not replace that.
-pub fn would_merge_with_record(ctx: &Context, wanted: &BridgeRequest) -> Result<bool> {
-    Ok(is_permanent(&plan_add(ctx, wanted)?.0))
+pub fn is_existing_permanent_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<bool> {
+    Ok(has_permanent_bridge_mark(&plan_add(ctx, wanted)?.0))
 }
 
 /// The steps [`add`] would run, as commands. Nothing is changed.
@@ -171,7 +174,7 @@ pub fn dry_run_add(ctx: &Context, wanted: &BridgeRequest) -> Result<Vec<String>>
         let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
         addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Planned)
     })?;
-    Ok(steps_to_commands(&steps, ""))
+    Ok(steps_to_shell_commands(&steps, ""))
 }
 
 /// The existing bridge's mark, if any, and the steps.
@@ -191,7 +194,7 @@ fn plan_add(ctx: &Context, wanted: &BridgeRequest) -> Result<(Option<Option<Stri
 pub fn find_existing_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<LinuxBridge>> {
     match wanted.vlans {
         Some(_) => find(ctx, &wanted.name),
-        None => host_bridge::find_without_ports(ctx, &wanted.name),
+        None => linux_bridge::find_without_ports(ctx, &wanted.name),
     }
 }
 
@@ -254,7 +257,7 @@ pub(crate) fn plan_linux_bridge_add(
         let link = existing.map(|found| &found.link);
         let ports = existing.map_or(&[][..], |found| &found.ports);
         let name = &wanted.name;
-        let on = filtering::plan_enable(&mut netlink, name, link, ports, Some(protocol));
+        let on = vlan_filtering::plan_enable(&mut netlink, name, link, ports, Some(protocol));
         steps.extend(on?);
     }
     for port in &wanted.ports {
@@ -409,15 +412,15 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
 fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     port::require_no_moved_addresses(ctx, name)?;
     let mut steps = Vec::new();
-    let rules = firewall::list_own_bridge_rules(Some(name.as_str()))?;
+    let rules = firewall::list_own_bridge_accept_rules(Some(name.as_str()))?;
     if !rules.is_empty() {
         steps.push(Step::DelRules(rules));
     }
     let found = find(ctx, name)?;
     if let Some(found) = &found {
-        let is_unfinished = host_bridge::is_half_created(ctx, &found.link, name);
+        let is_unfinished = linux_bridge::is_half_created(ctx, &found.link, name);
         if !found.is_owned_by_netpipe() && !is_unfinished {
-            return delete_stale_bridge_record(ctx, name);
+            return delete_record_of_replaced_bridge(ctx, name);
         }
         require_no_tunnel_ports(ctx, name)?;
         reject_unrecorded_attachments(ctx, found)?;
@@ -433,7 +436,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
             mark: found.link.alias.clone(),
         });
     }
-    let was_made = owner::delete_record_then_bridge(ctx, name, || {
+    let was_made = bridge_record::delete_record_then_bridge(ctx, name, || {
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     })?;
     port::delete_records_of_bridge(ctx, name)?;
@@ -444,9 +447,9 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
 ///
 /// # Errors
 /// A conflict if there is no such record.
-fn delete_stale_bridge_record(ctx: &Context, name: &IfName) -> Result<bool> {
-    if !owner::find(ctx, name)?.is_some_and(|it| it.records_bridge_itself())
-        || !owner::delete(ctx, name)?
+fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
+    if !bridge_record::find(ctx, name)?.is_some_and(|it| it.records_bridge_itself())
+        || !bridge_record::delete(ctx, name)?
     {
         return Err(Error::conflict("it is not netpipe's, so it stays")
             .with_hint(format!("remove it yourself: ip link del {name}")));

@@ -4,18 +4,18 @@
 
 use ipnetwork::IpNetwork;
 
-use super::host_bridge::{self, is_created_by_netpipe};
-use super::{ovs_bridge, owner, port};
+use super::linux_bridge::{self, is_created_by_netpipe};
+use super::{bridge_record, ovs_bridge, port};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::steps_to_commands;
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::messages::steps_to_shell_commands;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
+use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
-use netpipe_plan::kind::DEFAULT_MTU;
-use netpipe_plan::kind::bridge::disable_accept_ra_step;
-use netpipe_plan::router::{NetnsObject, names};
-use netpipe_plan::{NetnsSide, RouterStep, Step, StepNetns};
+use netpipe_plan::link_kind::DEFAULT_MTU;
+use netpipe_plan::link_kind::bridge::disable_accept_ra_step;
+use netpipe_plan::router::{NetnsConfigObject, names};
+use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind};
@@ -23,7 +23,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::sysctl;
 
 /// What decides the MTUs on a bridge. A preview edits the public fields.
-pub(crate) struct MtuLimits {
+pub(crate) struct BridgeAndPortMtus {
     name: IfName,
     link: Link,
     /// The MTU that the user has given the bridge.
@@ -33,8 +33,8 @@ pub(crate) struct MtuLimits {
 }
 
 /// The MTU that an attachment without `--mtu` gets on a fresh host; none if there is no such bridge.
-pub fn find_port_mtu(ctx: &Context, bridge: &IfName) -> Result<Option<u32>> {
-    Ok(MtuLimits::read(ctx, bridge)?.map(|limits| limits.default_attachment_mtu()))
+pub fn find_default_attachment_mtu(ctx: &Context, bridge: &IfName) -> Result<Option<u32>> {
+    Ok(BridgeAndPortMtus::read(ctx, bridge)?.map(|limits| limits.default_attachment_mtu()))
 }
 
 /// Applies the recorded limits after the limit `earlier` has changed. After a failure, restore the records and call
@@ -44,7 +44,7 @@ pub(crate) fn update_bridge_and_port_mtus(
     bridge: &IfName,
     earlier: u32,
 ) -> Result<()> {
-    let Some(limits) = MtuLimits::read(ctx, bridge)? else {
+    let Some(limits) = BridgeAndPortMtus::read(ctx, bridge)? else {
         return Ok(());
     };
     limits.update_port_mtus(ctx, earlier, |_| true)?;
@@ -60,7 +60,7 @@ pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, earlier: u32) -> 
     }
     let netlink = &mut ctx.open_host_netlink()?;
     let is_own = links::find(netlink, bridge)?.is_some_and(|link| is_created_by_netpipe(&link))
-        || owner::find(ctx, bridge)?
+        || bridge_record::find(ctx, bridge)?
             .and_then(|record| record.made)
             .is_some_and(|made| made.ovs);
     if !is_own || port::bridge_has_nic_addresses(ctx, bridge)? {
@@ -97,7 +97,9 @@ pub(crate) fn check_mtu_allows_ipv6(
 /// (`br_mtu_auto_adjust` in net/bridge/br_if.c).
 pub fn update_bridge_mtu(ctx: &Context, bridge: &IfName) -> Result<()> {
     let _lock = ctx.lock_bridge(bridge)?;
-    let Some(limits) = MtuLimits::read(ctx, bridge)?.filter(MtuLimits::is_own_linux_bridge) else {
+    let Some(limits) =
+        BridgeAndPortMtus::read(ctx, bridge)?.filter(BridgeAndPortMtus::is_own_linux_bridge)
+    else {
         return Ok(());
     };
 
@@ -120,7 +122,7 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
     if before < IPV6_MIN_MTU && mtu >= IPV6_MIN_MTU {
         steps.extend(disable_accept_ra_step(
             bridge,
-            host_bridge::read_default_accept_ra().as_deref(),
+            linux_bridge::read_default_accept_ra().as_deref(),
         ));
     }
     steps
@@ -147,15 +149,15 @@ pub(crate) fn clear_saved_bridge_mtus(ctx: &Context, bridge: &IfName) -> Result<
     Ok(())
 }
 
-impl MtuLimits {
+impl BridgeAndPortMtus {
     pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
-        let Some((link, ports)) = read_ports(ctx, name)? else {
+        let Some((link, ports)) = read_bridge_and_port_links(ctx, name)? else {
             return Ok(None);
         };
         let mut tunnels = ctx.registry()?.tunnels()?;
         tunnels.retain(|tunnel| tunnel.bridge.as_ref() == Some(name) && !tunnel.removing);
 
-        let chosen = match owner::find(ctx, name)?.and_then(|record| record.made) {
+        let chosen = match bridge_record::find(ctx, name)?.and_then(|record| record.made) {
             Some(_) if port::bridge_has_nic_addresses(ctx, name)? => None,
             Some(made) => made.mtu,
             None if is_created_by_netpipe(&link) => None,
@@ -258,9 +260,9 @@ impl MtuLimits {
                 && store == ctx.store_id()?
                 && let Ok(name) = port.name.parse::<IfName>()
             {
-                let router = StepNetns::Router(names::router_netns_name(&tenant, store));
+                let router = HostOrRouterNetns::Router(names::router_netns_name(&tenant, store));
                 steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtu, port.mtu));
-                steps.push(router.wrap_step(RouterStep::Add(NetnsObject::Mtu(name, mtu))));
+                steps.push(router.wrap_step(RouterStep::Add(NetnsConfigObject::Mtu(name, mtu))));
             }
         }
         Ok(steps)
@@ -291,19 +293,19 @@ impl MtuLimits {
                 self.link.mtu,
             ));
         }
-        all.extend(steps_to_commands(&steps, ""));
+        all.extend(steps_to_shell_commands(&steps, ""));
         Ok(all)
     }
 }
 
 /// The link of a Linux or Open vSwitch bridge, and those of its ports.
-fn read_ports(ctx: &Context, name: &IfName) -> Result<Option<(Link, Vec<Link>)>> {
+fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Link, Vec<Link>)>> {
     let netlink = &mut ctx.open_host_netlink()?;
     let Some(link) = links::find(netlink, name)? else {
         return Ok(None);
     };
     if link.is_bridge() {
-        return Ok(host_bridge::find(ctx, name)?.map(|found| (found.link, found.ports)));
+        return Ok(linux_bridge::find(ctx, name)?.map(|found| (found.link, found.ports)));
     }
     if !ovs_bridge::exists(ctx, name)? {
         return Ok(None);
@@ -397,7 +399,7 @@ pub(crate) fn set_attachment_mtu(ctx: &Context, seen: &AttachmentRecord, mtu: u3
     let outcome = executor
         .run_steps(&steps)
         .and_then(|()| registry.update_attachment(record, &resized));
-    commit_or_roll_back(executor, outcome, || Ok(()))
+    keep_or_roll_back_steps(executor, outcome, || Ok(()))
 }
 
 fn plan_veth_pair_mtu(

@@ -2,22 +2,22 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::host_bridge::{self, global_addresses_of_link};
-use super::ovs_owner::{OvsPortOwner, PORT_OWNER_MARK, TUNNEL_OWNER_MARK, is_netpipe_bridge};
+use super::linux_bridge::{self, global_addresses_of_link};
+use super::ovs_port_owner::{OvsPortOwner, PORT_OWNER_MARK, TUNNEL_OWNER_MARK, is_netpipe_bridge};
 use super::{
-    BridgeRequest, already_enslaved_error, owner, plan_addresses_and_link_up,
+    BridgeRequest, already_enslaved_error, bridge_record, plan_addresses_and_link_up,
     reject_differing_options,
 };
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_plan::kind::bridge as plan;
+use netpipe_plan::link_kind::bridge as plan;
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::record::{
     AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK, auto_bridge_owner_mark,
 };
 use netpipe_resolve::ovs::{choose_datapath_type, may_be_internal_port};
-use netpipe_spec::{Datapath, IfName, escape_truncated, has_ovs_prefix};
+use netpipe_spec::{IfName, OvsDatapath, escape_truncated, has_ovs_prefix};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -58,7 +58,7 @@ fn plan_create_or_make_permanent(
     let mac = wanted.mac;
     let bridge = ovsdb::OvsBridgeConfig {
         datapath_type: choose_datapath_type(&facts, wanted.datapath)?,
-        mac: mac.unwrap_or_else(|| host_bridge::default_mac(ctx, &name)),
+        mac: mac.unwrap_or_else(|| linux_bridge::default_mac(ctx, &name)),
         mtu: wanted.mtu,
         stp: wanted.stp,
         mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
@@ -79,7 +79,7 @@ pub(crate) fn plan_add(
     let own = plan_create_or_make_permanent(ctx, &mut client, existing, wanted)?;
     let mut steps = Vec::from_iter(own.map(Step::Ovs));
     let accept_ra = match existing {
-        None => host_bridge::read_default_accept_ra(),
+        None => linux_bridge::read_default_accept_ra(),
         Some(_) => sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra")),
     };
     steps.extend(plan::disable_accept_ra_step(name, accept_ra.as_deref()));
@@ -157,7 +157,7 @@ fn check_matches_request(found: &OvsBridgeState, wanted: &BridgeRequest) -> Resu
     if wanted.stp && !found.bridge.stp {
         differs.push("it is not running the spanning tree protocol".into());
     }
-    let userspace = |kind| kind == Datapath::Netdev;
+    let userspace = |kind| kind == OvsDatapath::Netdev;
     if (wanted.datapath)
         .is_some_and(|kind| userspace(kind) != found.bridge.has_userspace_datapath())
     {
@@ -174,7 +174,7 @@ fn check_matches_request(found: &OvsBridgeState, wanted: &BridgeRequest) -> Resu
 /// uses it.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     let Some(found) = find(ctx, name)? else {
-        return owner::delete(ctx, name);
+        return bridge_record::delete(ctx, name);
     };
     if !is_netpipe_bridge(&found.bridge) {
         return Err(Error::conflict("it is not netpipe's, so it stays")
@@ -208,7 +208,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         only_unused: false,
     });
     let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step]);
-    owner::delete_record_then_bridge(ctx, name, remove).map(|_| true)
+    bridge_record::delete_record_then_bridge(ctx, name, remove).map(|_| true)
 }
 
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
@@ -222,7 +222,7 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
         None => Ok(None),
         Some(link) => {
             Err(
-                host_bridge::wrong_link_kind_error(name, &link, "an Open vSwitch bridge")
+                linux_bridge::wrong_link_kind_error(name, &link, "an Open vSwitch bridge")
                     .with_hint("see `netpipe bridge list`"),
             )
         }
@@ -278,7 +278,7 @@ pub fn name_refers_to_ovs(ctx: &Context, name: &IfName) -> Result<bool> {
     }
 }
 
-pub fn list_host_link_names(netlink: &mut NetlinkSocket) -> Result<HashSet<String>> {
+pub fn list_all_kernel_link_names(netlink: &mut NetlinkSocket) -> Result<HashSet<String>> {
     let links = links::list(netlink)?;
     Ok(links.into_iter().map(|link| link.name).collect())
 }

@@ -1,7 +1,7 @@
 //! The VLANs in a Linux bridge's record. Those of a port that is away wait for its return. Callers that
 //! change anything hold the bridge's lock.
 
-use super::{filtering, host_bridge, loops, owner};
+use super::{bridge_record, linux_bridge, loop_detection, vlan_filtering};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::Executor;
@@ -16,7 +16,7 @@ pub(crate) fn build_edited_record(
     port: &IfName,
     edits: VlanEdits,
 ) -> Result<(Option<BridgeRecord>, BridgeRecord)> {
-    let before = owner::find(ctx, bridge)?;
+    let before = bridge_record::find(ctx, bridge)?;
     let mut after = before
         .clone()
         .unwrap_or_else(|| BridgeRecord::new(&ctx.host, bridge));
@@ -43,11 +43,11 @@ pub(crate) fn plan_port_vlans(
     if record.port_vlans.is_empty() && outdated.is_none() {
         return Ok(steps);
     }
-    let Some(mut bridge) = host_bridge::find(ctx, &record.name)? else {
+    let Some(mut bridge) = linux_bridge::find(ctx, &record.name)? else {
         return Ok(steps);
     };
     let (netlink, default) = (&mut ctx.open_host_netlink()?, bridge.link.default_pvid);
-    let members = filtering::list_vlan_memberships(netlink)?;
+    let members = vlan_filtering::list_vlan_memberships(netlink)?;
     let mut needs_filtering = false;
     for link in std::mem::take(&mut bridge.ports)
         .into_iter()
@@ -86,7 +86,7 @@ pub(crate) fn plan_port_vlans(
         }
     }
     if needs_filtering && bridge.is_owned_by_netpipe() {
-        match filtering::plan_enable(
+        match vlan_filtering::plan_enable(
             netlink,
             &record.name,
             Some(&bridge.link),
@@ -108,11 +108,11 @@ pub(crate) fn apply_and_check_loops(
     bridge: &IfName,
     probes: bool,
 ) -> Result<()> {
-    if let Some(record) = owner::find(ctx, bridge)? {
+    if let Some(record) = bridge_record::find(ctx, bridge)? {
         executor.run_steps(&plan_port_vlans(ctx, &record, None)?)?;
     }
     match probes {
-        true => loops::check_no_loop(ctx, bridge),
+        true => loop_detection::check_no_loop(ctx, bridge),
         false => Ok(()),
     }
 }
@@ -120,5 +120,5 @@ pub(crate) fn apply_and_check_loops(
 /// Drops the record of a port that has left the bridge.
 pub(crate) fn remove_port(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<()> {
     let (before, after) = build_edited_record(ctx, bridge, port, VlanEdits::default())?;
-    owner::write_record_then_apply(ctx, before.as_ref(), &after, || Ok(()))
+    bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, || Ok(()))
 }

@@ -3,17 +3,18 @@
 use std::net::IpAddr;
 
 use super::addresses::ip_added_by_step;
-use super::host_bridge::default_mac;
+use super::linux_bridge::default_mac;
 use super::{
-    BridgeRequest, ovs_bridge, owner, plan_linux_bridge_add, port, recorded_vlans, transition,
+    BridgeRequest, bridge_record, change_steps, ovs_bridge, plan_linux_bridge_add, port,
+    recorded_vlans,
 };
-use crate::address::of_link::{self, AddressCheckStage};
+use crate::address::host_link::{self, AddressCheckStage};
 use crate::lifecycle::require_same_host_netns;
-use crate::{bridge, subnets};
+use crate::{address_drift, bridge};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::messages::{describe_drift_fixed_by_step, steps_to_commands};
+use netpipe_context::messages::{describe_drift_fixed_by_step, steps_to_shell_commands};
 use netpipe_context::{Context, links};
-use netpipe_plan::{HostNetworkStep, NetnsSide, OvsStep, Step};
+use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step};
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::host_address::{HostLinkId, HostLinkKind};
 use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark};
@@ -31,17 +32,17 @@ struct BridgeRepairPlan {
 /// Describes how the kernel's bridge differs from its record.
 pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     // The command may still be running.
-    if transition::is_change_in_progress(record)
+    if change_steps::is_change_in_progress(record)
         && let Ok(_change) = ctx.lock_link_changes()
     {
-        let now = owner::find(ctx, &record.name)?;
+        let now = bridge_record::find(ctx, &record.name)?;
         return now.map_or(Ok(Vec::new()), |now| describe_drift(ctx, &now));
     }
     describe_drift(ctx, record)
 }
 
 fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    if transition::is_change_in_progress(record) {
+    if change_steps::is_change_in_progress(record) {
         return Ok(vec!["a command that changed it did not finish".into()]);
     }
     let vlans = recorded_vlans::plan_port_vlans(ctx, record, None)?;
@@ -55,13 +56,13 @@ fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 /// The steps of [`repair_bridge`], as commands.
 pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if let Some(made) = record.made.as_ref().filter(|made| made.replaces.is_some()) {
-        return Ok(steps_to_commands(
-            &transition::plan_steps(ctx, &record.name, made)?,
+        return Ok(steps_to_shell_commands(
+            &change_steps::plan_steps(ctx, &record.name, made)?,
             "",
         ));
     }
     let vlans = recorded_vlans::plan_port_vlans(ctx, record, None)?;
-    Ok(steps_to_commands(
+    Ok(steps_to_shell_commands(
         &[plan_repair(ctx, record)?.steps, vlans].concat(),
         "",
     ))
@@ -70,11 +71,11 @@ pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 /// Recreates a recorded bridge, or its missing parts.
 pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
     let _change = ctx.lock_link_changes()?;
-    let unfinished = transition::resume_change(ctx, name)?;
+    let unfinished = change_steps::resume_change(ctx, name)?;
     let restored = restore_missing_parts(ctx, name);
     if let Some(made) = unfinished {
-        transition::update_attachment_mtus(ctx, name, &made)?;
-        transition::commit_change(ctx, name, &made)?;
+        change_steps::update_attachment_mtus(ctx, name, &made)?;
+        change_steps::commit_change(ctx, name, &made)?;
     }
     restored
 }
@@ -82,20 +83,20 @@ pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
 /// Takes no target's lock, unlike the end of a change.
 pub(super) fn restore_missing_parts(ctx: &Context, name: &IfName) -> Result<()> {
     let lock = ctx.lock_bridge(name)?;
-    let Some(before) = owner::find(ctx, name)? else {
+    let Some(before) = bridge_record::find(ctx, name)? else {
         return Err(Error::failed("it was removed meanwhile"));
     };
     let mut lack = plan_repair(ctx, &before)?;
     lack.skip_addresses_in_use(ctx, name)?;
     let (boot_id, host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
-    owner::update_options(ctx, name, |made| {
+    bridge_record::update_options(ctx, name, |made| {
         (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
     })?;
     bridge::apply_bridge_steps(ctx, name, &lack.steps, false)?;
     drop(lock);
-    crate::direct_route::enable_forwarding_on(ctx, name);
+    crate::direct_route::enable_forwarding_on_new_link(ctx, name);
     if lack.is_bridge_missing() && before.made.is_some_and(|made| made.compose) {
-        owner::update_compose_claims(ctx, name)?;
+        bridge_record::point_compose_claims_at_new_link(ctx, name)?;
     }
     match lack.lost.first() {
         None => Ok(()),
@@ -108,7 +109,7 @@ pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(false);
     }
-    if owner::find(ctx, name)?.is_none_or(|record| record.made.is_none()) {
+    if bridge_record::find(ctx, name)?.is_none_or(|record| record.made.is_none()) {
         return Ok(false);
     }
     let repaired = restore_missing_parts(ctx, name);
@@ -123,7 +124,13 @@ impl BridgeRepairPlan {
     fn skip_addresses_in_use(&mut self, ctx: &Context, name: &IfName) -> Result<()> {
         let link = HostLinkId::new(&ctx.host, HostLinkKind::Bridge, name);
         let admit = |ips: &[IpAddr]| {
-            of_link::reclaim_and_check_addresses(ctx, &link, AddressCheckStage::Restoring, ips, &[])
+            host_link::reclaim_and_check_addresses(
+                ctx,
+                &link,
+                AddressCheckStage::Restoring,
+                ips,
+                &[],
+            )
         };
         let ips: Vec<_> = self.steps.iter().filter_map(ip_added_by_step).collect();
         // All at once, so that they share one probe.
@@ -187,7 +194,7 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
         datapath: made.datapath,
         compose: made.compose,
     };
-    lost.extend(subnets::describe_dad_failures(
+    lost.extend(address_drift::describe_dad_failures(
         &mut ctx.open_host_netlink()?,
         name,
         &made.addresses,
@@ -204,7 +211,7 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
         true => plan_ovs_repair(ctx, wanted)?,
         false => plan_linux_repair(ctx, wanted)?,
     };
-    steps.extend(subnets::plan_missing_subnet_routes(
+    steps.extend(address_drift::plan_missing_subnet_routes(
         &mut ctx.open_host_netlink()?,
         name,
         &made.addresses,
@@ -296,7 +303,7 @@ fn plan_linux_repair(ctx: &Context, mut wanted: BridgeRequest) -> Result<Vec<Ste
             && !port::bridge_has_nic_addresses(ctx, &wanted.name)?
         {
             let name = wanted.name.clone();
-            steps.push(Step::Lan(HostNetworkStep::SetMac { name, mac, before }));
+            steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
         }
     }
     let more = plan_linux_bridge_add(ctx, Some(&found), &wanted)?;

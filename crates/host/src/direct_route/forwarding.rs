@@ -30,14 +30,14 @@ pub struct ForwardingPlanner<'a> {
 
 /// What forwarding depends on in a route.
 #[derive(Clone, Copy)]
-pub struct ForwardedRoute<'a> {
+pub struct RouteUplinkAndSavedSysctls<'a> {
     /// The interface by which the route leaves.
     pub uplink: &'a str,
     /// The sysctls as they were before the first route.
     pub saved: &'a [Sysctl],
 }
 
-impl<'a> ForwardedRoute<'a> {
+impl<'a> RouteUplinkAndSavedSysctls<'a> {
     pub fn new(uplink: &'a str, saved: &'a [Sysctl]) -> Self {
         Self { uplink, saved }
     }
@@ -52,7 +52,7 @@ fn is_linux_or_ovs_bridge(link: &Link) -> bool {
 }
 
 /// Whether an interface acts as a router in neighbour discovery. It does not decide about forwarding.
-fn ipv6_forwarding_key(link: &str) -> String {
+fn link_ipv6_forwarding_sysctl_key(link: &str) -> String {
     format!("net/ipv6/conf/{link}/forwarding")
 }
 
@@ -126,8 +126,11 @@ impl ForwardingPlanner<'_> {
 
     /// The interfaces that have to forward for a route. Whoever has set the global switch has
     /// decided about those that are not netpipe's.
-    fn links_that_must_forward<'s>(&'s self, route: ForwardedRoute<'s>) -> BTreeSet<&'s str> {
-        let ForwardedRoute { uplink, saved } = route;
+    fn links_that_must_forward<'s>(
+        &'s self,
+        route: RouteUplinkAndSavedSysctls<'s>,
+    ) -> BTreeSet<&'s str> {
+        let RouteUplinkAndSavedSysctls { uplink, saved } = route;
         let by_index = |index| self.links.iter().find(|one| Some(one.index) == index);
         let may_route = |link: &Link| match by_index(link.master) {
             // The uplink may return the host's addresses to its port.
@@ -170,7 +173,7 @@ impl ForwardingPlanner<'_> {
         // Turning the global switch off resets the roles.
         let routers = self
             .sysctl_link_names()
-            .map(ipv6_forwarding_key)
+            .map(link_ipv6_forwarding_sysctl_key)
             .filter(|key| self.sysctl_equals(key, "1"));
         let keys = [global_sysctl_key(true).to_owned()]
             .into_iter()
@@ -196,7 +199,11 @@ impl ForwardingPlanner<'_> {
     }
 
     /// The step that a link of netpipe's lacks to forward for a route.
-    pub fn plan_enable_on_link(&self, route: ForwardedRoute<'_>, link: &str) -> Option<Step> {
+    pub fn plan_enable_on_link(
+        &self,
+        route: RouteUplinkAndSavedSysctls<'_>,
+        link: &str,
+    ) -> Option<Step> {
         let is_needed = !(self.ipv6 && self.is_enabled_globally())
             && self.links_that_must_forward(route).contains(link);
         let step = self.plan_sysctl_change(&link_sysctl_key(self.ipv6, link), "1");
@@ -204,7 +211,7 @@ impl ForwardingPlanner<'_> {
     }
 
     /// The steps that make the host forward between a route's uplink and its containers.
-    pub fn plan_enable(&self, route: ForwardedRoute<'_>) -> Vec<Step> {
+    pub fn plan_enable(&self, route: RouteUplinkAndSavedSysctls<'_>) -> Vec<Step> {
         if self.ipv6 && self.is_enabled_globally() {
             return Vec::new();
         }
@@ -224,7 +231,7 @@ impl ForwardingPlanner<'_> {
     fn plan_enable_ipv6_globally(&self) -> Vec<Step> {
         let hosts = self
             .sysctl_link_names()
-            .filter(|name| self.sysctl_equals(&ipv6_forwarding_key(name), "0"));
+            .filter(|name| self.sysctl_equals(&link_ipv6_forwarding_sysctl_key(name), "0"));
         let hosts: Vec<_> = hosts.collect();
         let accept_ra = |name| format!("net/ipv6/conf/{name}/accept_ra");
         let listening = hosts
@@ -243,7 +250,7 @@ impl ForwardingPlanner<'_> {
         steps.extend(
             hosts
                 .iter()
-                .map(|name| plan_sysctl_write(&ipv6_forwarding_key(name), "0", "0")),
+                .map(|name| plan_sysctl_write(&link_ipv6_forwarding_sysctl_key(name), "0", "0")),
         );
         steps.extend(listening.iter().map(|key| plan_sysctl_write(key, "1", "2")));
         steps
@@ -257,7 +264,10 @@ impl ForwardingPlanner<'_> {
     }
 
     /// The switches of single links that a route needs, each with whether it found it off.
-    pub fn required_link_sysctls(&self, route: ForwardedRoute<'_>) -> Vec<(String, bool)> {
+    pub fn required_link_sysctls(
+        &self,
+        route: RouteUplinkAndSavedSysctls<'_>,
+    ) -> Vec<(String, bool)> {
         let is_off =
             |name| !self.is_enabled_globally() && !self.was_enabled_on_link(route.saved, name);
         let names = self.links_that_must_forward(route).into_iter();
@@ -269,8 +279,8 @@ impl ForwardingPlanner<'_> {
     /// The steps that follow the removal of a route. `others` are the routes that stay.
     pub fn plan_disable(
         &self,
-        route: ForwardedRoute<'_>,
-        others: &[ForwardedRoute<'_>],
+        route: RouteUplinkAndSavedSysctls<'_>,
+        others: &[RouteUplinkAndSavedSysctls<'_>],
     ) -> Vec<Step> {
         let saved = route.saved;
         if self.saved_global_value(saved) == Some("0") {
@@ -335,7 +345,7 @@ mod tests {
     use super::*;
     use netpipe_spec::OWNER_MARK_PREFIX;
 
-    const ROUTE_VIA_ETH0: ForwardedRoute<'_> = ForwardedRoute {
+    const ROUTE_VIA_ETH0: RouteUplinkAndSavedSysctls<'_> = RouteUplinkAndSavedSysctls {
         uplink: "eth0",
         saved: &[],
     };
@@ -403,8 +413,8 @@ mod tests {
             (DEFAULT_CONF_INTERFACE, "0"),
         ];
         let saved = saved.map(|(name, value)| Sysctl::new(link_sysctl_key(false, name), value));
-        let by = |uplink| ForwardedRoute::new(uplink, &saved);
-        let off = |on: &[&str], others: &[ForwardedRoute<'_>]| {
+        let by = |uplink| RouteUplinkAndSavedSysctls::new(uplink, &saved);
+        let off = |on: &[&str], others: &[RouteUplinkAndSavedSysctls<'_>]| {
             format_planned_sysctls((false, true), on, |host| {
                 host.plan_disable(by("eth0"), others)
             })

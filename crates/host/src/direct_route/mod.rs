@@ -1,24 +1,26 @@
 //! Direct routes to the containers of other hosts on the LAN. Each host has its own subnet, and a
 //! route to every other host's.
 
-mod facts;
 pub mod forwarding;
+mod preconditions;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use facts::HostRoutingSnapshot;
-use forwarding::ForwardedRoute;
+use forwarding::RouteUplinkAndSavedSysctls;
 use ipnetwork::IpNetwork;
+use preconditions::HostRoutingSnapshot;
 
-use crate::lent::NatUndoState;
-use crate::lifecycle::{self, HostResource, install_resource};
+use crate::lifecycle::{self, RecordedPortRouteOrTunnel, install_resource};
+use crate::nat_undo::NatUndoState;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::{plan_to_commands, steps_to_commands, with_error_context};
+use netpipe_context::messages::{
+    plan_to_shell_commands, steps_to_shell_commands, with_error_context,
+};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_exec::{Executor, FailedSteps};
-use netpipe_plan::{HostNetworkStep, Step};
+use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::keys;
 use netpipe_registry::lifecycle::Lifecycle;
 use netpipe_registry::port::DirectRouteRecord;
@@ -38,15 +40,18 @@ pub struct DirectRouteRequest {
 
 /// Adds a route with the sysctls and firewall rules for forwarding. Returns whether any of it was
 /// missing.
-pub fn add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, DirectRouteRecord)> {
+pub fn add_route_to_host_subnet(
+    ctx: &Context,
+    request: &DirectRouteRequest,
+) -> Result<(bool, DirectRouteRecord)> {
     let doing = format_error_context(request);
     let (made, record) = lock_and_add(ctx, request).map_err(|error| error.with_prefix(&doing))?;
     if record.firewall {
-        crate::firewall::warn_of_blocking_rules(ctx, |survey| {
+        crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_routed_subnet(record.dev.as_str(), record.subnet)
         });
     }
-    crate::firewall::warn_of_routes_to_nat(ctx);
+    crate::firewall_check::warn_nat_blocks_routed_traffic(ctx);
     Ok((made, record))
 }
 
@@ -67,18 +72,19 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, Di
         return Ok((!steps.is_empty(), known));
     }
     let earlier = find_record(ctx, request.subnet)?;
-    create_route(ctx, &mut netlink, request, earlier.as_ref()).map(|active| (true, active))
+    record_and_install_route(ctx, &mut netlink, request, earlier.as_ref())
+        .map(|active| (true, active))
 }
 
 /// Adds an unrecorded route, or recreates one from an earlier boot.
-fn create_route(
+fn record_and_install_route(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &DirectRouteRequest,
     earlier: Option<&DirectRouteRecord>,
 ) -> Result<DirectRouteRecord> {
     let facts = HostRoutingSnapshot::read(ctx, netlink)?;
-    let mut record = facts::build_route_record(ctx, request, &facts)?;
+    let mut record = preconditions::build_route_record(ctx, request, &facts)?;
     record.lifecycle.restoring = earlier.is_some();
     let steps = plan_add(&record, &facts)?;
     install_resource(ctx, netlink, earlier, &record, &steps)
@@ -100,14 +106,17 @@ fn check_matches_request(request: &DirectRouteRequest, known: &DirectRouteRecord
 }
 
 pub fn dry_run_add(ctx: &Context, request: &DirectRouteRequest) -> Result<Vec<String>> {
-    plan_to_commands(&format_error_context(request), || {
+    plan_to_shell_commands(&format_error_context(request), || {
         let facts = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
         match find_record(ctx, request.subnet)? {
             Some(known) if lifecycle::is_active_in_this_boot(ctx, &known)? => {
                 check_matches_request(request, &known)?;
                 plan_add(&known, &facts)
             }
-            _ => plan_add(&facts::build_route_record(ctx, request, &facts)?, &facts),
+            _ => plan_add(
+                &preconditions::build_route_record(ctx, request, &facts)?,
+                &facts,
+            ),
         }
     })
 }
@@ -118,22 +127,22 @@ fn plan_add(record: &DirectRouteRecord, facts: &HostRoutingSnapshot) -> Result<V
     let dev = facts.egress_dev(record)?;
     let mut steps = facts
         .forwarding_planner(record.subnet)
-        .plan_enable(ForwardedRoute::new(dev.as_str(), &record.saved));
+        .plan_enable(RouteUplinkAndSavedSysctls::new(dev.as_str(), &record.saved));
     if record.firewall {
-        let missing = firewall::missing_route_rules(RuleSubnet::new(record.subnet)?)?;
-        let step = (!missing.is_empty()).then_some(HostNetworkStep::AddRules(missing));
+        let missing = firewall::missing_route_accept_rules(RuleSubnet::new(record.subnet)?)?;
+        let step = (!missing.is_empty()).then_some(HostIpConfigStep::AddRules(missing));
         steps.extend(step.map(Step::Lan));
     }
     if facts.installed_route_devs(record).is_empty() {
         let route = record.to_raw_route();
-        steps.push(Step::Lan(HostNetworkStep::AddRoute { dev, route }));
+        steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
     }
     Ok(steps)
 }
 
 /// Lets a link that netpipe has just made forward for the routes. A failure is only a warning, since
 /// the link works, and the route's repair does the same.
-pub fn enable_forwarding_on(ctx: &Context, link: &IfName) {
+pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
     let admit = || -> Result<()> {
         if list_readable_records(ctx)?.is_empty() {
             return Ok(());
@@ -142,7 +151,7 @@ pub fn enable_forwarding_on(ctx: &Context, link: &IfName) {
         let mut netlink = ctx.open_host_netlink()?;
         let facts = HostRoutingSnapshot::read(ctx, &mut netlink)?;
         for record in list_readable_records(ctx)? {
-            let route = ForwardedRoute::new(record.dev.as_str(), &record.saved);
+            let route = RouteUplinkAndSavedSysctls::new(record.dev.as_str(), &record.saved);
             let step = facts
                 .forwarding_planner(record.subnet)
                 .plan_enable_on_link(route, link.as_str());
@@ -169,13 +178,13 @@ fn plan_delete(
     if !record.adopted {
         for dev in facts.installed_route_devs(record) {
             let route = record.to_raw_route();
-            steps.push(Step::Lan(HostNetworkStep::DelRoute { dev, route }));
+            steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
         }
     }
     let rules: Vec<RouteAcceptRule> =
-        firewall::list_own_route_rules(Some(RuleSubnet::new(record.subnet)?))?;
+        firewall::list_own_route_accept_rules(Some(RuleSubnet::new(record.subnet)?))?;
     if !rules.is_empty() {
-        steps.push(Step::Lan(HostNetworkStep::DelRules(rules)));
+        steps.push(Step::Lan(HostIpConfigStep::DelRules(rules)));
     }
     let is_other = |other: &DirectRouteRecord| {
         let same_family = other.subnet.is_ipv4() == record.subnet.is_ipv4();
@@ -190,10 +199,12 @@ fn plan_delete(
     let others = list_records(ctx)?.into_iter().filter(is_other);
     let others: Vec<_> = others.map(|other| (uplink(&other), other.saved)).collect();
     let others = others.iter();
-    let others = Vec::from_iter(others.map(|(dev, saved)| ForwardedRoute::new(dev, saved)));
+    let others =
+        Vec::from_iter(others.map(|(dev, saved)| RouteUplinkAndSavedSysctls::new(dev, saved)));
     let forwarding = facts.forwarding_planner(record.subnet);
-    let off_at =
-        |dev: &str| forwarding.plan_disable(ForwardedRoute::new(dev, &record.saved), &others);
+    let off_at = |dev: &str| {
+        forwarding.plan_disable(RouteUplinkAndSavedSysctls::new(dev, &record.saved), &others)
+    };
     let mut off = off_at(&uplink(record));
     // The route may have moved since it was added.
     let first = off_at(record.dev.as_str());
@@ -212,7 +223,7 @@ fn plan_delete(
 ///
 /// # Errors
 /// A step failed. Repeating the command continues the removal.
-pub fn delete(ctx: &Context, subnet: IpNetwork) -> Result<bool> {
+pub fn delete_route_to_host_subnet(ctx: &Context, subnet: IpNetwork) -> Result<bool> {
     with_error_context(&format!("cannot remove the route to {subnet}"), || {
         let _lock = ctx.lock_routes()?;
         let Some(record) = find_record(ctx, subnet)? else {
@@ -232,7 +243,7 @@ pub fn dry_run_delete(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {
         &record,
         &HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?,
     )?;
-    Ok(steps_to_commands(&steps, ""))
+    Ok(steps_to_shell_commands(&steps, ""))
 }
 
 fn find_record(ctx: &Context, subnet: IpNetwork) -> Result<Option<DirectRouteRecord>> {
@@ -240,7 +251,7 @@ fn find_record(ctx: &Context, subnet: IpNetwork) -> Result<Option<DirectRouteRec
         .get_record(&keys::direct_route_key(&ctx.host, subnet))
 }
 
-impl HostResource for DirectRouteRecord {
+impl RecordedPortRouteOrTunnel for DirectRouteRecord {
     const REMOVED_MESSAGE: &'static str = "removed";
 
     fn lifecycle(&self) -> Lifecycle {
@@ -286,7 +297,7 @@ impl HostResource for DirectRouteRecord {
                 dev: self.pinned.then(|| self.dev.clone()),
                 firewall: self.firewall,
             };
-            return create_route(ctx, netlink, &request, Some(self)).map(drop);
+            return record_and_install_route(ctx, netlink, &request, Some(self)).map(drop);
         }
         let steps = self.plan_creation(ctx, netlink)?;
         run_steps_or_roll_back(ctx, netlink, &steps)
@@ -312,7 +323,7 @@ pub fn list_forwarding_sysctls(ctx: &Context) -> Result<BTreeMap<String, bool>> 
         all.extend(
             facts
                 .forwarding_planner(route.subnet)
-                .required_link_sysctls(ForwardedRoute::new(dev.as_str(), &route.saved)),
+                .required_link_sysctls(RouteUplinkAndSavedSysctls::new(dev.as_str(), &route.saved)),
         );
     }
     Ok(all)

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use netpipe_base::{Result, ResultExt as _, create_private_dir, lock_ignoring_poison};
 use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_exec::dns::docker;
-use netpipe_exec::dns::resolver::ResolvConf;
-use netpipe_sys::elsewhere;
+use netpipe_exec::dns::resolv_conf::ResolvConf;
 use netpipe_sys::firewall::{NftFamily, NftTableSnapshot};
 use netpipe_sys::netns::{self, Netns};
+use netpipe_sys::other_netns;
 
 /// A directory of symbolic links: `COOKIE.net` leads to a network namespace, and `COOKIE.conf` to a resolv.conf.
 #[derive(Clone)]
@@ -19,7 +19,7 @@ pub struct FallbackDnsBlocker(PathBuf);
 
 impl FallbackDnsBlocker {
     pub fn new(state_dir: &Path) -> Self {
-        Self(agent::runtime_dir_path(state_dir, "dns"))
+        Self(agent::per_boot_state_dir_path(state_dir, "dns"))
     }
 
     /// Notes that this host uses netpipe's DNS server, until [`Self::unblock_all`].
@@ -65,7 +65,7 @@ impl FallbackDnsBlocker {
         static BLOCK_MUTEX: std::sync::Mutex<()> = std::sync::Mutex::new(());
         let _turn = lock_ignoring_poison(&BLOCK_MUTEX);
         if !self.state_file_path(cookie, "net").is_symlink() && self.track_netns(cookie, netns) {
-            self.run_in_netns(cookie, docker::block_embedded_dns_silently);
+            self.run_in_netns(cookie, docker::blackhole_embedded_dns);
         }
     }
 
@@ -77,7 +77,7 @@ impl FallbackDnsBlocker {
                 NftTableSnapshot::read(NftFamily::Inet, "netpipe-resolver ", false),
             )
         };
-        for path in elsewhere::list_netns_paths() {
+        for path in other_netns::list_netns_paths() {
             if let Ok((cookie, Ok(Some(_)))) = Netns::open(&path).and_then(|it| it.run_inside(read))
                 && self.create_state_dir().is_ok()
             {

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, TYPE};
 
 use crate::dns::fallback::FallbackDnsBlocker;
-use crate::firewall;
+use crate::firewall_check;
 use netpipe_base::Result;
 use netpipe_context::{Context, agent, links};
 use netpipe_registry::record::AttachmentRecord;
@@ -128,7 +128,7 @@ pub fn choose_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpA
 }
 
 /// The same for an attachment whose link is in this namespace.
-pub fn find_reachable_from_netns(
+pub fn find_server_answering_in_netns(
     ctx: &Context,
     record: &AttachmentRecord,
     netns: &Netns,
@@ -154,7 +154,7 @@ fn probe_from_container(
         if answers() {
             return true;
         }
-        let is_coming = is_dns_enabled(ctx);
+        let is_coming = is_dns_enabled_on_host(ctx);
         if is_coming {
             wait_until_responding(ctx, server, answers);
         }
@@ -164,7 +164,7 @@ fn probe_from_container(
         list_listen_addresses(ctx).is_ok_and(|all| all.iter().any(|(_, own)| own.ip() == server))
     };
     let anybody_answers = || probe_server_identity(server).is_some();
-    if !anybody_answers() && is_dns_enabled(ctx) && is_meant() {
+    if !anybody_answers() && is_dns_enabled_on_host(ctx) && is_meant() {
         wait_until_responding(ctx, server, anybody_answers);
     }
     if answers() {
@@ -179,7 +179,7 @@ fn probe_from_container(
     }
     let own = record.static_and_leased_addresses();
     if let Some(client) = own.iter().find(|own| own.is_ipv4() == server.is_ipv4()) {
-        firewall::warn_of_blocking_rules(ctx, |survey| {
+        firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_dns(record.link.as_str(), client.ip(), server)
         });
     }
@@ -187,10 +187,10 @@ fn probe_from_container(
 }
 
 /// Whether netpipe serves DNS on this host. Its server may be restarting.
-pub fn is_dns_enabled(ctx: &Context) -> bool {
+pub fn is_dns_enabled_on_host(ctx: &Context) -> bool {
     let is_builtin = || agent::query_status(&ctx.state_dir).is_ok_and(|status| status.dns);
     FallbackDnsBlocker::new(&ctx.state_dir).is_active()
-        || agent::has_builtin_dns(&ctx.state_dir) && is_builtin()
+        || agent::is_old_agent_serving_dns(&ctx.state_dir) && is_builtin()
 }
 
 /// How long a starting container waits for netpipe to listen on a newly used bridge or router.
@@ -199,7 +199,7 @@ const LISTEN_START_TIMEOUT: Duration = Duration::from_secs(3);
 fn wait_until_responding(ctx: &Context, server: IpAddr, answers: impl Fn() -> bool) {
     let deadline = ctx
         .interrupt
-        .retry_deadline(LISTEN_START_TIMEOUT, LISTEN_START_TIMEOUT / 150);
+        .retry_timer(LISTEN_START_TIMEOUT, LISTEN_START_TIMEOUT / 150);
     while deadline.sleep_before_retry().unwrap_or(false) {
         if answers() {
             return;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use netpipe_base::file;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::way;
+use netpipe_sys::route_get;
 
 const DNS_PORT: u16 = 53;
 
@@ -50,7 +50,8 @@ impl UpstreamDnsConfig {
         let mut netlink = NetlinkSocket::open().ok();
         let mut is_elsewhere = |ip| {
             let netlink = netlink.as_mut();
-            netlink.is_some_and(|it| !way::find_route(it, ip, None).is_ok_and(|way| way.is_own))
+            netlink
+                .is_some_and(|it| !route_get::find_route(it, ip, None).is_ok_and(|way| way.is_own))
         };
         found.servers.retain(|server| match server.ip() {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => false,

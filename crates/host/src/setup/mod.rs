@@ -1,25 +1,25 @@
 //! `netpipe setup`: the host's settings, and the files through which engines and systemd call netpipe.
 
-mod daemon;
-pub mod devices;
-pub mod exposure;
+pub mod cdi_devices;
+mod compose_sidecar;
+mod docker_daemon_json;
+mod docker_plugin_stub;
 pub mod files;
-pub mod manual;
-mod places;
+pub mod man_pages;
+mod paths;
+pub mod permission_check;
 mod plan;
 pub mod podman;
-pub mod runtime;
+pub mod runc_wrapper;
 mod settings;
-mod sidecar;
 mod snapshot;
-mod stand_in;
 mod store_move;
 pub mod systemd;
 pub mod units;
 
-pub use daemon::{DockerRuntimeEntry, RUNTIME_NAME};
-pub use devices::sync_devices_or_warn;
-pub use places::{SetupPaths, read_configured_program};
+pub use cdi_devices::sync_devices_or_warn;
+pub use docker_daemon_json::{DockerRuntimeEntry, RUNTIME_NAME};
+pub use paths::{SetupPaths, read_configured_program};
 pub use plan::{SetupPlan, write_missing_setup_files};
 pub use snapshot::SetupSnapshot;
 
@@ -29,13 +29,13 @@ use serde::Serialize;
 
 use files::{is_writable_only_by_owner, read_if_exists, remove_if_exists, write_atomically};
 use netpipe_base::Result;
-use netpipe_containers::abilities::{CdiSupport, EngineInfo};
+use netpipe_containers::engine_info::{CdiSupport, EngineInfo};
 
 const OCI_HOOK_FILE: &str = "netpipe.json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum SetupFileChange {
+pub enum SetupFileChangeKind {
     Written,
     Unchanged,
     Removed,
@@ -47,13 +47,13 @@ pub enum SetupFileChange {
 #[derive(Debug, Clone, Serialize)]
 pub struct SetupFileStep {
     pub path: PathBuf,
-    pub change: SetupFileChange,
+    pub change: SetupFileChangeKind,
     #[serde(skip)]
     text: String,
 }
 
 impl SetupFileStep {
-    fn new(path: PathBuf, change: SetupFileChange) -> Self {
+    fn new(path: PathBuf, change: SetupFileChangeKind) -> Self {
         let text = String::new();
         Self { path, change, text }
     }
@@ -62,24 +62,24 @@ impl SetupFileStep {
         let is_so = read_if_exists(&path)?.is_some_and(|before| before == text)
             && is_writable_only_by_owner(&path);
         let change = if is_so {
-            SetupFileChange::Unchanged
+            SetupFileChangeKind::Unchanged
         } else {
-            SetupFileChange::Written
+            SetupFileChangeKind::Written
         };
         Ok(Self { path, change, text })
     }
 
     fn plan_remove(path: PathBuf) -> Self {
         match path.exists() {
-            true => Self::new(path, SetupFileChange::Removed),
-            false => Self::new(path, SetupFileChange::Unchanged),
+            true => Self::new(path, SetupFileChangeKind::Removed),
+            false => Self::new(path, SetupFileChangeKind::Unchanged),
         }
     }
 
     pub fn is_change(&self) -> bool {
         matches!(
             self.change,
-            SetupFileChange::Written | SetupFileChange::Removed
+            SetupFileChangeKind::Written | SetupFileChangeKind::Removed
         )
     }
 
@@ -87,8 +87,8 @@ impl SetupFileStep {
     pub fn describe_removal(&self) -> Option<String> {
         let path = self.path.display();
         match self.change {
-            SetupFileChange::Removed => Some(path.to_string()),
-            SetupFileChange::Written if self.path.ends_with("daemon.json") => {
+            SetupFileChangeKind::Removed => Some(path.to_string()),
+            SetupFileChangeKind::Written if self.path.ends_with("daemon.json") => {
                 Some(format!("the runtime {RUNTIME_NAME} from {path}"))
             }
             _ => None,
@@ -97,9 +97,9 @@ impl SetupFileStep {
 
     fn apply(&self) -> Result<()> {
         match self.change {
-            SetupFileChange::Written => write_atomically(&self.path, &self.text),
-            SetupFileChange::Removed => remove_if_exists(&self.path),
-            SetupFileChange::Unchanged | SetupFileChange::Kept => Ok(()),
+            SetupFileChangeKind::Written => write_atomically(&self.path, &self.text),
+            SetupFileChangeKind::Removed => remove_if_exists(&self.path),
+            SetupFileChangeKind::Unchanged | SetupFileChangeKind::Kept => Ok(()),
         }
     }
 }

@@ -10,17 +10,18 @@ use super::store_move::{StoreMove, open_former_store};
 use super::systemd::{self, UnitStatus};
 use super::units::{self, AGENT_UNIT, BOOT_UNIT, DNS_UNIT, MEMBER_UNIT, UNIT_TEMPLATES};
 use super::{
-    DockerRuntimeEntry, SetupFileChange, SetupFileStep, SetupPaths, daemon, devices, exposure,
-    runtime, settings, sidecar, stand_in,
+    DockerRuntimeEntry, SetupFileChangeKind, SetupFileStep, SetupPaths, cdi_devices,
+    compose_sidecar, docker_daemon_json, docker_plugin_stub, permission_check, runc_wrapper,
+    settings,
 };
 use crate::dns::fallback::{self, FallbackDnsBlocker};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_containers::endpoint;
+use netpipe_containers::engine_socket;
 use netpipe_context::settings_file::{self, KvServeSettings, SettingsFile};
-use netpipe_context::{Context, HostOptions, HostSettings, StoreAccess, agent};
+use netpipe_context::{Context, HostGlobalOptions, HostSettings, StoreAccessMode, agent};
 use netpipe_registry::host;
 use netpipe_spec::{NetworkName, escape_truncated};
-use netpipe_store::local::taken::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_sys::signal::Interrupt;
 
 pub struct SetupPlan {
@@ -40,14 +41,14 @@ pub struct SetupPlan {
 impl SetupPlan {
     /// Sets a host up. The `given` options, and `member`, replace those in its settings.
     pub fn new(
-        given: &HostOptions,
+        given: &HostGlobalOptions,
         member: Option<&KvServeSettings>,
         adds_runtime: bool,
         places: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
         let file = SettingsFile::load_from_root(&places.root)?;
-        let chosen = endpoint::find_non_default_socket()
+        let chosen = engine_socket::find_non_default_socket()
             .map(|socket| format!("unix://{}", socket.display()));
         let mut options = given
             .with_defaults_from(&file.options)
@@ -55,7 +56,7 @@ impl SetupPlan {
         options.engine = (given.engine.clone().or(chosen)).or(file.options.engine.clone());
         options.remote.require_password_in_file()?;
         let dropped = list_dropped_store_settings(given, &options, &file.options)?;
-        let (ctx, former) = open_stores(&mut options, &file, &places, interrupt)?;
+        let (ctx, former) = open_new_and_former_stores(&mut options, &file, &places, interrupt)?;
         if !dropped.is_empty() {
             ctx.warn(format!(
                 "settings of the former store are dropped: {}",
@@ -76,42 +77,42 @@ impl SetupPlan {
         let state_dir = options.state_dir.iter().filter(|_| !places.is_host);
         let words = state_dir.flat_map(|it| ["--state-dir".into(), it.display().to_string()]);
         let words: Vec<String> = words.collect();
-        let program = runtime::current_exe_path()?;
+        let program = runc_wrapper::current_exe_path()?;
         let text = settings::render_settings_file(&file, &options, member)?;
         let written = SettingsFile::parse(file.path.clone(), text.clone())?;
         let mut steps = vec![
             match file.text.as_ref() == Some(&text) {
-                true => SetupFileStep::new(file.path.clone(), SetupFileChange::Unchanged),
+                true => SetupFileStep::new(file.path.clone(), SetupFileChangeKind::Unchanged),
                 false => SetupFileStep::plan_write(file.path.clone(), text)?,
             },
             SetupFileStep::plan_write(
                 places.cdi_spec_file(),
-                devices::render_cdi_spec(&program, &words, networks),
+                cdi_devices::render_cdi_spec(&program, &words, networks),
             )?,
             SetupFileStep::plan_write(
                 places.oci_hook_file(),
-                devices::render_podman_hook(&program, &words),
+                cdi_devices::render_podman_hook(&program, &words),
             )?,
         ];
         steps.extend(units::plan_install(&places, &program, &words)?);
-        steps.extend(sidecar::plan_install(
+        steps.extend(compose_sidecar::plan_install(
             &ctx,
             &options,
             &places,
             program.as_ref(),
         )?);
-        steps.extend(stand_in::plan_removal(&places));
+        steps.extend(docker_plugin_stub::plan_removal(&places));
         let daemon = places.docker_daemon_json();
         if adds_runtime
             || read_if_exists(&daemon)
-                .is_ok_and(|it| it.as_deref().is_some_and(daemon::has_runtime))
+                .is_ok_and(|it| it.as_deref().is_some_and(docker_daemon_json::has_runtime))
         {
             let with = DockerRuntimeEntry::new(&program, &words)
                 .render_daemon_json(read_if_exists(&daemon)?);
             let with = with.map_err(|error| add_fix_file_hint(error, &daemon))?;
             steps.push(SetupFileStep::plan_write(daemon, with)?);
         }
-        for exposed in exposure::find_insecure_files(&written, &places, &program) {
+        for exposed in permission_check::find_insecure_files(&written, &places, &program) {
             ctx.warn(format!("{}: {}", exposed.what, exposed.fix));
         }
         let mut outdated = Vec::new();
@@ -135,7 +136,7 @@ impl SetupPlan {
 
     /// Undoes the setup. Packaged files stay, and so do settings: commands still need them.
     pub fn plan_undo(
-        given: &HostOptions,
+        given: &HostGlobalOptions,
         places: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
@@ -151,14 +152,14 @@ impl SetupPlan {
             host_name: Some(netpipe_sys::boot::read_hostname()?),
             ..HostSettings::default()
         };
-        let ctx = settings.build_context(StoreAccess::Claim, interrupt)?;
+        let ctx = settings.build_context(StoreAccessMode::Claim, interrupt)?;
         let path = places.root.join(settings_file::SETTINGS_FILE);
         let is_blank =
             |text: Option<String>| text.is_none_or(|text| settings::has_only_header(&text));
         let mut steps = vec![
             match read_if_exists(&path).is_ok_and(is_blank) {
                 true => SetupFileStep::plan_remove(path),
-                false => SetupFileStep::new(path, SetupFileChange::Kept),
+                false => SetupFileStep::new(path, SetupFileChangeKind::Kept),
             },
             SetupFileStep::plan_remove(places.cdi_spec_file()),
             SetupFileStep::plan_remove(places.oci_hook_file()),
@@ -174,14 +175,14 @@ impl SetupPlan {
                 .map(SetupFileStep::plan_remove),
         );
         steps.extend(units::plan_removal(&places)?);
-        steps.extend(sidecar::plan_removal(&places));
-        steps.extend(stand_in::plan_install_if_needed(&ctx, &places)?);
+        steps.extend(compose_sidecar::plan_removal(&places));
+        steps.extend(docker_plugin_stub::plan_install_if_needed(&ctx, &places)?);
         let daemon = places.docker_daemon_json();
         if let Some(text) = read_if_exists(&daemon)? {
-            let without = daemon::render_without_runtime(&text)
+            let without = docker_daemon_json::render_without_runtime(&text)
                 .map_err(|it| add_fix_file_hint(it, &daemon))?;
             steps.push(match without == text {
-                true => SetupFileStep::new(daemon, SetupFileChange::Unchanged),
+                true => SetupFileStep::new(daemon, SetupFileChangeKind::Unchanged),
                 false => SetupFileStep::plan_write(daemon, without)?,
             });
         }
@@ -199,7 +200,7 @@ impl SetupPlan {
 
     /// Undoes the setup, and also removes the settings and Podman's networks, which no container uses any more.
     pub fn plan_undo_all(
-        given: &HostOptions,
+        given: &HostGlobalOptions,
         places: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
@@ -219,7 +220,9 @@ impl SetupPlan {
         plan.steps
             .extend(paths.into_iter().map(SetupFileStep::plan_remove));
         plan.steps
-            .extend(stand_in::plan_removal_if_unused(&plan.ctx, places));
+            .extend(docker_plugin_stub::plan_removal_if_unused(
+                &plan.ctx, places,
+            ));
         Ok(plan)
     }
 
@@ -236,7 +239,7 @@ impl SetupPlan {
         let (state_dir, is_host) = (&self.ctx.state_dir, self.places.is_host);
         let fallbacks = FallbackDnsBlocker::new(state_dir);
         let had_dns = fallbacks.is_active();
-        if is_host && !self.is_undo && agent::has_builtin_dns(state_dir) {
+        if is_host && !self.is_undo && agent::is_old_agent_serving_dns(state_dir) {
             fallbacks.block_docker_dns_for_upgrade();
         }
         let units = match &self.store_move {
@@ -275,7 +278,7 @@ impl SetupPlan {
             .flat_map(|it| list_missing_parent_dirs(&it.path))
             .collect();
         missing.sort_by(|one, other| other.cmp(one));
-        let noted = fs::read_link(devices::spec_symlink_path(&self.ctx.state_dir)).ok();
+        let noted = fs::read_link(cdi_devices::spec_symlink_path(&self.ctx.state_dir)).ok();
         let had_member = is_taken_over_by_member(&self.ctx.state_dir);
         let changed = |unit: &str| {
             self.outdated.contains(&unit) || changing().any(|step| step.path.ends_with(unit))
@@ -313,7 +316,7 @@ impl SetupPlan {
                     .parent()
                     .map(fs::remove_dir);
             } else if self.has_networks {
-                devices::sync_devices_or_warn(&self.ctx);
+                cdi_devices::sync_devices_or_warn(&self.ctx);
             }
             return Ok(units.iter().map(|unit| unit.name).collect());
         };
@@ -336,7 +339,7 @@ impl SetupPlan {
             }
         }
         if noted.is_none_or(|path| path == self.places.cdi_spec_file()) {
-            let _ = devices::update_spec_symlink_and_copy(&self.ctx, &self.places);
+            let _ = cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.places);
         }
         // Directories that are not empty by now stay.
         missing.iter().for_each(|path| drop(fs::remove_dir(path)));
@@ -350,7 +353,7 @@ impl SetupPlan {
     /// Gives the host its store back from a member that has just taken it over. Only the program of
     /// members can read their files.
     fn reclaim_embedded_store(&self) {
-        let mut command = Command::new(runtime::current_exe_path().unwrap_or_default());
+        let mut command = Command::new(runc_wrapper::current_exe_path().unwrap_or_default());
         command
             .args(["kv", "take-back", "--state-dir"])
             .arg(&self.ctx.state_dir);
@@ -376,10 +379,11 @@ impl SetupPlan {
 
     fn write_files(&self) -> Result<()> {
         // The agent would restore the file of devices before its note is gone.
-        let lock = devices::find_spec_path(&self.ctx).map(|_| devices::lock_spec_file(&self.ctx));
+        let lock =
+            cdi_devices::find_spec_path(&self.ctx).map(|_| cdi_devices::lock_spec_file(&self.ctx));
         let _lock = lock.transpose()?;
         self.steps.iter().try_for_each(SetupFileStep::apply)?;
-        devices::update_spec_symlink_and_copy(&self.ctx, &self.places)
+        cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.places)
     }
 }
 
@@ -393,7 +397,7 @@ fn list_networks_for_cdi(
     match ctx.registry().and_then(|registry| registry.networks()) {
         Ok(all) => Ok(all.into_iter().map(|(name, _)| name).collect()),
         Err(error) if is_known && error.kind() == ErrorKind::Unreachable => {
-            Ok(devices::read_networks_in_spec(&places.cdi_spec_file()))
+            Ok(cdi_devices::read_networks_in_spec(&places.cdi_spec_file()))
         }
         Err(error) => Err(error),
     }
@@ -402,9 +406,9 @@ fn list_networks_for_cdi(
 /// The settings that go with a former store. The same store may only have a new address, and without
 /// its prefix it would be another registry.
 fn list_dropped_store_settings(
-    given: &HostOptions,
-    new: &HostOptions,
-    old: &HostOptions,
+    given: &HostGlobalOptions,
+    new: &HostGlobalOptions,
+    old: &HostGlobalOptions,
 ) -> Result<Vec<&'static str>> {
     let pairs = new
         .name_value_pairs()
@@ -429,15 +433,15 @@ fn list_dropped_store_settings(
 }
 
 /// The host with its new store, and with the former one if that differs. Adds the host's name to the options.
-fn open_stores(
-    options: &mut HostOptions,
+fn open_new_and_former_stores(
+    options: &mut HostGlobalOptions,
     file: &SettingsFile,
     places: &SetupPaths,
     interrupt: Interrupt,
 ) -> Result<(Context, Option<Context>)> {
     let mut ctx = options
         .to_settings_with_fabric()?
-        .build_context(StoreAccess::Report, interrupt.clone())?;
+        .build_context(StoreAccessMode::Report, interrupt.clone())?;
     ctx.require_supported_kernel()?;
     // An image is for many hosts, so it gets neither this one's name nor its records.
     if !places.is_host && options.state_dir.is_none() {
@@ -456,7 +460,7 @@ fn open_stores(
         options.host_name = Some(former.host.clone());
         ctx = options
             .to_settings_with_fabric()?
-            .build_context(StoreAccess::Report, interrupt)?;
+            .build_context(StoreAccessMode::Report, interrupt)?;
     }
     if !ctx.records.config().saves_host_name {
         options.host_name = Some(ctx.host.clone());
@@ -470,20 +474,20 @@ fn add_fix_file_hint(error: Error, path: &Path) -> Error {
 
 /// Completes the setup of a running agent's host: the file of settings where an earlier release has set
 /// it up, and the note of the devices where that file names a new state directory.
-pub fn write_missing_setup_files(ctx: &Context, given: &HostOptions) -> Result<()> {
+pub fn write_missing_setup_files(ctx: &Context, given: &HostGlobalOptions) -> Result<()> {
     let file = given.read_settings_file()?;
     let places =
         SetupPaths::under_root(&settings_file::resolve_setup_root(given.custom_state_dir()));
-    let is_noted = devices::spec_symlink_path(&ctx.state_dir).is_symlink();
+    let is_noted = cdi_devices::spec_symlink_path(&ctx.state_dir).is_symlink();
     if file.text.is_some() && !is_noted && places.cdi_spec_file().exists() {
-        let _lock = devices::lock_spec_file(ctx)?;
-        return devices::update_spec_symlink_and_copy(ctx, &places);
+        let _lock = cdi_devices::lock_spec_file(ctx)?;
+        return cdi_devices::update_spec_symlink_and_copy(ctx, &places);
     }
     // Without options there is nothing to save, and an editor may just be replacing the file.
     if file.text.is_some() || file.places.keys().all(|key| key == "state-dir") {
         return Ok(());
     }
-    let _lock = devices::lock_spec_file(ctx)?;
+    let _lock = cdi_devices::lock_spec_file(ctx)?;
     match file.path.exists() {
         true => Ok(()),
         false => write_atomically(

@@ -73,7 +73,7 @@ fn derive_network_id(name: &str) -> String {
 }
 
 /// Anybody can give a network the label, but Podman chooses the ids of its own at random.
-fn is_mirrored_network(network: &Value) -> bool {
+fn is_network_generated_by_netpipe(network: &Value) -> bool {
     let name = network["name"].as_str();
     name.is_some_and(|name| network["id"] == derive_network_id(name))
 }
@@ -192,7 +192,7 @@ impl PodmanInstall {
         ctx: &Context,
     ) -> Result<Vec<(PathBuf, Option<Value>)>> {
         let mut kept = self.read_netpipe_networks();
-        kept.retain(|_, network| is_mirrored_network(network));
+        kept.retain(|_, network| is_network_generated_by_netpipe(network));
         let mut changes = Vec::new();
         for (path, wanted) in self.desired_network_files(ctx)? {
             let differs = match kept.remove(&path) {
@@ -239,7 +239,7 @@ impl PodmanInstall {
             return;
         } else if !is_valid_network_name(name) {
             "Podman does not take that name for a network"
-        } else if file.exists() && !is_mirrored_network(&read_json_file(&file)) {
+        } else if file.exists() && !is_network_generated_by_netpipe(&read_json_file(&file)) {
             "Podman has another network of that name, which stays as it is"
         } else {
             return;

@@ -4,7 +4,7 @@ use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
 
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_context::HostOptions;
+use netpipe_context::HostGlobalOptions;
 use netpipe_context::settings_file::{KvServeSettings, MEMBER_TOML_TABLE, SettingsFile};
 
 const HEADER_COMMENT: &str = "\
@@ -15,17 +15,18 @@ const HEADER_COMMENT: &str = "\
 /// The file's text with these options, and with this member instead of the one that it has.
 pub(super) fn render_settings_file(
     file: &SettingsFile,
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     member: Option<&KvServeSettings>,
 ) -> Result<String> {
     let before = file.text.as_deref().unwrap_or(HEADER_COMMENT);
-    let member = member.map(|given| add_compaction_retention(given.clone(), file.member.as_ref()));
+    let member =
+        member.map(|given| with_default_compaction_retention(given.clone(), file.member.as_ref()));
     let member = member
         .as_ref()
         .filter(|member| file.member.as_ref() != Some(member));
     let known = match file.text {
         Some(_) => file.options.name_value_pairs(),
-        None => HostOptions::default().name_value_pairs(),
+        None => HostGlobalOptions::default().name_value_pairs(),
     };
     let pairs = options.name_value_pairs().into_iter().zip(known);
     let changes: Vec<_> = pairs.filter(|(new, old)| new != old).collect();
@@ -60,7 +61,7 @@ pub(super) fn render_settings_file(
 
 /// Gives a new member a retention, without which its history fills the store. An existing member keeps its history,
 /// which its clients may rely on.
-fn add_compaction_retention(
+fn with_default_compaction_retention(
     mut member: KvServeSettings,
     former: Option<&KvServeSettings>,
 ) -> KvServeSettings {

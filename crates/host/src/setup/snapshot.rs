@@ -5,11 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::files::{list_missing_parent_dirs, remove_if_exists, write_atomically};
-use super::manual::{MAN_PAGES_DIR, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
+use super::man_pages::{MAN_PAGES_DIR, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
 use super::podman::PodmanInstall;
 use super::systemd::{self, UnitStatus};
 use super::units::UNIT_TEMPLATES;
-use super::{SetupPaths, devices, sidecar, stand_in};
+use super::{SetupPaths, cdi_devices, compose_sidecar, docker_plugin_stub};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::settings_file;
 
@@ -33,11 +33,11 @@ impl SetupSnapshot {
             places.podman_scopes_drop_in(),
             places.log_format_drop_in(),
             places.docker_daemon_json(),
-            stand_in::stub_file_path(&places),
-            devices::spec_symlink_path(state_dir),
+            docker_plugin_stub::stub_file_path(&places),
+            cdi_devices::spec_symlink_path(state_dir),
             pages.join("netpipe.1"),
         ];
-        paths.extend(sidecar::list_files(&places));
+        paths.extend(compose_sidecar::sidecar_file_paths(&places));
         paths.extend(UNIT_TEMPLATES.map(|(name, _)| places.unit_file(name)));
         paths.extend(SHELL_COMPLETION_PATHS.map(|(_, path)| places.root.join(path)));
         let entries = fs::read_dir(&pages).into_iter().flatten().flatten();

@@ -5,19 +5,19 @@
 
 use std::collections::BTreeSet;
 
-use crate::transfer::import::{ImportUndoLog, import_records, read_destination_records};
-use crate::transfer::merge::{is_transferable_key, plan_merge};
-use crate::transfer::select::filter_to_own_records;
+use crate::record_transfer::import::{ImportUndoLog, import_records, read_destination_records};
+use crate::record_transfer::merge::{is_transferable_key, plan_merge};
+use crate::record_transfer::select::filter_to_own_records;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::settings_file::{KvServeSettings, SettingsFile};
-use netpipe_context::{Context, HostOptions, StoreAccess};
-use netpipe_exec::fault;
-use netpipe_registry::entry::{HostNameClaimant, HostRegistration};
-use netpipe_registry::own::KeyValueMap;
+use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
+use netpipe_exec::fault_injection;
+use netpipe_registry::host_claim::{HostNameClaimant, StoredHostState};
+use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::record::{AddressRecord, decode};
-use netpipe_registry::{host, keys, restore};
+use netpipe_registry::{host, host_republish, keys};
 use netpipe_spec::{NetworkName, escape_truncated, join_with_commas};
-use netpipe_store::local::taken::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_store::{KeyValue, Kv, LocalKv, Op, Txn};
 use netpipe_sys::boot;
 
@@ -33,7 +33,7 @@ pub(super) struct StoreMove {
 /// The host with the store of its saved settings, if `ctx` has another one.
 pub(super) fn open_former_store(
     ctx: &Context,
-    options: &HostOptions,
+    options: &HostGlobalOptions,
     file: &SettingsFile,
 ) -> Option<Context> {
     // Another state directory is another registry, and a fabric moves its records itself.
@@ -43,14 +43,14 @@ pub(super) fn open_former_store(
     {
         return None;
     }
-    let saved = HostOptions {
+    let saved = HostGlobalOptions {
         remote: file.options.remote.clone(),
         host_name: file.options.host_name.clone().or(options.host_name.clone()),
         ..options.clone()
     };
     let former = match saved
         .to_settings_with_fabric()
-        .and_then(|settings| settings.build_context(StoreAccess::Report, ctx.interrupt.clone()))
+        .and_then(|settings| settings.build_context(StoreAccessMode::Report, ctx.interrupt.clone()))
     {
         Ok(former) => former,
         Err(error) => {
@@ -112,17 +112,18 @@ impl StoreMove {
             .records
             .kv()
             .and_then(|kv| ctx.records.outage_error().map_or(Ok(kv), Err));
-        let (kv, position) =
-            match opened.and_then(|kv| Ok((kv, kv.get(&keys::write_marker_key(&former.host))?))) {
-                Err(error) if error.kind() == ErrorKind::Unreachable => {
-                    if records.is_empty() || local_member_keeps_records(&former, file, member) {
-                        return Ok(None);
-                    }
-                    return Err(unreachable_store_error(error, member));
+        let (kv, position) = match opened
+            .and_then(|kv| Ok((kv, kv.get(&keys::host_last_write_key(&former.host))?)))
+        {
+            Err(error) if error.kind() == ErrorKind::Unreachable => {
+                if records.is_empty() || local_kv_server_will_have_records(&former, file, member) {
+                    return Ok(None);
                 }
-                opened => opened?,
-            };
-        let outdated = find_outdated_records(ctx, kv)?;
+                return Err(unreachable_store_error(error, member));
+            }
+            opened => opened?,
+        };
+        let outdated = find_records_left_by_earlier_move(ctx, kv)?;
 
         // A move that failed leaves a position too, but does not register the machine.
         let knows_host = position.is_some()
@@ -137,7 +138,7 @@ impl StoreMove {
                 || former
                     .records
                     .kv()?
-                    .get(&keys::write_marker_key(&former.host))?
+                    .get(&keys::host_last_write_key(&former.host))?
                     == position);
         if is_same_store || records.is_empty() && outdated.is_empty() {
             return Ok(None);
@@ -172,7 +173,7 @@ impl StoreMove {
 
         if let Some(remote) = ctx.records.shared_store_config() {
             // This fails if another machine has the name.
-            HostRegistration::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
+            StoredHostState::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
                 host: &ctx.host,
                 machine: boot::hashed_machine_id(),
                 boot: ctx.boot_id()?,
@@ -220,7 +221,7 @@ impl StoreMove {
             pair.create_revision < departure.mod_revision && !self.records.contains_key(&pair.key)
         });
 
-        let returning = Vec::from_iter(pairs.iter().filter_map(describe_shared_record));
+        let returning = Vec::from_iter(pairs.iter().filter_map(describe_network_or_reservation));
         if !returning.is_empty() {
             ctx.warn(format!(
                 "the new store still has these from before this host left it: {}; remove unwanted \
@@ -256,7 +257,7 @@ impl StoreMove {
 
     /// Writes the records, and then lets `switch` change the settings. A failure takes the records out again.
     pub fn run<T>(&self, ctx: &Context, switch: impl FnOnce() -> Result<T>) -> Result<T> {
-        let kv = &*open_for_writing(ctx)?;
+        let kv = &*open_store_bypassing_journal(ctx)?;
         let mut log = ImportUndoLog::default();
         let written = self.write_records(ctx, kv, &mut log);
 
@@ -290,7 +291,7 @@ impl StoreMove {
             log.delete_key(kv, pair)?;
         }
         import_records(kv, &ctx.host, &self.records, NEW_STORE_LABEL, log)?;
-        fault::inject_if_due("the import")?;
+        fault_injection::inject_if_due("the import")?;
         ctx.interrupt.fail_if_interrupted()?;
 
         ctx.records.truncate_journal();
@@ -317,17 +318,17 @@ impl StoreMove {
             }
 
             let moved = Op::put(
-                keys::moved_host_key(&self.former.host),
+                keys::host_left_store_marker_key(&self.former.host),
                 ctx.store_id()?.to_string(),
             );
-            open_for_writing(&self.former)?.txn(&Txn::unconditional([moved]))?;
+            open_store_bypassing_journal(&self.former)?.txn(&Txn::unconditional([moved]))?;
         }
         discard_journal_and_local_copy(ctx)
     }
 }
 
 /// Names a network or a reservation.
-fn describe_shared_record(pair: &KeyValue) -> Option<String> {
+fn describe_network_or_reservation(pair: &KeyValue) -> Option<String> {
     if let Some(name) = keys::parse_network(&pair.key) {
         return Some(format!("network {name}"));
     }
@@ -348,7 +349,7 @@ fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
 }
 
 /// Whether the host's own member has the records, or will take the embedded store over or else refuse to start.
-fn local_member_keeps_records(
+fn local_kv_server_will_have_records(
     former: &Context,
     file: &SettingsFile,
     member: Option<&KvServeSettings>,
@@ -362,7 +363,7 @@ fn local_member_keeps_records(
 }
 
 /// Opens a store without the journal and the local copy, which belong to the store of the settings.
-fn open_for_writing(ctx: &Context) -> Result<Box<dyn Kv>> {
+fn open_store_bypassing_journal(ctx: &Context) -> Result<Box<dyn Kv>> {
     match ctx.records.shared_store_config() {
         Some(remote) => remote.connect(&ctx.host, None),
         None => Ok(Box::new(LocalKv::open(&ctx.state_dir)?)),
@@ -371,7 +372,7 @@ fn open_for_writing(ctx: &Context) -> Result<Box<dyn Kv>> {
 
 fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     let kv = former.records.kv()?;
-    let mut records = restore::read_records_to_republish(kv, &former.host, None)?;
+    let mut records = host_republish::read_records_to_republish(kv, &former.host, None)?;
     if !former.records.is_shared() {
         records.retain(|key, _| is_transferable_key(&former.host, key));
         return Ok(records);
@@ -380,7 +381,8 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     // The last host to leave takes the networks that nobody uses.
     let mut is_last = true;
     for name in host::list_host_names(kv)? {
-        is_last &= name == former.host || kv.get(&keys::moved_host_key(&name))?.is_some();
+        is_last &=
+            name == former.host || kv.get(&keys::host_left_store_marker_key(&name))?.is_some();
     }
     filter_to_own_records(&mut records, &former.host, is_last, &BTreeSet::new())?;
     Ok(records)
@@ -388,10 +390,10 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
 
 /// The records that the host left behind in a store, and last the key that says so. Without that key its records
 /// there are valid, as after a loss of its settings.
-fn find_outdated_records(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
+fn find_records_left_by_earlier_move(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
     let own_id = ctx.store_id()?.to_string();
     let Some(moved) = kv
-        .get(&keys::moved_host_key(&ctx.host))?
+        .get(&keys::host_left_store_marker_key(&ctx.host))?
         .filter(|pair| pair.value == own_id.as_bytes())
     else {
         return Ok(Vec::new());

@@ -6,7 +6,7 @@ use std::path::Path;
 use sha2::{Digest as _, Sha256};
 
 use super::files::read_if_exists;
-use super::{SetupFileChange, SetupFileStep, SetupPaths};
+use super::{SetupFileChangeKind, SetupFileStep, SetupPaths};
 use netpipe_base::Result;
 
 pub const MEMBER_UNIT: &str = "netpipe-member.service";
@@ -61,12 +61,12 @@ pub(super) fn plan_install(
         let text = template.replace(PACKAGED_PROGRAM_PATH, &words.join(" "));
         let (own, packaged) = (places.unit_file(name), places.packaged_unit_file(name));
         if is_customized_by_admin(&own, template)? {
-            return Ok(SetupFileStep::new(own, SetupFileChange::Kept));
+            return Ok(SetupFileStep::new(own, SetupFileChangeKind::Kept));
         }
         // A copy of the packaged unit would hide the next package's.
         match read_if_exists(&packaged)?.as_ref() == Some(&text) {
             true if own.exists() => Ok(SetupFileStep::plan_remove(own)),
-            true => Ok(SetupFileStep::new(packaged, SetupFileChange::Unchanged)),
+            true => Ok(SetupFileStep::new(packaged, SetupFileChangeKind::Unchanged)),
             false => SetupFileStep::plan_write(own, with_checksum_line(&text)),
         }
     });
@@ -84,7 +84,7 @@ pub(super) fn plan_removal(places: &SetupPaths) -> Result<Vec<SetupFileStep>> {
     let steps = UNIT_TEMPLATES.map(|(name, template)| {
         let own = places.unit_file(name);
         Ok(match is_customized_by_admin(&own, template)? {
-            true => SetupFileStep::new(own, SetupFileChange::Kept),
+            true => SetupFileStep::new(own, SetupFileChangeKind::Kept),
             false => SetupFileStep::plan_remove(own),
         })
     });

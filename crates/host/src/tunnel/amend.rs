@@ -1,14 +1,15 @@
 //! Changes the peers and the VLANs of an existing tunnel.
 
 use super::{
-    TunnelAddOutcome, holder, lock_bridge_if_any, mesh, mtu, ovs_tunnel, port_mtu, upkeep,
+    TunnelAddOutcome, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu, reconcile,
+    validate,
 };
-use crate::bridge::{loops, repair};
+use crate::bridge::{loop_detection, repair};
 use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
-use netpipe_exec::{Executor, fault};
+use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
+use netpipe_exec::{Executor, fault_injection};
 use netpipe_plan::{Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, VlanEdits};
@@ -33,7 +34,7 @@ pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) 
 }
 
 /// A checked change of a tunnel.
-pub struct TunnelAmendment {
+pub struct PeerAndVlanChange {
     before: TunnelRecord,
     /// The peers and VLANs that the tunnel loses unless it keeps them: the recorded ones, and any that
     /// the command names.
@@ -42,23 +43,23 @@ pub struct TunnelAmendment {
     warnings: Vec<String>,
 }
 
-impl TunnelAmendment {
+impl PeerAndVlanChange {
     pub fn new(ctx: &Context, before: &TunnelRecord, mut after: TunnelRecord) -> Result<Self> {
         let netlink = &mut ctx.open_host_netlink()?;
-        let mut warnings = mesh::check_peers_and_vlans(ctx, netlink, Some(before), &after)?;
+        let mut warnings = validate::check_peers_and_vlans(ctx, netlink, Some(before), &after)?;
         warnings.extend(mtu::fit_record_to_path_mtu(
             ctx, netlink, before, &mut after,
         )?);
         Ok(Self {
             before: before.clone(),
             outdated: before.clone(),
-            after: upkeep::build_refreshed_record(ctx, netlink, &after)?,
+            after: reconcile::build_refreshed_record(ctx, netlink, &after)?,
             warnings,
         })
     }
 
     pub fn plan_steps(&self, ctx: &Context) -> Result<Vec<Step>> {
-        let rest = upkeep::plan_steps(
+        let rest = reconcile::plan_steps(
             ctx,
             &mut ctx.open_host_netlink()?,
             &self.outdated,
@@ -114,7 +115,7 @@ impl TunnelAmendment {
             if before != after {
                 registry.update_record(before, after)?;
                 is_written = true;
-                fault::inject_if_due("the record")?;
+                fault_injection::inject_if_due("the record")?;
             }
             write_guards(ctx)?;
             executor.run_steps(rest)?;
@@ -122,7 +123,7 @@ impl TunnelAmendment {
                 .bridge
                 .iter()
                 .filter(|_| grows)
-                .try_for_each(|bridge| loops::check_no_loop(ctx, bridge))
+                .try_for_each(|bridge| loop_detection::check_no_loop(ctx, bridge))
         });
         let restore = || {
             if is_written {
@@ -134,11 +135,11 @@ impl TunnelAmendment {
                 return Ok(());
             }
             let (ctx, netlink) = (&ctx.to_uninterruptible(), &mut ctx.open_host_netlink()?);
-            let deleted = upkeep::plan_steps(ctx, netlink, before, before)?;
+            let deleted = reconcile::plan_steps(ctx, netlink, before, before)?;
             run_steps_or_roll_back(ctx, netlink, &deleted)
         };
-        commit_or_roll_back(executor, done, restore)
-            .map_err(|error| holder::explain_key_conflict(ctx, after, error))?;
+        keep_or_roll_back_steps(executor, done, restore)
+            .map_err(|error| key_conflict::explain_key_conflict(ctx, after, error))?;
         let made = !steps.is_empty() || before.peers != after.peers;
         self.warnings.into_iter().for_each(|text| ctx.warn(text));
         Ok(TunnelAddOutcome {
@@ -156,7 +157,7 @@ pub fn lock_and_apply(
     ctx: &Context,
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
-    draft: impl FnOnce(&TunnelRecord) -> Result<TunnelAmendment>,
+    draft: impl FnOnce(&TunnelRecord) -> Result<PeerAndVlanChange>,
 ) -> Result<TunnelAddOutcome> {
     if let Some(bridge) = ctx.registry()?.tunnel(name)?.and_then(|it| it.bridge) {
         repair::recreate_if_missing(ctx, &bridge)?;
@@ -165,7 +166,7 @@ pub fn lock_and_apply(
         let _lock = ctx.lock_tunnel(name)?;
         ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
         let record =
-            upkeep::load_and_recover(ctx, name)?.ok_or_else(|| tunnel_not_found_error(name))?;
+            reconcile::load_and_recover(ctx, name)?.ok_or_else(|| tunnel_not_found_error(name))?;
         if record.replaces.is_some() {
             return Err(
                 Error::conflict(format!("a command that changed `{name}` did not finish"))
@@ -182,7 +183,7 @@ pub fn lock_and_apply(
 }
 
 /// Lowers the MTU for a tag if the port is a tunnel that has joined the bridge like any other link.
-pub(crate) fn lower_mtu_for_vlan_tag(
+pub(crate) fn lower_tunnel_mtu_for_vlan_tag(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -196,7 +197,7 @@ pub(crate) fn lower_mtu_for_vlan_tag(
         vlans,
         ..before.clone()
     };
-    if let Some(warning) = mesh::shared_mac_learning_warning(&joined) {
+    if let Some(warning) = validate::shared_mac_learning_warning(&joined) {
         ctx.warn(warning);
     }
     mtu::fit_record_to_path_mtu(ctx, &mut ctx.open_host_netlink()?, &before, &mut joined)?;
@@ -204,7 +205,7 @@ pub(crate) fn lower_mtu_for_vlan_tag(
         lock_and_apply(ctx, port, NO_FIREWALL_GUARD_UPDATE, |record| {
             let mut after = record.clone();
             (after.mtu, after.asked_mtu) = (joined.mtu, joined.asked_mtu);
-            TunnelAmendment::new(ctx, record, after)
+            PeerAndVlanChange::new(ctx, record, after)
         })?;
         port_mtu::lower_attachment_mtus(ctx, &joined);
     }

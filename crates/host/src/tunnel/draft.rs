@@ -2,21 +2,21 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{amend, build_minimal_record, holder, mesh, mtu, ovs_tunnel};
-use crate::address::of_link::{self, AddressCheckStage};
-use crate::bridge::{host_bridge, reject_differing_options};
+use super::{amend, build_minimal_record, key_conflict, mtu, ovs_tunnel, validate};
+use crate::address::host_link::{self, AddressCheckStage};
+use crate::bridge::{linux_bridge, reject_differing_options};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, tunnel as plan};
+use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::record::RecordState;
-use netpipe_registry::single::KeyedRecord as _;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay::{self, TunnelKernelState};
 use netpipe_spec::{IfName, Mac, TunnelSpec};
 use netpipe_sys::firewall::{self, RuleSubnet};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{forwarding, module, tunnel};
+use netpipe_sys::{forwarding, kernel_module, tunnel};
 
 #[derive(Debug)]
 pub struct TunnelDraft {
@@ -28,7 +28,8 @@ pub struct TunnelDraft {
 fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
     let other = links::find(netlink, &spec.name)?;
     // The first tunnel loads its module, which takes the name then.
-    let is_coming = || spec.kind.is_gre() && module::find_unloaded_for_link_kind("gre").is_some();
+    let is_coming =
+        || spec.kind.is_gre() && kernel_module::find_unloaded_for_link_kind("gre").is_some();
     if tunnel::is_fallback_device(spec.name.as_str())
         && other
             .as_ref()
@@ -42,7 +43,7 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
     }
     if let Some(other) = other {
         return Err(
-            match holder::is_own_tunnel_mark(ctx, other.alias.as_deref())? {
+            match key_conflict::is_tunnel_mark_of_this_host(ctx, other.alias.as_deref())? {
                 true => Error::conflict("it exists, but has lost its record")
                     .with_hint("`netpipe gc` removes it"),
                 false => underlay::foreign_link_error(&other),
@@ -89,7 +90,7 @@ pub fn plan_new_tunnel(
         ..build_minimal_record(ctx, &spec.name, spec.encap(below.local))?
     };
     let mut record = amend::with_requested_peers_and_vlans(&single, spec);
-    let mut warnings = mesh::check_peers_and_vlans(ctx, netlink, None, &record)?;
+    let mut warnings = validate::check_peers_and_vlans(ctx, netlink, None, &record)?;
     warnings.extend(mtu::choose_for_new_tunnel(
         ctx,
         netlink,
@@ -98,16 +99,16 @@ pub fn plan_new_tunnel(
         below,
     )?);
     warnings.extend(forwarding_disabled_warning(spec));
-    warnings.extend(firewall_drop_warnings(spec));
+    warnings.extend(routed_traffic_firewall_warnings(spec));
     record.bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
-    of_link::reclaim_and_check_record_ips(
+    host_link::reclaim_and_check_record_ips(
         ctx,
         &record.host_addresses(),
         AddressCheckStage::Planned,
     )?;
     let have = TunnelKernelState {
         bridge,
-        accept_ra: host_bridge::read_default_accept_ra(),
+        accept_ra: linux_bridge::read_default_accept_ra(),
         ..TunnelKernelState::default()
     };
     let steps = match ovs {
@@ -136,7 +137,7 @@ fn find_requested_bridge(
     };
     match links::find(netlink, name)? {
         Some(link) if link.is_bridge() => Ok(Some(link)),
-        Some(link) => Err(host_bridge::wrong_link_kind_error(name, &link, "a bridge")
+        Some(link) => Err(linux_bridge::wrong_link_kind_error(name, &link, "a bridge")
             .with_hint("specify a bridge, or a new name that starts with `br` to create one")),
         None if name.as_str().starts_with("br") => Ok(None),
         None => Err(
@@ -165,11 +166,11 @@ fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
 }
 
 /// Warns if the host's firewall may drop packets forwarded to the tunnel's routes.
-fn firewall_drop_warnings(spec: &TunnelSpec) -> Vec<String> {
+fn routed_traffic_firewall_warnings(spec: &TunnelSpec) -> Vec<String> {
     let needs_rules = |route: &&IpNetwork| {
         let subnet = RuleSubnet::new(**route).ok();
         // An unreadable setting does not prevent the tunnel.
-        let rules = subnet.and_then(|subnet| firewall::required_route_rules(subnet).ok());
+        let rules = subnet.and_then(|subnet| firewall::required_route_accept_rules(subnet).ok());
         rules.is_some_and(|rules| !rules.is_empty())
     };
     let hindered = spec.routes.iter().filter(needs_rules);
@@ -187,7 +188,7 @@ fn firewall_drop_warnings(spec: &TunnelSpec) -> Vec<String> {
 pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
     reject_differing_options(&describe_differences(
         record,
-        &build_requested_record(record, spec),
+        &record_with_requested_options(record, spec),
     ))
     .map_err(|error| {
         match spec
@@ -203,7 +204,7 @@ pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result
     })
 }
 
-fn build_comparison_row<T: ToString>(
+fn format_current_and_requested_value<T: ToString>(
     what: &'static str,
     have: Option<T>,
     asked: Option<T>,
@@ -213,7 +214,7 @@ fn build_comparison_row<T: ToString>(
 }
 
 /// The record with those values of a request that a plain repeat cannot add to it.
-fn build_requested_record(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
+fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut asked = TunnelRecord {
         encap: spec.encap(spec.local.or(record.encap.local)),
         dev: spec.dev.clone().or_else(|| record.dev.clone()),
@@ -255,33 +256,45 @@ pub(super) fn describe_differences(record: &TunnelRecord, wanted: &TunnelRecord)
     let id = if have.kind.is_gre() { "key" } else { "VNI" };
 
     let rows = [
-        build_comparison_row(
+        format_current_and_requested_value(
             "kind",
             Some(have.to_kernel_form().kind),
             Some(asked.to_kernel_form().kind),
         ),
-        build_comparison_row("local end", have.local, asked.local),
-        build_comparison_row("remote end", have.remote, asked.remote),
-        build_comparison_row(id, have.id, asked.id),
-        build_comparison_row("UDP port", have.port, asked.port),
-        build_comparison_row("TTL", Some(have.ttl), Some(asked.ttl)),
-        build_comparison_row("type of service", Some(have.tos), Some(asked.tos)),
-        build_comparison_row(
+        format_current_and_requested_value("local end", have.local, asked.local),
+        format_current_and_requested_value("remote end", have.remote, asked.remote),
+        format_current_and_requested_value(id, have.id, asked.id),
+        format_current_and_requested_value("UDP port", have.port, asked.port),
+        format_current_and_requested_value("TTL", Some(have.ttl), Some(asked.ttl)),
+        format_current_and_requested_value("type of service", Some(have.tos), Some(asked.tos)),
+        format_current_and_requested_value(
             "learning",
             learning(have.learning),
             learning(asked.learning),
         ),
-        build_comparison_row("device", record.dev.as_ref(), wanted.dev.as_ref()),
-        build_comparison_row("MTU", Some(record.mtu), Some(wanted.mtu)),
-        build_comparison_row("bridge", record.bridge.as_ref(), wanted.bridge.as_ref()),
-        build_comparison_row("VLAN", record.vlan, wanted.vlan),
-        build_comparison_row("trunk", record.vlans.as_trunk(), wanted.vlans.as_trunk()),
-        build_comparison_row(
+        format_current_and_requested_value("device", record.dev.as_ref(), wanted.dev.as_ref()),
+        format_current_and_requested_value("MTU", Some(record.mtu), Some(wanted.mtu)),
+        format_current_and_requested_value(
+            "bridge",
+            record.bridge.as_ref(),
+            wanted.bridge.as_ref(),
+        ),
+        format_current_and_requested_value("VLAN", record.vlan, wanted.vlan),
+        format_current_and_requested_value(
+            "trunk",
+            record.vlans.as_trunk(),
+            wanted.vlans.as_trunk(),
+        ),
+        format_current_and_requested_value(
             "address list",
             list(&record.addresses),
             list(&wanted.addresses),
         ),
-        build_comparison_row("route list", list(&record.routes), list(&wanted.routes)),
+        format_current_and_requested_value(
+            "route list",
+            list(&record.routes),
+            list(&wanted.routes),
+        ),
     ];
     rows.into_iter()
         .filter(|(_, have, asked)| have != asked)

@@ -3,15 +3,15 @@
 use std::net::IpAddr;
 
 use super::{
-    TunnelAddOutcome, amend, draft, link_changes, mtu, normalize_request, port_mtu, transition,
-    upkeep,
+    TunnelAddOutcome, amend, draft, link_changes, mtu, normalize_request, port_mtu, reconcile,
+    transition,
 };
-use crate::bridge::mtu::MtuLimits;
+use crate::bridge::mtu::BridgeAndPortMtus;
 use crate::bridge::{self, repair};
 use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::messages::{steps_to_commands, with_error_context};
+use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{TunnelSpec, VlanEdits};
 
@@ -58,9 +58,9 @@ pub fn apply_exact_options(
     if narrows_bridge {
         port_mtu::lower_attachment_mtus(ctx, &record);
     }
-    crate::direct_route::enable_forwarding_on(ctx, &spec.name);
+    crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
     warnings.into_iter().for_each(|text| ctx.warn(text));
-    super::warn_of_host_settings(ctx, spec, &record);
+    super::warn_of_firewall_and_networkd(ctx, spec, &record);
     Ok(TunnelAddOutcome { record, made: true })
 }
 
@@ -120,7 +120,7 @@ pub fn plan_change(
         after.topology = Some(topology.clone());
     }
     Ok(Some(TunnelChange {
-        after: upkeep::build_refreshed_record(ctx, netlink, &after)?,
+        after: reconcile::build_refreshed_record(ctx, netlink, &after)?,
         warnings: fresh.warnings,
         reasons,
     }))
@@ -161,7 +161,7 @@ fn build_merged_record(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelReco
     if has_same_peers && before.encap.remote.is_some() == after.encap.remote.is_some() {
         after.encap.remote = before.encap.remote;
         after.peers.clone_from(&before.peers);
-    } else if after.is_mesh() && !link_changes::can_rename_links(&after) {
+    } else if after.is_mesh() && !link_changes::can_rename_links_while_up(&after) {
         let first = choose_first_peer(
             &Vec::from_iter(before.remotes()),
             &Vec::from_iter(after.remotes()),
@@ -229,10 +229,10 @@ impl TunnelChange {
         self.warnings
             .iter()
             .for_each(|text| ctx.warn_once(text.clone()));
-        let mut all = steps_to_commands(&link_changes::plan_steps(ctx, before, after)?, "");
+        let mut all = steps_to_shell_commands(&link_changes::plan_steps(ctx, before, after)?, "");
 
         for bridge in transition::list_bridges_with_mtu_change(before, after) {
-            let Some(mut limits) = MtuLimits::read(ctx, bridge)? else {
+            let Some(mut limits) = BridgeAndPortMtus::read(ctx, bridge)? else {
                 continue;
             };
             limits.tunnels.retain(|tunnel| tunnel.name != after.name);
@@ -244,7 +244,7 @@ impl TunnelChange {
             all.extend(more);
         }
 
-        all.extend(steps_to_commands(
+        all.extend(steps_to_shell_commands(
             &link_changes::plan_unused_bridge_deletion(ctx, before, after)?,
             "",
         ));

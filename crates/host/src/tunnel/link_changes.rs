@@ -2,15 +2,15 @@
 
 use std::net::IpAddr;
 
-use super::{ovs_tunnel, upkeep};
+use super::{ovs_tunnel, reconcile};
 use crate::bridge::addresses;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::tunnel_step::MeshLinkIdentity;
+use netpipe_plan::tunnel_step::MeshLinkNameAliasMac;
 use netpipe_plan::{OvsStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay::{self, TunnelKernelState};
-use netpipe_spec::{Encap, IfName, TunnelKind};
+use netpipe_spec::{EncapParams, IfName, TunnelKind};
 use netpipe_sys::boot;
 
 /// A link that one of the two records names, with its state in the kernel.
@@ -58,9 +58,9 @@ pub(super) fn plan_steps(
     } else {
         let mut found = read_links(ctx, before, after)?;
         let mut handover = Vec::new();
-        if !can_rename_links(after) {
+        if !can_rename_links_while_up(after) {
             handover.extend(
-                plan_link_handover(before, after, &mut found)
+                plan_gre_link_taking_over_peer(before, after, &mut found)
                     .into_iter()
                     .flatten(),
             );
@@ -69,10 +69,11 @@ pub(super) fn plan_steps(
     });
     if let Some(remote) = after.encap.remote.filter(|_| is_promoted)
         && before.chosen_local.is_some() == after.chosen_local.is_some()
-        && let Ok(path) = underlay::find_path_to_peer(&mut ctx.open_host_netlink()?, after, remote)
+        && let Ok(path) =
+            underlay::resolve_for_tunnel_peer(&mut ctx.open_host_netlink()?, after, remote)
         && let Some(local) = path.local
     {
-        insert_ovs_handover_step(&mut steps, &after.name, local);
+        plan_ovs_port_taking_over_peer(&mut steps, &after.name, local);
     }
     Ok(steps)
 }
@@ -80,7 +81,7 @@ pub(super) fn plan_steps(
 /// Lets the `first` port reach its new peer before that peer's port is deleted. Open vSwitch neither renames a port
 /// nor accepts two with the same ends (`tnl_port_add__` in ofproto/tunnel.c), so only one of them names the local end
 /// meanwhile. Doing both in one transaction loses packets.
-fn insert_ovs_handover_step(steps: &mut Vec<Step>, first: &IfName, local: IpAddr) {
+fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first: &IfName, local: IpAddr) {
     let handover = steps.iter_mut().find_map(|step| match step {
         Step::Ovs(OvsStep::SetPort { db, port, before }) if port.name == *first => {
             let mut interim = port.clone();
@@ -110,7 +111,7 @@ pub(super) fn plan_unused_bridge_deletion(
     if before.bridge == after.bridge {
         return Ok(Vec::new());
     }
-    let mut steps = upkeep::plan_teardown(ctx, before)?;
+    let mut steps = reconcile::plan_teardown(ctx, before)?;
     steps.retain(|step| {
         matches!(
             step,
@@ -149,7 +150,7 @@ fn read_links(
 /// Whether a link differs from `after` only in what the kernel can change.
 fn is_link_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &TunnelKernelState) -> bool {
     have.tunnel.as_ref().is_some_and(|found| {
-        let encap = Encap {
+        let encap = EncapParams {
             remote: after.encap.remote,
             ..found.encap.clone()
         };
@@ -165,12 +166,12 @@ fn is_link_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &TunnelKe
 }
 
 /// Whether the tunnel's links can be renamed while they carry traffic.
-pub(super) fn can_rename_links(record: &TunnelRecord) -> bool {
+pub(super) fn can_rename_links_while_up(record: &TunnelRecord) -> bool {
     !record.ovs && boot::can_rename_up_links(&boot::kernel_release())
 }
 
 /// Gives the first link of a GRE mesh, whose peer leaves, the peer of another link. Enters the effect in `found`.
-fn plan_link_handover(
+fn plan_gre_link_taking_over_peer(
     before: &TunnelRecord,
     after: &TunnelRecord,
     found: &mut [TunnelLinkState],
@@ -241,7 +242,7 @@ fn plan_kernel_steps(
             && link.record.name == after.name
             && find_place(&link).is_none()
         {
-            edits.extend(plan_new_remote(&mut link.have, after));
+            edits.extend(plan_remote_address_change(&mut link.have, after));
         }
         match find_place(&link).filter(|_| is_reusable) {
             Some(place) => {
@@ -311,7 +312,7 @@ fn plan_peer_and_route_removals(
 }
 
 /// Plans the step, and enters its effect in `have`. A multicast group needs a new link.
-fn plan_new_remote(have: &mut TunnelKernelState, after: &TunnelRecord) -> Option<Step> {
+fn plan_remote_address_change(have: &mut TunnelKernelState, after: &TunnelRecord) -> Option<Step> {
     // Changing a Geneve link pauses all links of its UDP port (`geneve_quiesce` in drivers/net/geneve.c). A bridge
     // port has no routes to lose, so it is recreated instead.
     if after.encap.kind == TunnelKind::Geneve && after.bridge.is_some() {
@@ -340,14 +341,14 @@ fn plan_rename(link: &mut TunnelLinkState, wanted: &TunnelRecord) -> Option<Step
         return None;
     }
 
-    let before = MeshLinkIdentity {
+    let before = MeshLinkNameAliasMac {
         name: link.record.name.clone(),
         alias: link.record.owner_mark(),
         mac: found.mac,
     };
     found.alias = Some(wanted.owner_mark());
     found.mac = wanted.mac;
-    let wanted = MeshLinkIdentity {
+    let wanted = MeshLinkNameAliasMac {
         name: wanted.name.clone(),
         alias: wanted.owner_mark(),
         mac: wanted.mac,
@@ -358,8 +359,8 @@ fn plan_rename(link: &mut TunnelLinkState, wanted: &TunnelRecord) -> Option<Step
 #[cfg(test)]
 mod tests {
     use super::{
-        Step, TunnelKernelState, TunnelLinkState, TunnelRecord, plan_kernel_steps,
-        plan_link_handover,
+        Step, TunnelKernelState, TunnelLinkState, TunnelRecord, plan_gre_link_taking_over_peer,
+        plan_kernel_steps,
     };
     use netpipe_spec::{PortVlans, VlanId};
     use netpipe_sys::link::Link;
@@ -449,7 +450,7 @@ mod tests {
     fn only_a_gre_link_whose_peer_leaves_takes_another_over() {
         let hands_over = |kind, after: &[u8]| {
             let before = build_record(kind, &[2, 3]);
-            plan_link_handover(
+            plan_gre_link_taking_over_peer(
                 &before,
                 &build_record(kind, after),
                 &mut build_links(&before),

@@ -4,30 +4,32 @@
 pub mod amend;
 mod draft;
 pub mod exact;
-mod holder;
+mod key_conflict;
 mod link_changes;
-mod mesh;
 mod mtu;
 pub mod ovs_tunnel;
 mod peer;
 mod port_mtu;
+mod reconcile;
 mod transition;
-mod upkeep;
+mod validate;
 
 pub use peer::{
     PeerRemovalCommand, add as add_peer, delete as delete_peer, list as list_peers,
     list_peer_removal_commands,
 };
-pub use upkeep::{adopt_unrecorded, find_drift, list_unrecorded, remove_unrecorded};
+pub use reconcile::{adopt_unrecorded, find_drift, list_unrecorded, remove_unrecorded};
 
 use crate::bridge::{self, ovs_bridge};
-use crate::lifecycle::{self, HostResource as _, WriteFirewallGuardsFn};
+use crate::lifecycle::{self, RecordedPortRouteOrTunnel as _, WriteFirewallGuardsFn};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::messages::{plan_to_commands, steps_to_commands, with_error_context};
+use netpipe_context::messages::{
+    plan_to_shell_commands, steps_to_shell_commands, with_error_context,
+};
 use netpipe_context::{Context, links};
 use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{Encap, IfName, TunnelKind, TunnelSpec, VlanEdits};
+use netpipe_spec::{EncapParams, IfName, TunnelKind, TunnelSpec, VlanEdits};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 use ovs_tunnel::OvsTunnelPort;
@@ -104,21 +106,23 @@ pub fn add(
         lock_and_add(ctx, spec, *ovs, write_guards)
     })?;
     port_mtu::lower_attachment_mtus(ctx, &added.record);
-    crate::direct_route::enable_forwarding_on(ctx, &spec.name);
-    warn_of_host_settings(ctx, spec, &added.record);
+    crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
+    warn_of_firewall_and_networkd(ctx, spec, &added.record);
     Ok(added)
 }
 
 /// Warns about the firewalls and network managers that would hinder the tunnel.
-fn warn_of_host_settings(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
+fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
     if !spec.routes.is_empty() {
-        crate::firewall::warn_of_routes_to_nat(ctx);
+        crate::firewall_check::warn_nat_blocks_routed_traffic(ctx);
     }
     let own = [(spec.name.as_str(), record.encap.link_kind())];
-    if let Some(advice) = crate::manager::find_catch_all_config(&own).filter(|_| !record.ovs) {
+    if let Some(advice) =
+        crate::network_manager::find_catch_all_config(&own).filter(|_| !record.ovs)
+    {
         ctx.warn(advice.to_string());
     }
-    crate::firewall::warn_of_blocking_rules(ctx, |survey| {
+    crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
         let name = spec.name.as_str();
         survey.check_tunnel(name, &record.encap, &record.peers)?;
         spec.routes
@@ -141,12 +145,12 @@ fn lock_and_add(
     if ovs {
         ovs_tunnel::adopt_if_unrecorded(ctx, &spec.name)?;
     }
-    let known = upkeep::load_and_recover(ctx, &spec.name)?;
+    let known = reconcile::load_and_recover(ctx, &spec.name)?;
     let _bridge = lock_bridge_if_any(ctx, spec.bridge.as_ref())?;
     let mut netlink = ctx.open_host_netlink()?;
     if let Some(record) = known {
         draft::check_matches_request(&record, spec)?;
-        let amendment = amend::TunnelAmendment::new(
+        let amendment = amend::PeerAndVlanChange::new(
             ctx,
             &record,
             amend::with_requested_peers_and_vlans(&record, spec),
@@ -162,7 +166,7 @@ fn lock_and_add(
         &drafted.steps,
         write_guards,
     )
-    .map_err(|error| holder::explain_key_conflict(ctx, &drafted.record, error))?;
+    .map_err(|error| key_conflict::explain_key_conflict(ctx, &drafted.record, error))?;
     if let Some(name) = &record.bridge {
         bridge::recorded_vlans::remove_port(ctx, name, &record.name)?;
     }
@@ -173,14 +177,14 @@ fn lock_and_add(
 /// The commands that [`add`] would run. With `anew`, an existing tunnel is ignored.
 pub fn dry_run_add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
     let (spec, ovs) = &normalize_request(ctx, spec)?;
-    plan_to_commands(&format_error_context(spec), || {
+    plan_to_shell_commands(&format_error_context(spec), || {
         let known = match ovs {
             true => find(ctx, &spec.name)?,
             false => ctx.registry()?.tunnel(&spec.name)?,
         };
         if let Some(record) = known.filter(|_| !anew) {
             draft::check_matches_request(&record, spec)?;
-            return amend::TunnelAmendment::new(
+            return amend::PeerAndVlanChange::new(
                 ctx,
                 &record,
                 amend::with_requested_peers_and_vlans(&record, spec),
@@ -288,7 +292,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
                 bridge::mtu::update_bridge_mtu(ctx, bridge)?;
             }
             bridge::mtu::disable_accept_ra_again(ctx, bridge, record.mtu)?;
-            bridge::owner::delete_if_auto_bridge_gone(ctx, bridge)?;
+            bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
         }
         Ok(true)
     })
@@ -315,8 +319,8 @@ pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
     let Some(record) = find(ctx, name)? else {
         return reject_foreign_tunnel(ctx, name).map(|()| Vec::new());
     };
-    let steps = upkeep::plan_full_teardown(ctx, &record)?;
-    Ok(steps_to_commands(&steps, ""))
+    let steps = reconcile::plan_teardown_of_old_and_new_links(ctx, &record)?;
+    Ok(steps_to_shell_commands(&steps, ""))
 }
 
 fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
@@ -324,7 +328,7 @@ fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
     let found = tunnel::find(&mut ctx.open_host_netlink()?, name.as_str());
     match found.or_fail_with(|| format!("cannot look up the link `{name}`"))? {
         None => ovs_tunnel::reject_foreign_port(ctx, name),
-        Some(found) if holder::is_own_unrecorded_tunnel(ctx, &found)? => {
+        Some(found) if key_conflict::is_own_unrecorded_tunnel(ctx, &found)? => {
             Err(Error::conflict("it has lost its record").with_hint("`netpipe gc` removes it"))
         }
         Some(_) if tunnel::is_fallback_device(name.as_str()) => Err(Error::conflict(
@@ -400,7 +404,7 @@ fn lock_bridge_if_any(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<F
 }
 
 /// The record of an active tunnel that has only its ends.
-fn build_minimal_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecord> {
+fn build_minimal_record(ctx: &Context, name: &IfName, encap: EncapParams) -> Result<TunnelRecord> {
     Ok(TunnelRecord {
         version: RECORD_VERSION,
         host: ctx.host.clone(),

@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 
 use super::port_mtu;
-use crate::bridge::host_bridge::is_created_by_netpipe;
+use crate::bridge::linux_bridge::is_created_by_netpipe;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_registry::tunnel::{TunnelRecord, is_tunnel_mark};
@@ -23,7 +23,7 @@ pub(super) fn find_lowest_mtu_path(
 ) -> Option<Underlay> {
     let paths = record
         .remotes()
-        .filter_map(|host| underlay::find_path_to_peer(netlink, record, host).ok());
+        .filter_map(|host| underlay::resolve_for_tunnel_peer(netlink, record, host).ok());
     paths.min_by_key(|path| path.mtu)
 }
 

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::{build_minimal_record, context_with_tunnel_ovs_db, mtu};
-use crate::bridge::ovs_owner::TUNNEL_OWNER_MARK;
-use crate::bridge::{host_bridge, owner};
+use crate::bridge::ovs_port_owner::TUNNEL_OWNER_MARK;
+use crate::bridge::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_plan::kind::bridge::disable_accept_ra_step;
-use netpipe_plan::kind::ovs as plan;
+use netpipe_plan::link_kind::bridge::disable_accept_ra_step;
+use netpipe_plan::link_kind::ovs as plan;
 use netpipe_plan::{NetnsSide, OvsStep, Step};
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::ovs::{self, OvsBridge, parse_tunnel_kind};
 use netpipe_resolve::underlay;
 use netpipe_spec::{
-    Encap, IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, TunnelKind, TunnelSpec, VlanId,
-    escape_truncated,
+    EncapParams, IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, TunnelKind, TunnelSpec,
+    VlanId, escape_truncated,
 };
 use netpipe_sys::ovsdb::{self, OvsPortConfig, OvsPortRow};
 use netpipe_sys::sysctl;
@@ -34,7 +34,7 @@ pub struct OvsTunnelPort {
     pub name: String,
     pub bridge: String,
     pub vlan: Option<VlanId>,
-    pub encap: Encap,
+    pub encap: EncapParams,
     /// The tunnel's MTU, if the remote end is routable.
     pub mtu: Option<u32>,
     pub owned: bool,
@@ -65,8 +65,8 @@ pub(super) fn plan_steps(
     let mut steps = Vec::new();
     if bridge.found.is_none() {
         let store = Some(ctx.store_id()?);
-        let mac = host_bridge::default_mac(ctx, &bridge.name);
-        let accept_ra = host_bridge::read_default_accept_ra();
+        let mac = linux_bridge::default_mac(ctx, &bridge.name);
+        let accept_ra = linux_bridge::read_default_accept_ra();
         steps.extend(plan::create_bridge_steps(
             &bridge,
             store,
@@ -338,7 +338,7 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
             vlan: port.vlan,
             mtu: port.mtu.unwrap_or(u16::MAX.into()),
             // Those releases noted it in a bridge record with the tunnel's name.
-            topology: owner::find(ctx, &name)?.and_then(|note| note.topology),
+            topology: bridge_record::find(ctx, &name)?.and_then(|note| note.topology),
             ..build_minimal_record(ctx, &name, port.encap)?
         };
         if record.encap.local.is_none() {
@@ -357,7 +357,7 @@ pub fn adopt_if_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
         && let Some(record) = super::find(ctx, name)?
     {
         ctx.registry()?.insert_record(&record)?;
-        owner::delete(ctx, name)?;
+        bridge_record::delete(ctx, name)?;
     }
     Ok(())
 }
@@ -392,14 +392,14 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
     Ok(all)
 }
 
-fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> Encap {
+fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> EncapParams {
     let ip = |key: &str| options.get(key)?.parse::<IpAddr>().ok();
     let number = |key: &str, inherit: u8, usual: u8| match options.get(key).map(String::as_str) {
         Some("inherit") => inherit,
         Some(text) => text.parse().unwrap_or(usual),
         None => usual,
     };
-    Encap {
+    EncapParams {
         kind,
         local: ip("local_ip"),
         remote: ip("remote_ip"),

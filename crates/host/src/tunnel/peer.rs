@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::amend::{self, TunnelAmendment};
+use super::amend::{self, PeerAndVlanChange};
 use super::{ovs_tunnel, transition};
 use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::{Error, Result};
@@ -42,9 +42,9 @@ pub fn add(
             after
                 .peers
                 .extend((!record.has_remote(host)).then_some(host));
-            TunnelAmendment::new(ctx, record, after)
+            PeerAndVlanChange::new(ctx, record, after)
         })?;
-        crate::firewall::warn_of_blocking_rules(ctx, |survey| {
+        crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_tunnel(name.as_str(), &added.record.encap, &[host])
         });
         Ok(added.made)
@@ -91,7 +91,7 @@ pub fn delete(
                 )
                 .with_hint(format!("or remove the tunnel: netpipe tunnel del {name}")));
         }
-        let mut amendment = TunnelAmendment::new(ctx, record, after)?;
+        let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
         amendment
             .outdated
             .peers

@@ -1,7 +1,7 @@
 //! Lowers the MTU of a bridge's attachments to that of its tunnel, on both ends of each veth pair.
 //! A tunnel drops larger packets silently.
 
-use crate::bridge::mtu::{MtuLimits, set_attachment_mtu};
+use crate::bridge::mtu::{BridgeAndPortMtus, set_attachment_mtu};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
@@ -58,9 +58,11 @@ pub fn raise_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
         let Some(bridge) = &record.bridge else {
             continue;
         };
-        let resize =
-            |limits: MtuLimits| limits.update_port_mtus(ctx, record.mtu, |mtu| mtu == record.mtu);
-        let limits = MtuLimits::read(&super::context_with_tunnel_ovs_db(ctx, record), bridge);
+        let resize = |limits: BridgeAndPortMtus| {
+            limits.update_port_mtus(ctx, record.mtu, |mtu| mtu == record.mtu)
+        };
+        let limits =
+            BridgeAndPortMtus::read(&super::context_with_tunnel_ovs_db(ctx, record), bridge);
         if let Err(error) = limits.and_then(|limits| limits.map_or(Ok(()), resize)) {
             ctx.warn(format!(
                 "attachments to `{bridge}` may keep the tunnel's MTU of {}: {error}",

@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 
-use super::{context_with_tunnel_ovs_db, holder, link_changes, ovs_tunnel, upkeep};
-use crate::address::of_link::{self, AddressCheckStage};
+use super::{context_with_tunnel_ovs_db, key_conflict, link_changes, ovs_tunnel, reconcile};
+use crate::address::host_link::{self, AddressCheckStage};
 use crate::bridge::recorded_vlans::{self, apply_and_check_loops};
-use crate::bridge::{addresses, filtering, mtu, owner, repair};
+use crate::bridge::{addresses, bridge_record, mtu, repair, vlan_filtering};
 use crate::lifecycle::{self, WriteFirewallGuardsFn};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
-use netpipe_exec::{Executor, fault};
-use netpipe_registry::single::KeyedRecord as _;
+use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
+use netpipe_exec::{Executor, fault_injection};
+use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
@@ -49,7 +49,7 @@ pub(super) fn change_tunnel(
     finish_killed_change(ctx, name, write_guards)?;
     let lock = ctx.lock_tunnel(name)?;
     ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
-    let Some(before) = upkeep::load_and_recover(ctx, name)? else {
+    let Some(before) = reconcile::load_and_recover(ctx, name)? else {
         return Ok(None);
     };
     let Some(after) = draft(&before)? else {
@@ -145,7 +145,8 @@ impl TunnelTransition<'_> {
     }
 
     fn finish_or_undo(self, lock: FileLock) -> Result<()> {
-        let outcome = fault::inject_if_due("the record").and_then(|()| self.change_links());
+        let outcome =
+            fault_injection::inject_if_due("the record").and_then(|()| self.change_links());
         drop(lock);
         let Err(error) = outcome.and_then(|()| self.update_mtus_and_commit()) else {
             return Ok(());
@@ -154,7 +155,7 @@ impl TunnelTransition<'_> {
         if self.run == TransitionMode::Resumed {
             self.ctx.interrupt.fail_if_interrupted()?;
         }
-        let error = holder::explain_key_conflict(self.ctx, self.after, error);
+        let error = key_conflict::explain_key_conflict(self.ctx, self.after, error);
         self.ctx.interrupt.clear_received_signal();
         Err(match self.undo() {
             Ok(()) => error.with_hint("the previous tunnel has been restored"),
@@ -203,7 +204,7 @@ impl TunnelTransition<'_> {
         // The guards cover both records, so an undo needs no others.
         if self.run != TransitionMode::Undo {
             if before.addresses != after.addresses {
-                of_link::reclaim_and_check_record_ips(
+                host_link::reclaim_and_check_record_ips(
                     ctx,
                     &after.host_addresses(),
                     AddressCheckStage::Recorded,
@@ -231,14 +232,14 @@ impl TunnelTransition<'_> {
             .and_then(|()| match &after.bridge {
                 Some(bridge) => apply_and_check_loops(ctx, &mut executor, bridge, may_close_loop),
                 // The kernel deletes a link's routes with its last IPv4 address.
-                None => executor.run_steps(&upkeep::plan_steps(
+                None => executor.run_steps(&reconcile::plan_steps(
                     ctx,
                     &mut ctx.open_host_netlink()?,
                     after,
                     after,
                 )?),
             });
-        commit_or_roll_back(executor, outcome, || Ok(()))
+        keep_or_roll_back_steps(executor, outcome, || Ok(()))
     }
 
     fn update_mtus_and_commit(self) -> Result<()> {
@@ -273,15 +274,16 @@ impl TunnelTransition<'_> {
         } = self;
         if let Some(bridge) = &before.bridge {
             let mut steps = Vec::new();
-            let own_filtering = owner::find(ctx, bridge)?.and_then(|record| record.made?.vlans);
+            let own_filtering =
+                bridge_record::find(ctx, bridge)?.and_then(|record| record.made?.vlans);
             if before.port_vlans().is_some() && own_filtering.is_none() {
-                steps.extend(filtering::plan_disable_if_unused(ctx, bridge)?);
+                steps.extend(vlan_filtering::plan_disable_if_unused(ctx, bridge)?);
             }
             steps.extend(link_changes::plan_unused_bridge_deletion(
                 ctx, before, after,
             )?);
             run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
-            owner::delete_if_auto_bridge_gone(ctx, bridge)?;
+            bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
         }
 
         if let Some(bridge) = &after.bridge {

@@ -4,16 +4,16 @@ mod ovs_trunk;
 
 use std::collections::HashMap;
 
-use crate::bridge::filtering::{self, list_vlan_memberships};
-use crate::bridge::{self, LinuxBridge, host_bridge, ovs_bridge, owner, recorded_vlans};
-use crate::tunnel::amend::{self, TunnelAmendment};
+use crate::bridge::vlan_filtering::{self, list_vlan_memberships};
+use crate::bridge::{self, LinuxBridge, bridge_record, linux_bridge, ovs_bridge, recorded_vlans};
+use crate::tunnel::amend::{self, PeerAndVlanChange};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::messages::{steps_to_commands, with_error_context};
+use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::{Context, links};
 use netpipe_plan::Step;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
-use netpipe_registry::port::PortRecord;
+use netpipe_registry::port::NicPortRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanSet};
@@ -60,10 +60,10 @@ pub fn change_port_vlans(
             reject_attachment_port(ctx, port)?;
             let how = match way {
                 VlanOp::Add if wanted.pvid || wanted.untagged => {
-                    ovs_trunk::DesiredVlanMembership::Untagged
+                    ovs_trunk::DesiredVlanTagging::Untagged
                 }
-                VlanOp::Add => ovs_trunk::DesiredVlanMembership::Tagged,
-                VlanOp::Del => ovs_trunk::DesiredVlanMembership::Absent,
+                VlanOp::Add => ovs_trunk::DesiredVlanTagging::Tagged,
+                VlanOp::Del => ovs_trunk::DesiredVlanTagging::Absent,
             };
             return ovs_trunk::require_vlans_as_requested(ctx, bridge, port, vlans, how)
                 .map(|()| Vec::new());
@@ -110,11 +110,15 @@ pub fn replace_port_vlans(
 }
 
 /// The edits in the record of a tunnel, or else of the bridge.
-pub fn read_recorded_edits(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanEdits> {
+pub fn read_recorded_edits_of_port(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+) -> Result<VlanEdits> {
     if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
         return Ok(tunnel.vlans);
     }
-    let record = owner::find(ctx, bridge)?;
+    let record = bridge_record::find(ctx, bridge)?;
     Ok(record
         .and_then(|it| Some(it.vlans_of_port(port)?.edits.clone()))
         .unwrap_or_default())
@@ -146,7 +150,7 @@ fn update_port_and_record(
         let mut draft = |record: &TunnelRecord| {
             let (mut outdated, mut after) = (record.vlans.clone(), record.clone());
             after.vlans = derive(&mut outdated)?;
-            let mut amendment = TunnelAmendment::new(ctx, record, after)?;
+            let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
             amendment.outdated.vlans = outdated;
             steps = amendment.plan_steps(ctx)?;
             Ok(amendment)
@@ -156,25 +160,25 @@ fn update_port_and_record(
         } else {
             amend::lock_and_apply(ctx, port, amend::NO_FIREWALL_GUARD_UPDATE, draft)?;
         }
-        return Ok(steps_to_commands(&steps, ""));
+        return Ok(steps_to_shell_commands(&steps, ""));
     }
     let lock = (!dry_run).then(|| ctx.lock_bridge(bridge)).transpose()?;
-    let mut outdated = read_recorded_edits(ctx, bridge, port)?;
+    let mut outdated = read_recorded_edits_of_port(ctx, bridge, port)?;
     let had = outdated.added.all_vlans();
     let edits = derive(&mut outdated)?;
     let grows = !edits.added.all_vlans().is_subset(&had);
     let (before, after) = recorded_vlans::build_edited_record(ctx, bridge, port, edits.clone())?;
     steps = recorded_vlans::plan_port_vlans(ctx, &after, Some((port, &outdated)))?;
     if !dry_run {
-        owner::write_record_then_apply(ctx, before.as_ref(), &after, || {
+        bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, || {
             bridge::apply_bridge_steps(ctx, bridge, &steps, grows)
         })?;
         drop(lock);
-        if let Err(error) = amend::lower_mtu_for_vlan_tag(ctx, bridge, port, edits) {
+        if let Err(error) = amend::lower_tunnel_mtu_for_vlan_tag(ctx, bridge, port, edits) {
             ctx.warn(format!("`{port}` has no room for a VLAN tag: {error}"));
         }
     }
-    Ok(steps_to_commands(&steps, ""))
+    Ok(steps_to_shell_commands(&steps, ""))
 }
 
 fn format_error_context(way: VlanOp, wanted: &VlanChangeRequest) -> String {
@@ -197,8 +201,8 @@ pub fn require_editable_port(
     bridge: &IfName,
     name: &IfName,
 ) -> Result<(LinuxBridge, Link)> {
-    let found = host_bridge::require_bridge(ctx, bridge)?;
-    filtering::require_enabled_if_foreign(&found.link)?;
+    let found = linux_bridge::require_bridge(ctx, bridge)?;
+    vlan_filtering::require_enabled_if_foreign(&found.link)?;
     let link = match name == bridge {
         true => found.link.clone(),
         false => require_bridge_port(&mut ctx.open_host_netlink()?, &found, name)?.clone(),
@@ -341,7 +345,7 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
     let mut netlink = ctx.open_host_netlink()?;
     let bridges: HashMap<u32, Link> = match bridge {
         Some(name) => {
-            let found = host_bridge::require_bridge(ctx, name)?;
+            let found = linux_bridge::require_bridge(ctx, name)?;
             if !found.link.vlan_filtering {
                 ctx.warn(format!("`{name}` has VLAN filtering off"));
             }
@@ -391,7 +395,7 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>
         .into_iter()
         .filter(|it| it.vlan.is_none());
     let mut ports = Vec::from_iter(tunnels.filter_map(|it| Some((it.bridge?, it.name))));
-    let nics = registry.list_records::<PortRecord>(&keys::ports_prefix(&ctx.host))?;
+    let nics = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
     ports.extend(nics.into_iter().flatten().map(|it| (it.bridge, it.nic)));
     let bridges = registry.list_records(&keys::bridges_prefix(&ctx.host))?;
     for BridgeRecord { name, made, .. } in bridges.into_iter().flatten() {
@@ -403,7 +407,11 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>
         let filtering = links::find(netlink, &bridge)?.filter(|it| it.vlan_filtering);
         if let Some((master, link)) = filtering.zip(links::find(netlink, &port)?) {
             let mut lost = read_port_vlans(netlink, &link)?;
-            lost.remove(&read_recorded_edits(ctx, &bridge, &port)?.added.all_vlans());
+            lost.remove(
+                &read_recorded_edits_of_port(ctx, &bridge, &port)?
+                    .added
+                    .all_vlans(),
+            );
             lost.remove(&master.default_pvid.into_iter().collect());
             all.extend((!lost.is_empty()).then_some((bridge, port, lost)));
         }

@@ -8,7 +8,7 @@ use netpipe_sys::ovsdb::OvsPortRow;
 
 /// What a port is to do with some VLANs.
 #[derive(Clone, Copy)]
-pub(super) enum DesiredVlanMembership {
+pub(super) enum DesiredVlanTagging {
     Tagged,
     Untagged,
     Absent,
@@ -20,7 +20,7 @@ pub(super) fn require_vlans_as_requested(
     bridge: &IfName,
     port: &IfName,
     vlans: &VlanSet,
-    wanted: DesiredVlanMembership,
+    wanted: DesiredVlanTagging,
 ) -> Result<()> {
     let all = ovs_bridge::find(ctx, bridge)?.map(|found| found.bridge.ports);
     let mut all = all.into_iter().flatten();
@@ -41,7 +41,7 @@ pub(super) fn require_vlans_as_requested(
 fn format_missing_port_settings(
     port: &OvsPortRow,
     vlans: &VlanSet,
-    wanted: DesiredVlanMembership,
+    wanted: DesiredVlanTagging,
 ) -> Option<String> {
     let usual = port.tag.map_or("trunk", |_| "access");
     let mode = port.vlan_mode.as_deref().unwrap_or(usual);
@@ -51,12 +51,12 @@ fn format_missing_port_settings(
     let carries_all = is_trunk && port.trunks.is_empty();
     let first = vlans.ids().next().map(VlanId::get);
     match wanted {
-        DesiredVlanMembership::Untagged => {
+        DesiredVlanTagging::Untagged => {
             let is_so = port.tag == first && matches!(mode, "access" | "native-untagged");
             (!is_so).then_some(format!("vlan_mode=native-untagged tag={}", first?))
         }
-        DesiredVlanMembership::Tagged if carries_all || vlans.is_subset(&trunks) => None,
-        DesiredVlanMembership::Tagged => {
+        DesiredVlanTagging::Tagged if carries_all || vlans.is_subset(&trunks) => None,
+        DesiredVlanTagging::Tagged => {
             trunks.insert_all(vlans);
             let ids = Vec::from_iter(trunks.ids().map(|id| id.to_string()));
             let mode = if is_trunk {
@@ -66,7 +66,7 @@ fn format_missing_port_settings(
             };
             Some(format!("{mode}trunks={}", ids.join(",")))
         }
-        DesiredVlanMembership::Absent => {
+        DesiredVlanTagging::Absent => {
             trunks.insert_all(&port.tag.and_then(VlanId::new).into_iter().collect());
             let has_any = carries_all || vlans.ids().any(|id| trunks.contains(id));
             has_any.then(|| "trunks=VLAN,… tag=VLAN, with those that are to stay".into())

@@ -5,23 +5,23 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::baseline::PreInstallSnapshot;
-use super::destination::{self, SshDestination};
+use super::binaries::InstallMethod;
 use super::monitor::{COMMIT_TIMEOUT_MARGIN, FabricMonitor, MIN_HEALTHY_DURATION};
-use super::programs::InstallMethod;
 use super::protocol::InstallerRequest;
 use super::release::{AvailableReleases, VERSION};
+use super::rollback_snapshot::PreInstallSnapshot;
 use super::session::InstallerSession;
-use super::{HostDeployOutcome, checks, paths};
+use super::ssh_destination::{self, SshDestination};
+use super::{HostDeployOutcome, checks, connectivity};
 use netpipe_base::{Error, Result, unix_now_secs};
-use netpipe_context::{Context, HostOptions, agent};
-use netpipe_fabric::{FabricAdmin, FabricRequirements, JoinToken};
+use netpipe_context::{Context, HostGlobalOptions, agent};
+use netpipe_fabric::{FabricAdminClient, FabricRequirements, JoinToken};
 use netpipe_host::setup::systemd;
 use netpipe_observe::health;
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_spec::{Transport, escape_truncated, join_with_commas};
-use netpipe_sys::patience::print;
+use netpipe_spec::{FabricTransport, escape_truncated, join_with_commas};
 use netpipe_sys::signal::Interrupt;
+use netpipe_sys::wait_notice::print;
 
 /// The lifetime of a token in seconds. It includes the installation of the programs.
 const JOIN_TOKEN_LIFETIME_SECS: u64 = 600;
@@ -32,11 +32,11 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(45);
 const ADMIN_ACTION_LABEL: &str = "add a host";
 
 pub struct FabricAddCommand<'a> {
-    pub options: &'a HostOptions,
+    pub options: &'a HostGlobalOptions,
     pub destinations: &'a [SshDestination],
     pub releases: &'a AvailableReleases,
     pub advertise: Option<IpAddr>,
-    pub transport: Option<Transport>,
+    pub transport: Option<FabricTransport>,
     pub interrupt: &'a Interrupt,
 }
 
@@ -128,7 +128,7 @@ impl FabricAddCommand<'_> {
         let ctx = self.fabric_monitor().open_context()?;
         let existing = match &ctx.membership {
             Some(own) => Some(
-                FabricAdmin::open_for_command(&ctx, ADMIN_ACTION_LABEL)
+                FabricAdminClient::open_for_command(&ctx, ADMIN_ACTION_LABEL)
                     .map(|_| FabricRequirements::from_membership(own))?,
             ),
             None => None,
@@ -185,7 +185,7 @@ impl FabricAddCommand<'_> {
         let new = hosts.iter_mut().filter_map(|(it, method)| {
             (method.is_some() && it.facts.fabric.is_none()).then_some(it)
         });
-        paths::check_new_hosts(&ctx, &mut requirements, new.collect(), self.advertise)?;
+        connectivity::check_new_hosts(&ctx, &mut requirements, new.collect(), self.advertise)?;
         Ok((hosts, requirements))
     }
 
@@ -237,8 +237,9 @@ impl FabricAddCommand<'_> {
                 )
             }
         };
-        let save =
-            |it: HostOptions| destination::save(&it.state_dir_or_default(), &name, destination);
+        let save = |it: HostGlobalOptions| {
+            ssh_destination::save(&it.state_dir_or_default(), &name, destination)
+        };
         if let Err(error) = self.options.with_settings_file_defaults().and_then(save) {
             print(&format!("warning: {error}"));
         }
@@ -261,7 +262,7 @@ impl FabricAddCommand<'_> {
         // The previous host's join may still be changing the voters.
         let _ = monitor.wait_until_voters_settle();
         let token = monitor.poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
-            FabricAdmin::open_for_command(ctx, ADMIN_ACTION_LABEL)?
+            FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?
                 .create_token(JOIN_TOKEN_LIFETIME_SECS, Some(1))
         })?;
         let request = InstallerRequest::Install {
@@ -293,7 +294,7 @@ impl FabricAddCommand<'_> {
     fn revoke_token_or_expel_host(&self, token: &JoinToken, name: &str) -> Result<()> {
         let (options, interrupt) = (self.options, &Interrupt::default());
         FabricMonitor { options, interrupt }.poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
-            let admin = FabricAdmin::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
+            let admin = FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
             if admin
                 .list_valid_tokens()?
                 .iter()

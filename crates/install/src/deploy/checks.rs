@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::{DEFAULT_PROGRAM_PATH, DeployHostFacts};
-use super::programs::InstallMethod;
+use super::binaries::InstallMethod;
+use super::host_facts::{DEFAULT_PROGRAM_PATH, DeployHostFacts};
 use super::release::VERSION;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{HexBytes32, escape_truncated};
@@ -144,7 +144,7 @@ fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result
 
 #[cfg(test)]
 mod tests {
-    use super::super::facts::InstalledProgram;
+    use super::super::host_facts::InstalledProgram;
     use super::*;
 
     const FABRIC_ID: HexBytes32 = HexBytes32([1; 32]);

@@ -10,13 +10,13 @@ use std::process::{Command, Stdio};
 
 use nix::fcntl::{Flock, FlockArg};
 
-use super::baseline::{self, PreInstallSnapshot};
-use super::facts::{DeployHostFacts, is_running_old_binary};
-use super::programs::{BinaryInstallation, InstallMethod};
+use super::binaries::{BinaryInstallUndoLog, InstallMethod};
+use super::host_facts::{DeployHostFacts, is_running_old_binary};
 use super::protocol::{InstallerReply, InstallerRequest, InterruptibleLineReader, MESSAGE_PREFIX};
+use super::rollback_snapshot::{self, PreInstallSnapshot};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::records::membership::FabricFile;
-use netpipe_context::{HostOptions, StoreAccess, agent};
+use netpipe_context::{HostGlobalOptions, StoreAccessMode, agent};
 use netpipe_host::setup::{systemd, units};
 use netpipe_sys::signal::Interrupt;
 
@@ -53,18 +53,18 @@ impl Drop for InstallLock {
 /// A change that the session has not confirmed yet.
 struct UncommittedInstall {
     baseline: PreInstallSnapshot,
-    programs: BinaryInstallation,
+    programs: BinaryInstallUndoLog,
     _lock: InstallLock,
 }
 
 struct Installer<'a> {
-    options: &'a HostOptions,
+    options: &'a HostGlobalOptions,
     write: &'a dyn Fn(&str),
     pending: Option<UncommittedInstall>,
 }
 
 /// Answers the requests on stdin. If stdin ends or a signal arrives, a change that is not confirmed is undone.
-pub fn serve_stdin_requests(options: &HostOptions, write: &dyn Fn(&str)) -> Result<()> {
+pub fn serve_stdin_requests(options: &HostGlobalOptions, write: &dyn Fn(&str)) -> Result<()> {
     let interrupt = Interrupt::install_handlers()?;
     let input = std::io::stdin().as_fd().try_clone_to_owned();
     let mut input = InterruptibleLineReader::new(fs::File::from(
@@ -77,7 +77,7 @@ pub fn serve_stdin_requests(options: &HostOptions, write: &dyn Fn(&str)) -> Resu
     };
     // An installer that has lost its connection may still undo its changes, so the facts would not last.
     let ctx = InstallLock::acquire()
-        .and_then(|_| options.build_context(StoreAccess::Report, interrupt.clone()));
+        .and_then(|_| options.build_context(StoreAccessMode::Report, interrupt.clone()));
     installer.send_reply(&match ctx.and_then(|ctx| DeployHostFacts::read(&ctx)) {
         Ok(facts) => InstallerReply::Facts(facts.into()),
         Err(error) => InstallerReply::Failed(error.into()),
@@ -86,7 +86,7 @@ pub fn serve_stdin_requests(options: &HostOptions, write: &dyn Fn(&str)) -> Resu
     while let Ok(Some(line)) = input.read_line(&interrupt, limit.take())
         && let Ok(request) = serde_json::from_str(&line)
     {
-        let ctx = || options.build_context(StoreAccess::Report, Interrupt::default());
+        let ctx = || options.build_context(StoreAccessMode::Report, Interrupt::default());
         let reply = match request {
             InstallerRequest::Check(needs) => ctx()
                 .and_then(|ctx| needs.check_kernel_and_ports(&ctx))
@@ -146,11 +146,11 @@ impl Installer<'_> {
             .state_dir_or_default();
         if token.is_some() && FabricFile::Membership.path(&state_dir).exists() {
             self.send_progress("leaving the fabric, which has removed it");
-            baseline::leave_fabric_without_drain(self.options, false)?;
+            rollback_snapshot::leave_fabric_without_drain(self.options, false)?;
         }
         let (baseline, programs) = (
             PreInstallSnapshot::capture(self.options)?,
-            BinaryInstallation::default(),
+            BinaryInstallUndoLog::default(),
         );
         if !matches!(method, InstallMethod::Keep(_)) {
             self.send_progress("installing the programs");
@@ -172,10 +172,10 @@ impl Installer<'_> {
                 systemd::restart(units::AGENT_UNIT)?;
             }
             // The agent starts the controller again, and the controller its member.
-            if netpipe_fabric::process::running_pid(&state_dir)
+            if netpipe_fabric::controller_process::running_pid(&state_dir)
                 .is_some_and(|pid| is_running_old_binary(pid, program))
             {
-                netpipe_fabric::process::stop(&state_dir)?;
+                netpipe_fabric::controller_process::stop(&state_dir)?;
             }
         }
         let Some(token) = token else {

@@ -5,24 +5,24 @@
 //! docs/design/fabric.md.
 
 mod add;
-mod baseline;
+mod binaries;
 mod checks;
-mod destination;
-mod facts;
+mod connectivity;
+mod deb_package;
+mod host_facts;
 pub mod installer;
 mod monitor;
-mod package;
-mod password;
-mod paths;
-mod programs;
 mod protocol;
 mod release;
+mod rollback_snapshot;
 mod session;
+mod ssh_destination;
+mod sudo_password;
 mod upgrade;
 
 pub use add::{FabricAddCommand, FabricAddReport};
-pub use destination::SshDestination;
 pub use release::{AvailableReleases, VERSION};
+pub use ssh_destination::SshDestination;
 pub use upgrade::{FabricUpgradeCommand, UpgradedHost};
 
 /// The result for one host.

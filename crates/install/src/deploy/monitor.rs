@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::checks::KnownFabricHosts;
-use super::facts;
+use super::host_facts;
 use super::release::VERSION;
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::{Context, HostOptions, StoreAccess};
+use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
 use netpipe_fabric::not_in_fabric_error;
 use netpipe_host::setup::SetupPaths;
 use netpipe_observe::fabric::{
-    FabricHostRole, FabricStatus, collect_status, wait_for_settled_status,
+    FabricHostRole, FabricStatus, probe_and_collect_status, wait_for_settled_status,
 };
 use netpipe_observe::finding::{Finding, FindingCode, FindingId};
 use netpipe_observe::health::{HealthCheckScope, HealthReport, ProblemDebouncer};
@@ -33,7 +33,7 @@ pub const COMMIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(120);
 
 /// Opens a new context for each look, because the store's addresses change with its voters.
 pub struct FabricMonitor<'a> {
-    pub options: &'a HostOptions,
+    pub options: &'a HostGlobalOptions,
     pub interrupt: &'a Interrupt,
 }
 
@@ -45,7 +45,7 @@ impl FabricMonitor<'_> {
     pub fn open_context(&self) -> Result<Context> {
         capability::require_root()?;
         self.options
-            .build_context(StoreAccess::Report, self.interrupt.clone())
+            .build_context(StoreAccessMode::Report, self.interrupt.clone())
     }
 
     pub fn read_known_hosts(&self) -> Result<KnownFabricHosts> {
@@ -59,7 +59,7 @@ impl FabricMonitor<'_> {
         };
         Ok(KnownFabricHosts {
             id: ctx.membership.as_ref().map(|own| own.fabric.id),
-            machine: facts::running_system_id(&ctx)?,
+            machine: host_facts::running_system_id(&ctx)?,
             name: ctx.host.clone(),
             hosts,
         })
@@ -76,7 +76,7 @@ impl FabricMonitor<'_> {
     /// A third host causes two promotions, which start after its join and restart every agent.
     pub fn wait_until_stable(&self, steady: Duration) -> Result<FabricStatus> {
         let calm = self.poll_until_ok(VOTER_PROMOTION_TIMEOUT, steady, |ctx| {
-            let found = read_fabric_status(ctx)?;
+            let found = collect_fabric_status(ctx)?;
             let hosts = &found.hosts;
             let voters = hosts
                 .iter()
@@ -103,7 +103,7 @@ impl FabricMonitor<'_> {
         steady: Duration,
         mut look: impl FnMut(&Context) -> Result<T>,
     ) -> Result<T> {
-        let (deadline, mut since) = (self.interrupt.retry_deadline(timeout, POLL_INTERVAL), None);
+        let (deadline, mut since) = (self.interrupt.retry_timer(timeout, POLL_INTERVAL), None);
         loop {
             match self.open_context().and_then(|ctx| look(&ctx)) {
                 Ok(found) if since.get_or_insert_with(Instant::now).elapsed() >= steady => {
@@ -119,7 +119,7 @@ impl FabricMonitor<'_> {
     /// Waits until a new host's agent runs and packets reach the host. Returns its address.
     pub fn wait_until_joined(&self, name: &str, timeout: Duration) -> Result<std::net::IpAddr> {
         self.poll_until_ok(timeout, Duration::ZERO, |ctx| {
-            let found = read_fabric_status(ctx)?;
+            let found = collect_fabric_status(ctx)?;
             let host = found.hosts.iter().find(|host| host.name == name);
             let host =
                 host.filter(|it| it.agent == Some(true) && it.probe.is_some_and(|it| it.small));
@@ -175,7 +175,7 @@ impl FabricMonitor<'_> {
     }
 }
 
-fn read_fabric_status(ctx: &Context) -> Result<FabricStatus> {
+fn collect_fabric_status(ctx: &Context) -> Result<FabricStatus> {
     let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
-    collect_status(ctx, own, None, Duration::ZERO)
+    probe_and_collect_status(ctx, own, None, Duration::ZERO)
 }

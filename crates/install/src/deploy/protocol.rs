@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::facts::DeployHostFacts;
-use super::programs::InstallMethod;
+use super::binaries::InstallMethod;
+use super::host_facts::DeployHostFacts;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_fabric::{FabricRequirements, MissingFirewallRules};
 use netpipe_sys::signal::Interrupt;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use netpipe_base::{Error, Result, ResultExt as _, file};
-use netpipe_host::setup::runtime;
+use netpipe_host::setup::runc_wrapper;
 use netpipe_spec::escape_truncated;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -47,7 +47,7 @@ fn parse_elf_arch(program: &[u8]) -> Option<&'static str> {
 }
 
 /// The path of the `netpipe-member` that belongs to a `netpipe`.
-pub(super) fn find_member_binary(program: &Path) -> PathBuf {
+pub(super) fn find_raft_member_binary(program: &Path) -> PathBuf {
     let places = ["netpipe-member", "../lib/netpipe/netpipe-member"];
     let [beside, apart] = places.map(|place| program.with_file_name(place));
     if !beside.exists() && apart.exists() {
@@ -147,11 +147,11 @@ impl AvailableReleases {
             }
             given.insert(architecture, release);
         }
-        let program = runtime::current_exe_path()?;
+        let program = runc_wrapper::current_exe_path()?;
         let own = ReleaseBinaries {
             source: "this host".into(),
             netpipe: read_file(&program)?,
-            member: read_file(&find_member_binary(&program))?,
+            member: read_file(&find_raft_member_binary(&program))?,
             package: Vec::new(),
             is_package: false,
         };

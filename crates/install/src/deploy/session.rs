@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::destination::SshDestination;
-use super::facts::DeployHostFacts;
-use super::password;
+use super::host_facts::DeployHostFacts;
 use super::protocol::{InstallerReply, InstallerRequest, InterruptibleLineReader, MESSAGE_PREFIX};
 use super::release::{AvailableReleases, ReleaseBinaries, VERSION};
+use super::ssh_destination::SshDestination;
+use super::sudo_password;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_spec::escape_truncated;
-use netpipe_sys::caller;
-use netpipe_sys::patience::print;
 use netpipe_sys::signal::Interrupt;
+use netpipe_sys::sudo_user;
+use netpipe_sys::wait_notice::print;
 
 /// Replaces the shell by one of root's. sudo's prompt is a mark too, so no script handles the password. A sudo
 /// that refuses quotes the command, which therefore has its mark in two parts.
@@ -185,7 +185,7 @@ impl RemoteShell {
                 ["root", "Linux", machine] => return Ok((machine.into(), ends)),
                 ["root", ..] => return Err(Error::failed("it does not run Linux")),
                 ["password"] => {
-                    let typed = password::prompt_on_terminal(&prompt, &self.interrupt)?;
+                    let typed = sudo_password::prompt_on_terminal(&prompt, &self.interrupt)?;
                     self.send(format!("{typed}\n").as_bytes());
                     prompt = format!("Try again. Password for sudo on {label}: ");
                 }
@@ -258,8 +258,7 @@ impl RemoteShell {
 impl Drop for RemoteShell {
     fn drop(&mut self) {
         self.input = None;
-        let deadline =
-            Interrupt::default().retry_deadline(CLEANUP_TIMEOUT, Duration::from_millis(10));
+        let deadline = Interrupt::default().retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
         while matches!(self.child.try_wait(), Ok(None)) {
             if self.patience.is_none() || !deadline.sleep_before_retry().unwrap_or(false) {
                 // Unlike SIGKILL, this lets ssh restore the terminal after a prompt.
@@ -306,7 +305,7 @@ impl InstallerSession {
         if let Some(destination) = destination {
             command.args(SSH_OPTIONS);
             command.args(["--", &destination.to_string(), "sh"]);
-            caller::set_command_user_and_env(&mut command)?;
+            sudo_user::set_command_to_run_as_invoker(&mut command)?;
         } else {
             command.process_group(0);
         }

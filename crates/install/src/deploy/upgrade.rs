@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::destination::{self, SshDestination};
+use super::binaries::InstallMethod;
 use super::monitor::{COMMIT_TIMEOUT_MARGIN, FabricMonitor, finding_to_error};
-use super::programs::InstallMethod;
 use super::protocol::InstallerRequest;
 use super::release::AvailableReleases;
 use super::session::InstallerSession;
+use super::ssh_destination::{self, SshDestination};
 use super::{HostDeployOutcome, checks};
 use netpipe_base::{Error, Result};
-use netpipe_context::HostOptions;
+use netpipe_context::HostGlobalOptions;
 use netpipe_registry::host;
 use netpipe_spec::{escape_truncated, join_with_commas};
-use netpipe_sys::patience::print;
 use netpipe_sys::signal::Interrupt;
+use netpipe_sys::wait_notice::print;
 
 pub struct FabricUpgradeCommand<'a> {
-    pub options: &'a HostOptions,
+    pub options: &'a HostGlobalOptions,
     pub releases: &'a AvailableReleases,
     /// The destinations of `--ssh`, by host name.
     pub destinations: &'a BTreeMap<String, SshDestination>,
@@ -120,7 +120,7 @@ impl FabricUpgradeCommand<'_> {
             );
             return Err(Error::not_found(why).with_hint("see `netpipe fabric status`"));
         }
-        let saved = destination::load_saved(
+        let saved = ssh_destination::load_saved(
             &self
                 .options
                 .with_settings_file_defaults()?

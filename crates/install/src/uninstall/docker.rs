@@ -4,10 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 
 use netpipe_base::{Error, Result};
-use netpipe_containers::endpoint;
+use netpipe_containers::engine_socket;
 use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_context::{Context, agent};
-use netpipe_engines::docker::kept;
+use netpipe_engines::docker::mirrored_network;
 use netpipe_spec::escape_truncated;
 
 pub(super) struct DockerNetworkToRemove {
@@ -36,9 +36,11 @@ fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
     let mut sockets =
         agent::query_status(&ctx.state_dir).map_or_else(|_| Vec::new(), |it| it.engines);
     if sockets.is_empty() {
-        sockets.extend(endpoint::find(ctx.engine.as_deref()));
+        sockets.extend(engine_socket::find(ctx.engine.as_deref()));
     }
-    kept::running_docker_sockets(&sockets).cloned().collect()
+    mirrored_network::running_docker_sockets(&sockets)
+        .cloned()
+        .collect()
 }
 
 fn is_installed() -> bool {
@@ -49,7 +51,7 @@ fn is_installed() -> bool {
 fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
     let mut all = Vec::new();
     for socket in &list_live_sockets(ctx) {
-        let mut engine = kept::connect_to_engine(socket)?;
+        let mut engine = mirrored_network::connect_to_engine(socket)?;
         let names = engine.list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt);
         let names = names.ok_or_else(|| Error::unreachable("Docker does not list its networks"))?;
         for name in names {
@@ -65,7 +67,9 @@ fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
 
 /// # Errors
 /// A conflict if Docker has networks that it cannot remove, because it or the agent is stopped.
-pub(super) fn list_removable_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
+pub(super) fn list_networks_or_fail_if_unremovable(
+    ctx: &Context,
+) -> Result<Vec<DockerNetworkToRemove>> {
     let all = list_netpipe_networks(ctx)?;
     let is_served = agent::query_status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
     if !all.is_empty() && !is_served {
@@ -84,7 +88,10 @@ pub(super) fn list_removable_networks(ctx: &Context) -> Result<Vec<DockerNetwork
 
 pub(super) fn remove_netpipe_networks(ctx: &Context) -> Result<()> {
     for network in list_netpipe_networks(ctx)? {
-        let (mut engine, name) = (kept::connect_to_engine(&network.socket)?, &network.name);
+        let (mut engine, name) = (
+            mirrored_network::connect_to_engine(&network.socket)?,
+            &network.name,
+        );
         for container in &network.containers {
             // The container may have gone meanwhile. If it is still connected, the removal says so.
             let _ = engine.disconnect_container(name, container, &ctx.interrupt);

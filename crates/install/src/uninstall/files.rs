@@ -5,15 +5,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_context::HostOptions;
+use netpipe_context::HostGlobalOptions;
 use netpipe_context::records::membership;
 
 /// Whether a state directory is netpipe's alone. Any but the default one may have the user's files too.
 fn is_default_state_dir(state_dir: &Path) -> bool {
-    state_dir == HostOptions::default().state_dir_or_default()
+    state_dir == HostGlobalOptions::default().state_dir_or_default()
 }
 
-pub(super) fn describe_state_dir(state_dir: &Path) -> Option<String> {
+pub(super) fn describe_state_dir_removal(state_dir: &Path) -> Option<String> {
     let text = format!(
         "{}, with its records, keys and backups",
         state_dir.display()

@@ -5,7 +5,7 @@
 
 mod docker;
 mod files;
-mod objects;
+mod network_objects;
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,11 +16,11 @@ use nix::unistd::Pid;
 use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::FabricFile;
 use netpipe_context::settings_file::{self, SettingsFile};
-use netpipe_context::{Context, HostOptions, HostSettings, StoreAccess, agent};
-use netpipe_engines::docker::kept;
+use netpipe_context::{Context, HostGlobalOptions, HostSettings, StoreAccessMode, agent};
+use netpipe_engines::docker::mirrored_network;
 use netpipe_host::setup::{SetupFileStep, SetupPaths, SetupPlan, systemd};
 use netpipe_spec::escape_truncated;
-use netpipe_store::local::taken::is_taken_over_by_member;
+use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 use netpipe_tenants::mesh;
@@ -30,14 +30,14 @@ const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Uninstaller {
     /// The given options, completed by the host's settings.
-    options: HostOptions,
+    options: HostGlobalOptions,
     places: SetupPaths,
 }
 
 impl Uninstaller {
     /// # Errors
     /// A conflict on the host of a member, whose data other hosts may need.
-    pub fn new(given: &HostOptions, places: SetupPaths) -> Result<Self> {
+    pub fn new(given: &HostGlobalOptions, places: SetupPaths) -> Result<Self> {
         let file = SettingsFile::load_from_root(&places.root)?;
         let options = given.with_defaults_from(&file.options);
         if !places.is_host && options.custom_state_dir().is_none() {
@@ -54,7 +54,7 @@ impl Uninstaller {
         Ok(Self { options, places })
     }
 
-    fn open_context(&self, purpose: StoreAccess, interrupt: &Interrupt) -> Result<Context> {
+    fn open_context(&self, purpose: StoreAccessMode, interrupt: &Interrupt) -> Result<Context> {
         self.options
             .to_settings_with_fabric()?
             .build_context(purpose, interrupt.clone())
@@ -67,7 +67,7 @@ impl Uninstaller {
     /// Describes each thing that [`Self::run`] removes. It changes nothing.
     pub fn describe_removals(&self, warn: &dyn Fn(&str)) -> Result<Vec<String>> {
         let interrupt = Interrupt::default();
-        let ctx = self.open_context(StoreAccess::Report, &interrupt)?;
+        let ctx = self.open_context(StoreAccessMode::Report, &interrupt)?;
         let mut all = Vec::new();
         if ctx.membership.is_some() {
             if mesh::read_hosts(&ctx)?.0.len() > 1 {
@@ -79,12 +79,12 @@ impl Uninstaller {
             }
         }
         all.extend(
-            docker::list_removable_networks(&ctx)?
+            docker::list_networks_or_fail_if_unremovable(&ctx)?
                 .iter()
                 .map(ToString::to_string),
         );
         all.extend(
-            objects::list_in_removal_order(&ctx)?
+            network_objects::list_in_removal_order(&ctx)?
                 .iter()
                 .map(ToString::to_string),
         );
@@ -93,7 +93,7 @@ impl Uninstaller {
         }
         let steps = self.plan_setup_undo(&interrupt)?.steps;
         all.extend(steps.iter().filter_map(SetupFileStep::describe_removal));
-        all.extend(files::describe_state_dir(&ctx.state_dir));
+        all.extend(files::describe_state_dir_removal(&ctx.state_dir));
         ctx.take_warnings().iter().for_each(|text| warn(text));
         Ok(all)
     }
@@ -102,7 +102,7 @@ impl Uninstaller {
     pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<SetupFileStep>> {
         let state_dir = self.options.state_dir_or_default();
         let mut journals = vec![
-            self.open_context(StoreAccess::Report, interrupt)?
+            self.open_context(StoreAccessMode::Report, interrupt)?
                 .records
                 .journal_path(),
         ];
@@ -117,10 +117,10 @@ impl Uninstaller {
         };
 
         // Docker needs the agent to remove its networks, and Podman its plugin.
-        let ctx = self.open_context(StoreAccess::Claim, interrupt)?;
-        let suspended = kept::suspend_mirroring(&ctx)?;
+        let ctx = self.open_context(StoreAccessMode::Claim, interrupt)?;
+        let suspended = mirrored_network::lock_to_suspend_mirroring(&ctx)?;
         let removed =
-            docker::remove_netpipe_networks(&ctx).and_then(|()| objects::remove_all(&ctx));
+            docker::remove_netpipe_networks(&ctx).and_then(|()| network_objects::remove_all(&ctx));
         reported(&ctx, removed)?;
         if ctx.records.is_shared() {
             let host = escape_truncated(&ctx.host);
@@ -141,7 +141,7 @@ impl Uninstaller {
         drop(suspended);
         netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks(&state_dir);
         for kind in ["endpoints", "disconnected", "flows"] {
-            let _ = std::fs::remove_dir_all(agent::runtime_dir_path(&state_dir, kind));
+            let _ = std::fs::remove_dir_all(agent::per_boot_state_dir_path(&state_dir, kind));
         }
 
         // The host's own store has no networks, so by it the routers and NAT of a shared store's are leftovers.
@@ -150,8 +150,9 @@ impl Uninstaller {
             is_embedded: true,
             ..self.options.to_settings_without_fabric()?
         };
-        let ctx = alone.build_context(StoreAccess::Claim, interrupt.clone())?;
-        let removed = objects::remove_all(&ctx).and_then(|()| objects::remove_orphans(&ctx));
+        let ctx = alone.build_context(StoreAccessMode::Claim, interrupt.clone())?;
+        let removed =
+            network_objects::remove_all(&ctx).and_then(|()| network_objects::remove_orphans(&ctx));
         reported(&ctx, removed)?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
@@ -168,7 +169,7 @@ impl Uninstaller {
     fn leave_fabric(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
         let wait = netpipe_tenants::drain::DrainWaiter {
             timeout: netpipe_tenants::drain::DEFAULT_DRAIN_TIMEOUT,
-            progress: &netpipe_sys::patience::print,
+            progress: &netpipe_sys::wait_notice::print,
         };
         let (_, warnings) = netpipe_fabric::leave(&self.options, false, wait, interrupt)?;
         warnings.iter().for_each(|text| warn(text));

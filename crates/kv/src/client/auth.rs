@@ -24,7 +24,7 @@ Example:
 impl AuthSubcommand {
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
-            Self::Enable => enable_auth(&remote, printer).await,
+            Self::Enable => ensure_root_role_and_enable(&remote, printer).await,
             Self::Disable => {
                 let done = call_rpc!(
                     remote.call_at_most_once(auth.auth_disable(pb::AuthDisableRequest {}))
@@ -43,7 +43,10 @@ impl AuthSubcommand {
     }
 }
 
-async fn enable_auth(remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
+async fn ensure_root_role_and_enable(
+    remote: &KvServerConnection,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
     let enable = || async {
         call_rpc!(remote.call_at_most_once(auth.auth_enable(pb::AuthEnableRequest {})))
     };

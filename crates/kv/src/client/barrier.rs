@@ -4,12 +4,12 @@ use std::ffi::OsString;
 
 use clap::Subcommand;
 
-use super::changes::{ExactlyOnceStore, KeyRangeWatcher};
+use super::key_changes::{ExactlyOnceWriteStore, KeyRangeWatcher};
 use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
 use super::session::LeaseSession;
 use super::store::LocalOrRemoteStore;
-use super::value::arg_to_bytes;
+use super::value_format::arg_to_bytes;
 use netpipe_base::ErrorKind;
 use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Compare, Op, Txn};
@@ -65,7 +65,7 @@ impl BarrierSubcommand {
         match self {
             Self::Close { name } => {
                 let key = arg_to_bytes(name);
-                let kv = ExactlyOnceStore::from_store(store, &key)?.kv;
+                let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
                 let close = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, "")]);
                 match kv.txn(&close)?.succeeded {
                     true => print_barrier_state("closed", printer),
@@ -74,14 +74,17 @@ impl BarrierSubcommand {
             }
             Self::Open { name } => {
                 let key = arg_to_bytes(name);
-                match ExactlyOnceStore::from_store(store, &key)?.kv.delete(&key)? {
+                match ExactlyOnceWriteStore::from_store(store, &key)?
+                    .kv
+                    .delete(&key)?
+                {
                     true => print_barrier_state("open", printer),
                     false => Err(Error::not_found("the barrier is not closed")),
                 }
             }
             Self::Wait { name } => {
                 let key = arg_to_bytes(name);
-                let turns = ExactlyOnceStore::from_store(store, &key)?;
+                let turns = ExactlyOnceWriteStore::from_store(store, &key)?;
                 loop {
                     let found = turns.kv.range(&RangeRequest::for_key(key.clone()))?;
                     if found.kvs.is_empty() {
@@ -94,7 +97,7 @@ impl BarrierSubcommand {
             Self::Meet { name, count, ttl } => {
                 let server = store.into_server("barrier meet")?;
                 server.connect_and_run(|remote| {
-                    enter_and_wait_for_group(remote, arg_to_bytes(name), count, ttl)
+                    join_rendezvous_and_wait(remote, arg_to_bytes(name), count, ttl)
                 })?;
                 print_barrier_state("met", printer)
             }
@@ -112,7 +115,7 @@ fn print_barrier_state(state: &str, printer: ResponsePrinter<'_>) -> Result<()> 
 
 /// Waits at a place as one of `count`. Below `NAME/here/`, each has a key of its own for as long as it
 /// waits. `NAME/gone` has the revision up to which those who came have gone on.
-async fn enter_and_wait_for_group(
+async fn join_rendezvous_and_wait(
     remote: KvServerConnection,
     name: Vec<u8>,
     count: u32,

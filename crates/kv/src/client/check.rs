@@ -8,7 +8,7 @@ use futures_util::future::{join, join_all, try_join_all};
 
 use super::defrag::defragment_endpoint;
 use super::prelude::*;
-use super::value::parse_duration;
+use super::value_format::parse_duration;
 use netpipe_store::types::prefix_range_end;
 
 /// The size of keys and values, as in etcdctl.
@@ -37,7 +37,7 @@ Example:
 pub struct CheckPerfArgs {
     /// The size of the workload
     #[arg(long, value_name = "s|m|l|xl", default_value = "s")]
-    load: WorkloadSize,
+    load: PerfWorkloadSize,
     /// The prefix of the keys
     #[arg(long, value_name = "KEY", default_value = "/etcdctl-check-perf/")]
     prefix: String,
@@ -53,7 +53,7 @@ pub struct CheckPerfArgs {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum WorkloadSize {
+pub enum PerfWorkloadSize {
     #[value(name = "s", alias = "small")]
     Small,
     #[value(name = "m", alias = "medium")]
@@ -64,7 +64,7 @@ pub enum WorkloadSize {
     Xlarge,
 }
 
-impl WorkloadSize {
+impl PerfWorkloadSize {
     /// The number of clients, and of puts a second.
     fn clients_and_rate(self) -> (usize, u32) {
         match self {

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::password;
 use super::print::WriteOutFormat;
-use super::value::parse_duration;
+use super::value_format::parse_duration;
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
 use netpipe_context::HostSettings;

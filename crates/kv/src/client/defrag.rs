@@ -5,8 +5,8 @@ use std::time::Instant;
 use clap::Args;
 
 use super::prelude::*;
-use super::remote::EndpointConnection;
-use super::value::format_go_duration;
+use super::remote::EndpointConnectResult;
+use super::value_format::format_go_duration;
 
 /// Defragment the database to free the disk space of deleted keys
 ///
@@ -27,7 +27,7 @@ impl DefragArgs {
         server.run_with_all_endpoints(self.cluster, |all| async move {
             let mut done = Vec::new();
             let mut failed = 0;
-            for EndpointConnection { name, remote } in all {
+            for EndpointConnectResult { name, remote } in all {
                 let begin = Instant::now();
                 let outcome = defragment_endpoint(remote).await;
                 let time = format_go_duration(begin.elapsed());

@@ -5,7 +5,7 @@ use clap::Args;
 use super::json::{kv_to_etcdctl_json, kv_to_json};
 use super::prelude::*;
 use super::store::LocalOrRemoteStore;
-use super::value::KeyRangeArgs;
+use super::value_format::KeyRangeArgs;
 
 /// Delete a key, or the keys of a range
 ///

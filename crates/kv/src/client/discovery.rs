@@ -8,7 +8,7 @@ use super::prelude::*;
 
 /// Use this store as the discovery service for the members of a new cluster
 #[derive(Debug, Subcommand)]
-pub enum KvDiscoverySubcommand {
+pub enum ClusterDiscoverySubcommand {
     /// Create a discovery URL for a new cluster
     ///
     /// Start each member with `netpipe kv serve --discovery URL`. The members wait until all of
@@ -24,7 +24,7 @@ Example:
     },
 }
 
-impl KvDiscoverySubcommand {
+impl ClusterDiscoverySubcommand {
     pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
         let Self::New { size } = self;
         let urls = server.client_config().endpoints.iter();

@@ -9,7 +9,7 @@ use tonic::Code;
 use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
 use super::session::{LeaseSession, SessionStopReason};
-use super::value::arg_to_bytes;
+use super::value_format::arg_to_bytes;
 use netpipe_base::ErrorKind;
 use netpipe_store::proto::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ResignRequest,
@@ -53,14 +53,14 @@ impl ElectArgs {
         };
         let (mut session, won) = LeaseSession::start_and_acquire(&remote, self.ttl, ask).await?;
         let leader = won.leader.unwrap_or_default();
-        let outcome = lead_until_signal(&remote, &mut session, leader, printer).await;
+        let outcome = lead_until_signal_then_resign(&remote, &mut session, leader, printer).await;
         let ended = session.revoke_lease().await;
         outcome.and(ended)
     }
 }
 
 /// Stays the leader until a signal, then resigns.
-async fn lead_until_signal(
+async fn lead_until_signal_then_resign(
     remote: &KvServerConnection,
     session: &mut LeaseSession<'_>,
     leader: LeaderKey,

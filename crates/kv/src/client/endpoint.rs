@@ -6,11 +6,11 @@ use clap::{Args, Subcommand};
 
 use super::json;
 use super::prelude::*;
-use super::remote::EndpointConnection;
-use super::value::{format_byte_size, format_go_duration, format_go_quoted};
+use super::remote::EndpointConnectResult;
+use super::value_format::{format_byte_size, format_go_duration, format_go_quoted};
 
 #[derive(Debug, Args)]
-pub struct EndpointSelectionArgs {
+pub struct ClusterFlagArgs {
     /// Query all members of the cluster
     #[arg(long)]
     cluster: bool,
@@ -27,7 +27,7 @@ pub enum EndpointSubcommand {
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint health --cluster")]
-    Health(EndpointSelectionArgs),
+    Health(ClusterFlagArgs),
     /// Show the version, the database size and the Raft state of each endpoint
     ///
     /// The columns are endpoint, id, version, database size, whether it is the leader, whether it
@@ -35,14 +35,14 @@ Example:
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint status --cluster --write-out table")]
-    Status(EndpointSelectionArgs),
+    Status(ClusterFlagArgs),
     /// Show the hash of each endpoint's keys, which is the same on all members
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint hashkv --cluster --rev 1200")]
     Hashkv {
         #[command(flatten)]
-        which: EndpointSelectionArgs,
+        which: ClusterFlagArgs,
         /// The revision to hash; 0 means the latest
         #[arg(long, value_name = "REVISION", default_value_t = 0)]
         rev: i64,
@@ -77,7 +77,7 @@ impl EndpointSubcommand {
 
 /// Queries each endpoint, and prints all answers together.
 async fn query_and_print_endpoints<T>(
-    all: Vec<EndpointConnection>,
+    all: Vec<EndpointConnectResult>,
     what: &str,
     ask: impl AsyncFn(KvServerConnection) -> Result<T>,
     printer: ResponsePrinter<'_>,
@@ -86,7 +86,7 @@ where
     Vec<(String, T)>: PrintableResponse,
 {
     let (mut found, mut failed) = (Vec::new(), 0);
-    for EndpointConnection { name, remote } in all {
+    for EndpointConnectResult { name, remote } in all {
         let told = match remote {
             Ok(remote) => ask(remote).await,
             Err(error) => Err(error),
@@ -115,7 +115,7 @@ struct EndpointHealth {
     error: Option<String>,
 }
 
-async fn measure_endpoint_health(one: EndpointConnection) -> EndpointHealth {
+async fn measure_endpoint_health(one: EndpointConnectResult) -> EndpointHealth {
     let begin = Instant::now();
     let error = check_read_and_alarms(one.remote).await.err();
     EndpointHealth {

@@ -6,8 +6,8 @@ use clap::Subcommand;
 
 use super::json::{self, header_to_json};
 use super::prelude::*;
-use super::store::{LocalOrRemoteStore, StoreOpenMode};
-use super::value::{format_go_quoted, parse_lease_id};
+use super::store::{LocalOrRemoteStore, StoreReadOrWrite};
+use super::value_format::{format_go_quoted, parse_lease_id};
 
 /// The pause before a server that did not answer is asked again.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -66,10 +66,10 @@ Example:
 
 impl LeaseSubcommand {
     /// Whether it changes something.
-    pub fn required_open_mode(&self) -> StoreOpenMode {
+    pub fn required_open_mode(&self) -> StoreReadOrWrite {
         match self {
-            Self::TimeToLive { .. } | Self::List => StoreOpenMode::Read,
-            _ => StoreOpenMode::Write,
+            Self::TimeToLive { .. } | Self::List => StoreReadOrWrite::Read,
+            _ => StoreReadOrWrite::Write,
         }
     }
 
@@ -166,7 +166,7 @@ impl KvServerConnection {
 }
 
 /// A lease as netpipe's JSON has it.
-fn lease_to_json(id: i64, ttl: i64) -> OrderedJson {
+fn lease_id_and_ttl_to_json(id: i64, ttl: i64) -> OrderedJson {
     json_object! { "lease": format!("{id:016x}"), "ttl": ttl }
 }
 
@@ -197,7 +197,7 @@ impl PrintableResponse for pb::LeaseGrantResponse {
     }
 
     fn to_json(&self) -> OrderedJson {
-        lease_to_json(self.id, self.ttl)
+        lease_id_and_ttl_to_json(self.id, self.ttl)
     }
 }
 
@@ -216,7 +216,7 @@ impl PrintableResponse for pb::LeaseKeepAliveResponse {
     }
 
     fn to_json(&self) -> OrderedJson {
-        lease_to_json(self.id, self.ttl)
+        lease_id_and_ttl_to_json(self.id, self.ttl)
     }
 }
 
@@ -267,7 +267,7 @@ impl PrintableResponse for TimeToLiveOutput {
 
     fn to_json(&self) -> OrderedJson {
         let found = &self.response;
-        let lease = lease_to_json(found.id, found.ttl)
+        let lease = lease_id_and_ttl_to_json(found.id, found.ttl)
             .with_fields(json_object! { "granted_ttl": found.granted_ttl });
         let keys = found.keys.iter();
         let keys = keys.map(|key| OrderedJson::text_or_base64_field("key", "key_base64", key));

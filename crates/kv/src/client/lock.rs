@@ -5,10 +5,10 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 
+use super::child_process::SignalableChild;
 use super::prelude::*;
-use super::run::SupervisedChild;
 use super::session::{LeaseSession, SessionStopReason};
-use super::value::arg_to_bytes;
+use super::value_format::arg_to_bytes;
 use netpipe_store::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 
 /// Acquire a lock, and hold it while a command runs
@@ -116,7 +116,7 @@ async fn run_command_under_lock(
         ("ETCD_LOCK_KEY", key),
         ("ETCD_LOCK_REV", revision.to_string().into()),
     ];
-    let mut program = SupervisedChild::start(program, &variables)?;
+    let mut program = SignalableChild::start(program, &variables)?;
     let mut lost = false;
     let status = loop {
         tokio::select! {

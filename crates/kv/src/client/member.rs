@@ -5,7 +5,7 @@ use clap::Subcommand;
 use super::get::ReadConsistency;
 use super::json::{self, json_with_header_maybe_hex, member_to_etcdctl_json};
 use super::prelude::*;
-use super::value::{format_go_quoted, parse_member_id};
+use super::value_format::{format_go_quoted, parse_member_id};
 
 /// Add, remove, change and list the members of the cluster
 ///

@@ -3,8 +3,8 @@
 mod alarm;
 mod auth;
 mod barrier;
-mod changes;
 mod check;
+mod child_process;
 mod compact;
 mod connect;
 mod defrag;
@@ -14,6 +14,7 @@ mod elect;
 mod endpoint;
 mod get;
 mod json;
+mod key_changes;
 mod lease;
 mod lock;
 mod member;
@@ -24,7 +25,6 @@ mod put;
 mod queue;
 mod remote;
 mod role;
-mod run;
 mod service;
 mod session;
 mod snapshot;
@@ -32,7 +32,7 @@ mod status;
 mod store;
 mod txn;
 mod user;
-pub(super) mod value;
+pub(super) mod value_format;
 mod watch;
 
 use std::os::unix::net::UnixStream;
@@ -43,12 +43,12 @@ pub use connect::KvConnectionArgs;
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
-use netpipe_store::local::taken::is_taken_over_by_member;
-use netpipe_store::own_member;
+use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::local_member;
 use print::ResponsePrinter;
 use remote::KvServerConnector;
-pub use service::{ServiceList, ServiceSubcommand, TenantServices};
-use store::{LocalOrRemoteStore, StoreOpenMode};
+pub use service::{ServiceSubcommand, TenantServiceListOutput, TenantServiceLister};
+use store::{LocalOrRemoteStore, StoreReadOrWrite};
 
 /// The names that the file of every verb imports.
 mod prelude {
@@ -82,7 +82,7 @@ pub enum KvClientCommand {
     Barrier(barrier::BarrierSubcommand),
     Status(status::KvStatusArgs),
     #[command(subcommand)]
-    Discovery(discovery::KvDiscoverySubcommand),
+    Discovery(discovery::ClusterDiscoverySubcommand),
     #[command(subcommand)]
     Service(service::ServiceSubcommand),
     #[command(subcommand)]
@@ -140,7 +140,7 @@ impl KvClientCommand {
         connect: &KvConnectionArgs,
         global: &GlobalOptions,
         out: &Output,
-        tenants: &dyn TenantServices,
+        tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         let printer = ResponsePrinter {
             out,
@@ -149,18 +149,19 @@ impl KvClientCommand {
             value_only: false,
         };
         let is_named = !connect.endpoints.is_empty() || connect.discovery_srv.is_some();
-        let connect = &with_local_member_default(connect, global, self.is_maintenance_command())?;
+        let connect =
+            &args_with_local_member_endpoint(connect, global, self.is_maintenance_command())?;
         if self.has_key_arguments() && connect.endpoints.is_empty() {
             reject_kv_prefix_option(global)?;
         }
         let store = |need| LocalOrRemoteStore::open(connect, global, need);
         let server = |verb| KvServerConnector::from_options(connect, global, verb);
         match self {
-            Self::Get(verb) => verb.run(&store(StoreOpenMode::Read)?, printer),
-            Self::Put(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
-            Self::Del(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
-            Self::Txn(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
-            Self::Compact(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
+            Self::Get(verb) => verb.run(&store(StoreReadOrWrite::Read)?, printer),
+            Self::Put(verb) => verb.run(&store(StoreReadOrWrite::Write)?, printer),
+            Self::Del(verb) => verb.run(&store(StoreReadOrWrite::Write)?, printer),
+            Self::Txn(verb) => verb.run(&store(StoreReadOrWrite::Write)?, printer),
+            Self::Compact(verb) => verb.run(&store(StoreReadOrWrite::Write)?, printer),
             Self::Lease(verb) => {
                 let store = store(verb.required_open_mode())?;
                 verb.run(store, printer)
@@ -172,8 +173,8 @@ impl KvClientCommand {
             Self::Elect(verb) => {
                 server("elect")?.connect_and_run(|remote| verb.run(remote, printer))
             }
-            Self::Queue(verb) => verb.run(store(StoreOpenMode::Write)?, printer),
-            Self::Barrier(verb) => verb.run(store(StoreOpenMode::Write)?, printer),
+            Self::Queue(verb) => verb.run(store(StoreReadOrWrite::Write)?, printer),
+            Self::Barrier(verb) => verb.run(store(StoreReadOrWrite::Write)?, printer),
             Self::Status(verb) => verb.run(server("status")?, printer),
             Self::Discovery(verb) => verb.run(server("discovery")?, printer),
             Self::Service(verb) => verb.run(connect, global, is_named, printer, tenants),
@@ -215,7 +216,7 @@ impl KvClientCommand {
 
 /// Where to connect to if no server is named: the member that has taken over the store of this host,
 /// and the other members while it is down. To be maintained, any member that runs here will do.
-fn with_local_member_default(
+fn args_with_local_member_endpoint(
     connect: &KvConnectionArgs,
     global: &GlobalOptions,
     maintains: bool,
@@ -230,12 +231,12 @@ fn with_local_member_default(
     }
     let is_taken = is_taken_over_by_member(&settings.state_dir);
     let socket = match is_taken {
-        true => own_member::takeover_socket_path(&settings.state_dir),
-        false if maintains => own_member::standalone_socket_path(&settings.state_dir),
+        true => local_member::host_store_socket_path(&settings.state_dir),
+        false if maintains => local_member::separate_store_socket_path(&settings.state_dir),
         false => return Ok(connect),
     };
     let runs = UnixStream::connect(&socket).is_ok();
-    let Some(mut access) = own_member::load_client_config(&socket).filter(|_| runs || is_taken)
+    let Some(mut access) = local_member::load_client_config(&socket).filter(|_| runs || is_taken)
     else {
         return Ok(connect);
     };

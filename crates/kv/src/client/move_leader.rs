@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::json;
 use super::prelude::*;
-use super::value::parse_member_id;
+use super::value_format::parse_member_id;
 use netpipe_base::ErrorKind;
 
 /// Make another member the leader of the cluster

@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 
 use super::json::{OrderedJson, json_object, json_with_header};
-use super::value::{format_go_quoted, format_hex_escaped};
+use super::value_format::{format_go_quoted, format_hex_escaped};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
 use netpipe_store::proto::etcdserverpb::ResponseHeader;

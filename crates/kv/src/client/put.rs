@@ -8,7 +8,7 @@ use clap::Args;
 use super::json::{kv_to_etcdctl_json, kv_to_json};
 use super::prelude::*;
 use super::store::LocalOrRemoteStore;
-use super::value::{arg_to_bytes, parse_lease_id};
+use super::value_format::{arg_to_bytes, parse_lease_id};
 use netpipe_base::file;
 
 /// The maximum size of a value: the largest request that a server can be set to accept.
@@ -68,7 +68,7 @@ impl KvPutArgs {
 }
 
 pub fn read_value_from_stdin() -> Result<Vec<u8>> {
-    let value = file::read_up_to(io::stdin(), MAX_VALUE_BYTES + 1)
+    let value = file::read_with_byte_limit(io::stdin(), MAX_VALUE_BYTES + 1)
         .or_fail_with(|| "cannot read the value from stdin".into())?;
     match value.len() as u64 {
         0 => Err(

@@ -4,12 +4,12 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 
-use super::changes::ExactlyOnceStore;
 use super::json::kv_to_json;
+use super::key_changes::ExactlyOnceWriteStore;
 use super::prelude::*;
 use super::put::read_value_from_stdin;
 use super::store::LocalOrRemoteStore;
-use super::value::arg_to_bytes;
+use super::value_format::arg_to_bytes;
 use netpipe_base::since_epoch;
 use netpipe_store::{Compare, KeyValue, Op, SortOrder, SortTarget, Txn};
 
@@ -69,7 +69,7 @@ pub struct QueuePopArgs {
 }
 
 /// The keys of a queue: a number each, so that other names may begin with this one.
-fn build_entries_request(name: &[u8]) -> RangeRequest {
+fn all_entries_range_request(name: &[u8]) -> RangeRequest {
     RangeRequest::for_range([name, b"/0"].concat(), [name, b"/:"].concat())
 }
 
@@ -78,7 +78,7 @@ impl QueueSubcommand {
         let (Self::Push { name, .. } | Self::Pop(QueuePopArgs { name, .. }) | Self::Len { name }) =
             &self;
         let name = arg_to_bytes(name.clone());
-        let turns = ExactlyOnceStore::from_store(store, &name)?;
+        let turns = ExactlyOnceWriteStore::from_store(store, &name)?;
         match self {
             Self::Push { value, .. } => {
                 let value =
@@ -92,7 +92,7 @@ impl QueueSubcommand {
             }
             Self::Pop(pop) => printer.print(&PoppedEntries(pop.pop_entries(&turns, &name)?)),
             Self::Len { .. } => {
-                let mut request = build_entries_request(&name);
+                let mut request = all_entries_range_request(&name);
                 request.count_only = true;
                 let count = turns.kv.range(&request)?.count;
                 printer.print(&SuccessOutput::new(
@@ -106,7 +106,7 @@ impl QueueSubcommand {
 }
 
 /// Adds an entry under a key that nobody has; returns the revision.
-fn push_entry(turns: &ExactlyOnceStore, name: &[u8], value: &[u8]) -> Result<i64> {
+fn push_entry(turns: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Result<i64> {
     loop {
         let nanos = since_epoch().as_nanos().to_string();
         let key = [name, b"/", nanos.as_bytes()].concat();
@@ -119,7 +119,7 @@ fn push_entry(turns: &ExactlyOnceStore, name: &[u8], value: &[u8]) -> Result<i64
 }
 
 impl QueuePopArgs {
-    fn pop_entries(self, turns: &ExactlyOnceStore, name: &[u8]) -> Result<Vec<KeyValue>> {
+    fn pop_entries(self, turns: &ExactlyOnceWriteStore, name: &[u8]) -> Result<Vec<KeyValue>> {
         if let Some(key) = self.when_key.map(arg_to_bytes) {
             loop {
                 let found = turns.kv.range(&RangeRequest::for_key(key.clone()))?;
@@ -136,7 +136,7 @@ impl QueuePopArgs {
                 )?;
             }
         }
-        let all = build_entries_request(name);
+        let all = all_entries_range_request(name);
         let first = all.clone().sorted_by(SortTarget::Create, SortOrder::Ascend);
         let first = first.with_limit(self.when_size);
         loop {

@@ -45,7 +45,7 @@ pub struct KvServerConnection {
 }
 
 /// One endpoint, and the connection to it.
-pub struct EndpointConnection {
+pub struct EndpointConnectResult {
     pub name: String,
     /// The connection, or why there is none.
     pub remote: Result<KvServerConnection>,
@@ -92,7 +92,7 @@ impl KvServerConnector {
     pub fn run_with_all_endpoints<T, F>(
         self,
         cluster: bool,
-        work: impl FnOnce(Vec<EndpointConnection>) -> F,
+        work: impl FnOnce(Vec<EndpointConnectResult>) -> F,
     ) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -102,15 +102,15 @@ impl KvServerConnector {
     }
 
     /// The same with the endpoints of these names.
-    pub fn run_with_named_endpoints<T, F>(
+    pub fn run_with_endpoint_urls<T, F>(
         self,
         names: Vec<String>,
-        work: impl FnOnce(Vec<EndpointConnection>) -> F,
+        work: impl FnOnce(Vec<EndpointConnectResult>) -> F,
     ) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
-        let all = connect_named_endpoints(self.access, self.patience, names);
+        let all = connect_to_each_url(self.access, self.patience, names);
         self.runtime.block_on(async { work(all.await).await })
     }
 }
@@ -119,7 +119,7 @@ async fn connect_all_endpoints(
     access: KvClientConfig,
     patience: Option<Duration>,
     cluster: bool,
-) -> Result<Vec<EndpointConnection>> {
+) -> Result<Vec<EndpointConnectResult>> {
     let names: Vec<String> = match cluster {
         false => access.endpoints.iter().map(ToString::to_string).collect(),
         true => {
@@ -131,14 +131,14 @@ async fn connect_all_endpoints(
             urls.collect()
         }
     };
-    Ok(connect_named_endpoints(access, patience, names).await)
+    Ok(connect_to_each_url(access, patience, names).await)
 }
 
-async fn connect_named_endpoints(
+async fn connect_to_each_url(
     access: KvClientConfig,
     patience: Option<Duration>,
     names: Vec<String>,
-) -> Vec<EndpointConnection> {
+) -> Vec<EndpointConnectResult> {
     let one = |name: String| {
         let mut access = access.clone();
         async move {
@@ -149,7 +149,7 @@ async fn connect_named_endpoints(
                 }
                 Err(error) => Err(error),
             };
-            EndpointConnection { name, remote }
+            EndpointConnectResult { name, remote }
         }
     };
     futures_util::future::join_all(names.into_iter().map(one)).await
@@ -182,7 +182,7 @@ impl KvServerConnection {
         Self::connect(self.access.clone(), self.patience).await
     }
 
-    pub async fn connect_each_endpoint(&self) -> Result<Vec<EndpointConnection>> {
+    pub async fn connect_each_endpoint(&self) -> Result<Vec<EndpointConnectResult>> {
         connect_all_endpoints(self.access.clone(), self.patience, false).await
     }
 

@@ -4,7 +4,7 @@ use clap::{Arg, Args, Subcommand, ValueEnum};
 
 use super::json::encode_base64;
 use super::prelude::*;
-use super::value::{KeyRangeArgs, format_go_quoted};
+use super::value_format::{KeyRangeArgs, format_go_quoted};
 use netpipe_store::proto::authpb::Permission;
 use netpipe_store::proto::authpb::permission::Type;
 use netpipe_store::types::prefix_range_end;
@@ -93,7 +93,9 @@ impl RoleSubcommand {
                 let text = format!("Role {role} deleted");
                 printer.print(&SuccessOutput::new(header, text, role_name_to_json(&role)))
             }
-            Self::Get(RoleNameArgs { role }) => printer.print(&fetch_details(&remote, role).await?),
+            Self::Get(RoleNameArgs { role }) => {
+                printer.print(&fetch_with_permissions(&remote, role).await?)
+            }
             Self::List => {
                 let request = pb::AuthRoleListRequest {};
                 printer.print(&call_rpc!(
@@ -173,15 +175,18 @@ async fn revoke_permission(
 }
 
 /// A role and its permissions.
-pub struct RoleDetails {
+pub struct RoleWithPermissions {
     name: String,
     response: pb::AuthRoleGetResponse,
 }
 
-pub async fn fetch_details(remote: &KvServerConnection, name: String) -> Result<RoleDetails> {
+pub async fn fetch_with_permissions(
+    remote: &KvServerConnection,
+    name: String,
+) -> Result<RoleWithPermissions> {
     let request = pb::AuthRoleGetRequest { role: name.clone() };
     let response = call_rpc!(remote.call_at_most_once(auth.role_get(request)))?;
-    Ok(RoleDetails { name, response })
+    Ok(RoleWithPermissions { name, response })
 }
 
 fn key_range_to_json(key: &[u8], end: &[u8]) -> OrderedJson {
@@ -195,7 +200,7 @@ fn permission_to_json(permission: &Permission) -> OrderedJson {
         .with_fields(key_range_to_json(&permission.key, &permission.range_end))
 }
 
-impl RoleDetails {
+impl RoleWithPermissions {
     fn write_permission_section(&self, page: &mut OutputBuffer, title: &str, kind: Type) {
         page.push_line(title);
         if self.name == "root" && self.response.perm.is_empty() {
@@ -223,7 +228,7 @@ fn format_permission_range(permission: &Permission) -> String {
     line
 }
 
-impl PrintableResponse for RoleDetails {
+impl PrintableResponse for RoleWithPermissions {
     fn write_simple_format(&self, page: &mut OutputBuffer) {
         page.push_line(format!("Role {}", self.name));
         self.write_permission_section(page, "KV Read:", Type::Read);

@@ -8,17 +8,19 @@ use std::hash::{BuildHasher as _, RandomState};
 use clap::{Args, Subcommand};
 use tokio::sync::Notify;
 
-use super::changes::KeyRangeWatcher;
+use super::child_process::SignalableChild;
 use super::connect::KvConnectionArgs;
+use super::key_changes::KeyRangeWatcher;
 use super::lease::{RETRY_INTERVAL, run_keep_alive_loop};
 use super::prelude::*;
 use super::print::WriteOutFormat;
-use super::run::SupervisedChild;
 use super::session::{LeaseSession, SessionStopReason, TerminationSignals};
 use netpipe_console::output::Output;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
-use netpipe_context::{Context, StoreAccess};
-use netpipe_registry::announced::{SERVICES_KEY_PREFIX, endpoint_json, endpoint_key};
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_registry::service_announcement::{
+    SERVICES_KEY_PREFIX, announced_address_json, announced_address_key,
+};
 use netpipe_spec::TenantName;
 use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Compare, Op, Txn};
@@ -130,7 +132,7 @@ pub struct ServiceRegisterArgs {
     #[arg(value_parser = parse_service_name)]
     name: String,
     /// The address, as HOST:PORT
-    #[arg(value_parser = parse_host_and_port)]
+    #[arg(value_parser = validate_host_and_port)]
     address: String,
     /// The time after which the address of a failed host expires
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
@@ -153,7 +155,7 @@ fn parse_service_name(text: &str) -> Result<String, String> {
     }
 }
 
-fn parse_address(text: &str) -> Result<String, String> {
+fn validate_address_chars(text: &str) -> Result<String, String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
     match (1..=253).contains(&text.len()) && text.chars().all(fits) {
         true => Ok(text.to_owned()),
@@ -162,16 +164,16 @@ fn parse_address(text: &str) -> Result<String, String> {
 }
 
 /// An address that callers can use. Others may have announced more.
-fn parse_host_and_port(text: &str) -> Result<String, String> {
+fn validate_host_and_port(text: &str) -> Result<String, String> {
     let parts = text.rsplit_once(':');
     let has_port = parts.is_some_and(|(host, port)| {
         !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
     });
-    parse_address(if has_port { text } else { "" })
+    validate_address_chars(if has_port { text } else { "" })
 }
 
 /// The addresses of a service, or of all.
-async fn read_next_announced_addresses(
+async fn next_announced_address_set(
     changes: &mut KeyRangeWatcher<'_>,
 ) -> Result<BTreeSet<AnnouncedAddress>> {
     let found = changes.next_snapshot().await?.kvs.into_iter();
@@ -183,7 +185,7 @@ async fn read_next_announced_addresses(
         let address = address.split('/').next()?;
         Some(AnnouncedAddress {
             service: parse_service_name(service).ok()?,
-            address: self::parse_address(address).ok()?,
+            address: self::validate_address_chars(address).ok()?,
         })
     };
     Ok(found.filter_map(|kv| place(&kv.key)).collect())
@@ -195,13 +197,13 @@ fn prefix_to_key_range(prefix: String) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// The services of tenants. The program supplies them, so that the store's commands need not know tenants.
-pub trait TenantServices {
+pub trait TenantServiceLister {
     fn list(
         &self,
         ctx: &Context,
         name: Option<&str>,
         tenant: Option<&TenantName>,
-    ) -> Result<ServiceList>;
+    ) -> Result<TenantServiceListOutput>;
     fn print_details(
         &self,
         ctx: &Context,
@@ -211,7 +213,7 @@ pub trait TenantServices {
     ) -> Result<()>;
 }
 
-pub struct ServiceList {
+pub struct TenantServiceListOutput {
     /// One object for each service.
     pub json: Vec<serde_json::Value>,
     pub print_table: Box<dyn FnOnce(&Output)>,
@@ -225,7 +227,7 @@ impl ServiceSubcommand {
         global: &GlobalOptions,
         is_named: bool,
         printer: ResponsePrinter<'_>,
-        tenants: &dyn TenantServices,
+        tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         let server = || KvServerConnector::from_options(connect, global, "service");
         match self {
@@ -236,7 +238,7 @@ impl ServiceSubcommand {
             Self::Show { name, tenant } => {
                 let as_json = (printer.form == WriteOutFormat::Json).then(|| Output::new(true));
                 let out = as_json.as_ref().unwrap_or(printer.out);
-                let ctx = global.build_context(StoreAccess::Report, Interrupt::default())?;
+                let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default())?;
                 run_and_print_warnings(ctx, out, |ctx| {
                     tenants.print_details(ctx, &name, tenant.as_ref(), out)
                 })
@@ -271,7 +273,7 @@ impl ServiceListArgs {
         );
         let server = KvServerConnector::new(access, connect.command_timeout)?;
         let found = server.connect_and_run(|remote| async move {
-            read_next_announced_addresses(&mut KeyRangeWatcher::new(
+            next_announced_address_set(&mut KeyRangeWatcher::new(
                 &remote,
                 prefix_to_key_range(prefix),
             ))
@@ -286,10 +288,10 @@ impl ServiceListArgs {
         connect: &KvConnectionArgs,
         global: &GlobalOptions,
         printer: ResponsePrinter<'_>,
-        tenants: &dyn TenantServices,
+        tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         let (out, tenant) = (printer.out, self.tenant.as_ref());
-        let ctx = global.build_context(StoreAccess::Report, Interrupt::default());
+        let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default());
         let found = ctx.and_then(|ctx| {
             ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {
                 Ok((
@@ -319,7 +321,7 @@ impl ServiceListArgs {
         }
         let announced = places
             .iter()
-            .map(|one| serde_json::json!(address_to_json(one)));
+            .map(|one| serde_json::json!(announced_address_to_json(one)));
         let all = Vec::from_iter(announced.chain(services.json));
         if out.is_json() {
             out.print_json(&all);
@@ -347,7 +349,7 @@ impl ServiceRegisterArgs {
             tokio::select! {
                 ended = &mut announce => break ended.map(|()| 0),
                 () = announced.notified() => match self.command.split_first() {
-                    Some(command) => match SupervisedChild::start(command, &[]) {
+                    Some(command) => match SignalableChild::start(command, &[]) {
                         Ok(started) => program = Some(started),
                         Err(error) => break Err(error),
                     },
@@ -363,7 +365,7 @@ impl ServiceRegisterArgs {
                     None if self.command.is_empty() => break Ok(0),
                     None => break Err(Error::interrupted(signal as i32)),
                 },
-                status = SupervisedChild::wait_for_exit_if_started(&mut program) => break status,
+                status = SignalableChild::wait_for_exit_if_started(&mut program) => break status,
             }
         };
         if lease.get() != 0 {
@@ -423,8 +425,8 @@ async fn write_announcement(
     lease: i64,
 ) -> Result<()> {
     let request = pb::PutRequest {
-        key: endpoint_key(service, address, lease),
-        value: endpoint_json(address),
+        key: announced_address_key(service, address, lease),
+        value: announced_address_json(address),
         lease,
         ..pb::PutRequest::default()
     };
@@ -442,7 +444,7 @@ async fn print_address_changes(
     );
     let mut before = BTreeSet::new();
     loop {
-        let now = read_next_announced_addresses(&mut changes).await?;
+        let now = next_announced_address_set(&mut changes).await?;
         for (event, mark, places) in [
             ("removed", '-', before.difference(&now)),
             ("added", '+', now.difference(&before)),
@@ -467,7 +469,7 @@ async fn pick_address_and_print_or_run(
     command: &[OsString],
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let found = read_next_announced_addresses(&mut KeyRangeWatcher::new(
+    let found = next_announced_address_set(&mut KeyRangeWatcher::new(
         remote,
         prefix_to_key_range(format!("{SERVICES_KEY_PREFIX}{name}/")),
     ))
@@ -486,13 +488,13 @@ async fn pick_address_and_print_or_run(
     let mut session = LeaseSession::start(remote, USAGE_LEASE_TTL_SECS).await?;
     let outcome = async {
         let address = claim_least_used_address(remote, name, &found, session.lease_id()).await?;
-        let mut program = Some(SupervisedChild::start(
+        let mut program = Some(SignalableChild::start(
             command,
             &[("SERVICE_ADDRESS", address.into())],
         )?);
         loop {
             tokio::select! {
-                status = SupervisedChild::wait_for_exit_if_started(&mut program) => return status,
+                status = SignalableChild::wait_for_exit_if_started(&mut program) => return status,
                 stop = session.keep_alive_until_stopped() => if let (SessionStopReason::Signal(signal), Some(program)) = (stop, &program) {
                     program.forward_signal(signal);
                 },
@@ -554,11 +556,11 @@ impl PrintableResponse for Vec<AnnouncedAddress> {
     }
 
     fn to_json(&self) -> OrderedJson {
-        OrderedJson::from_items(self.iter().map(address_to_json))
+        OrderedJson::from_items(self.iter().map(announced_address_to_json))
     }
 }
 
-fn address_to_json(place: &AnnouncedAddress) -> OrderedJson {
+fn announced_address_to_json(place: &AnnouncedAddress) -> OrderedJson {
     json_object! { "service": &place.service, "address": &place.address }
 }
 
@@ -571,6 +573,6 @@ impl PrintableResponse for ResolvedAddressOutput {
     }
 
     fn to_json(&self) -> OrderedJson {
-        address_to_json(&self.0)
+        announced_address_to_json(&self.0)
     }
 }

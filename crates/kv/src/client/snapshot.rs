@@ -8,12 +8,12 @@ use clap::Subcommand;
 use tokio_stream::StreamExt;
 
 use super::prelude::*;
-use super::value::format_byte_size;
+use super::value_format::format_byte_size;
 use netpipe_base::create_private_dir;
 use netpipe_base::file::{self, AtomicFile, Durability, FileMode};
 #[cfg(feature = "cluster")]
 use netpipe_console::output::Output;
-use netpipe_store::bolt::{self, BoltReader, BoltRow, SnapshotChecksum};
+use netpipe_store::bolt::{self, BoltReader, BucketNameOrKeyValue, SnapshotChecksum};
 
 /// Back up and restore the data of a cluster
 #[derive(Debug, Subcommand)]
@@ -186,11 +186,11 @@ impl SnapshotFileStatus {
         let (mut revision, mut keys, mut is_history) = (0, 0, false);
         database.for_each_row(&mut |found| {
             match found {
-                BoltRow::Bucket(name) => {
+                BucketNameOrKeyValue::Bucket(name) => {
                     is_history = name == b"key";
                     hash = update_crc32c(hash, name);
                 }
-                BoltRow::Pair(key, value) => {
+                BucketNameOrKeyValue::Pair(key, value) => {
                     keys += 1;
                     hash = update_crc32c(update_crc32c(hash, key), value);
                     // A revision is its main number, `_`, and which change of it this is.

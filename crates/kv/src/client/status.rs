@@ -6,8 +6,8 @@ use clap::Args;
 
 use super::json;
 use super::prelude::*;
-use super::remote::EndpointConnection;
-use super::value::format_byte_size;
+use super::remote::EndpointConnectResult;
+use super::value_format::format_byte_size;
 use netpipe_base::ErrorKind;
 use netpipe_store::etcd::find_tls_hint;
 use netpipe_store::format_free_space_commands;
@@ -73,7 +73,7 @@ impl KvStatusArgs {
             alarms,
         } = server.clone().connect_and_run(fetch_cluster_overview)?;
         let urls = members.iter().flat_map(|one| one.client_ur_ls.clone());
-        let mut told = server.run_with_named_endpoints(urls.collect(), |all| async {
+        let mut told = server.run_with_endpoint_urls(urls.collect(), |all| async {
             let asked =
                 futures_util::future::join_all(all.into_iter().map(fetch_endpoint_status)).await;
             Ok(asked.into_iter().collect::<HashMap<_, _>>())
@@ -143,7 +143,7 @@ async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOve
 }
 
 async fn fetch_endpoint_status(
-    one: EndpointConnection,
+    one: EndpointConnectResult,
 ) -> (String, Result<pb::StatusResponse, StatusQueryError>) {
     let told = async {
         let remote = one.remote?;

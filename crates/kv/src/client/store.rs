@@ -3,9 +3,9 @@
 use super::connect::KvConnectionArgs;
 use super::prelude::*;
 use netpipe_console::GlobalOptions;
-use netpipe_context::StoreAccess;
-use netpipe_store::convert::revision_to_header;
+use netpipe_context::StoreAccessMode;
 use netpipe_store::local::LocalKv;
+use netpipe_store::proto_convert::revision_to_header;
 use netpipe_store::{Kv, Op, OpResponse, Txn};
 
 /// Where keys are.
@@ -16,7 +16,7 @@ pub enum LocalOrRemoteStore {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreOpenMode {
+pub enum StoreReadOrWrite {
     Read,
     Write,
 }
@@ -42,7 +42,7 @@ impl LocalOrRemoteStore {
     pub fn open(
         options: &KvConnectionArgs,
         global: &GlobalOptions,
-        need: StoreOpenMode,
+        need: StoreReadOrWrite,
     ) -> Result<Self> {
         if let Some(access) = options.resolve_client_config(global)? {
             let server = KvServerConnector::new(access, options.command_timeout)?;
@@ -50,11 +50,11 @@ impl LocalOrRemoteStore {
         }
         let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
         Ok(Self::Local(Box::new(match need {
-            StoreOpenMode::Read => LocalKv::open_read_only(&state_dir),
-            StoreOpenMode::Write => {
+            StoreReadOrWrite::Read => LocalKv::open_read_only(&state_dir),
+            StoreReadOrWrite::Write => {
                 // A write would hide that the store is from a backup, so the records come back first.
                 if let Ok(ctx) = global.build_context(
-                    StoreAccess::Claim,
+                    StoreAccessMode::Claim,
                     netpipe_sys::signal::Interrupt::default(),
                 ) {
                     ctx.records.recover_embedded_store()?;

@@ -49,11 +49,11 @@ impl KvTxnArgs {
             }
         };
         ask("compares:");
-        let compare = read_section::<pb::Compare>(&mut input, parse_compare_line)?;
+        let compare = parse_lines_until_blank::<pb::Compare>(&mut input, parse_compare_line)?;
         ask("success requests (get, put, del):");
-        let success = read_section::<pb::RequestOp>(&mut input, parse_request_line)?;
+        let success = parse_lines_until_blank::<pb::RequestOp>(&mut input, parse_request_line)?;
         ask("failure requests (get, put, del):");
-        let failure = read_section::<pb::RequestOp>(&mut input, parse_request_line)?;
+        let failure = parse_lines_until_blank::<pb::RequestOp>(&mut input, parse_request_line)?;
         if input.limit() == 0 {
             return Err(Error::usage("the transaction is longer than 16 MiB"));
         }
@@ -67,7 +67,10 @@ impl KvTxnArgs {
 }
 
 /// Reads lines up to an empty one, or the end.
-fn read_section<T>(input: &mut impl BufRead, parse: fn(&str) -> Result<T>) -> Result<Vec<T>> {
+fn parse_lines_until_blank<T>(
+    input: &mut impl BufRead,
+    parse: fn(&str) -> Result<T>,
+) -> Result<Vec<T>> {
     let mut found = Vec::new();
     loop {
         let mut line = String::new();
@@ -84,7 +87,7 @@ fn read_section<T>(input: &mut impl BufRead, parse: fn(&str) -> Result<T>) -> Re
 }
 
 /// An answer, with the names of its kind in netpipe's JSON and in etcd's.
-fn response_with_json_labels(
+fn pair_response_with_op_names(
     response: &Response,
 ) -> (&'static str, &'static str, &dyn PrintableResponse) {
     match response {
@@ -95,17 +98,17 @@ fn response_with_json_labels(
     }
 }
 
-fn labelled_responses(
+fn responses_with_op_names(
     txn: &pb::TxnResponse,
 ) -> impl Iterator<Item = (&'static str, &'static str, &dyn PrintableResponse)> {
     let responses = txn.responses.iter();
-    responses.filter_map(|op| op.response.as_ref().map(response_with_json_labels))
+    responses.filter_map(|op| op.response.as_ref().map(pair_response_with_op_names))
 }
 
 impl PrintableResponse for pb::TxnResponse {
     fn write_simple_format(&self, page: &mut OutputBuffer) {
         page.push_line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
-        for (.., answer) in labelled_responses(self) {
+        for (.., answer) in responses_with_op_names(self) {
             page.push_line("");
             answer.write_simple_format(page);
         }
@@ -114,11 +117,11 @@ impl PrintableResponse for pb::TxnResponse {
     fn write_fields_format(&self, page: &mut OutputBuffer) {
         page.push_header_fields(self.header);
         page.push_field("Succeeded", self.succeeded);
-        labelled_responses(self).for_each(|(.., answer)| answer.write_fields_format(page));
+        responses_with_op_names(self).for_each(|(.., answer)| answer.write_fields_format(page));
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
-        let responses = labelled_responses(self).map(|(_, kind, answer)| {
+        let responses = responses_with_op_names(self).map(|(_, kind, answer)| {
             let one = OrderedJson::Object(vec![(kind, answer.to_etcdctl_json(hex))]);
             json_object! { "Response": one }
         });
@@ -130,7 +133,7 @@ impl PrintableResponse for pb::TxnResponse {
     }
 
     fn to_json(&self) -> OrderedJson {
-        let responses = labelled_responses(self);
+        let responses = responses_with_op_names(self);
         let responses =
             responses.map(|(kind, _, answer)| OrderedJson::Object(vec![(kind, answer.to_json())]));
         json_object! {

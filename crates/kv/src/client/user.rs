@@ -206,10 +206,10 @@ async fn fetch_and_print_user(
     let mut roles = Vec::new();
     if detail {
         for role in &response.roles {
-            roles.push(role::fetch_details(remote, role.clone()).await?);
+            roles.push(role::fetch_with_permissions(remote, role.clone()).await?);
         }
     }
-    printer.print(&UserDetails {
+    printer.print(&UserWithRoles {
         name,
         response,
         roles: detail.then_some(roles),
@@ -217,13 +217,13 @@ async fn fetch_and_print_user(
 }
 
 /// A user, with its roles if they were requested.
-struct UserDetails {
+struct UserWithRoles {
     name: String,
     response: pb::AuthUserGetResponse,
-    roles: Option<Vec<role::RoleDetails>>,
+    roles: Option<Vec<role::RoleWithPermissions>>,
 }
 
-impl PrintableResponse for UserDetails {
+impl PrintableResponse for UserWithRoles {
     fn write_simple_format(&self, page: &mut OutputBuffer) {
         page.push_line(format!("User: {}", self.name));
         if let Some(roles) = &self.roles {

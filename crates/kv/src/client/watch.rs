@@ -13,18 +13,18 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
 
-use super::changes::KeyRangeWatcher;
+use super::child_process::{SignalableChild, SpawnedCommand};
 use super::json::{header_to_json, kv_to_etcdctl_json, kv_to_json};
+use super::key_changes::KeyRangeWatcher;
 use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
-use super::run::{SpawnedCommand, SupervisedChild};
 use super::session::TerminationSignals;
 use super::txn::split_quoted_args;
-use super::value::{arg_to_bytes, build_key_range, format_go_quoted};
+use super::value_format::{arg_to_bytes, build_key_range, format_go_quoted};
 use netpipe_base::file::{AtomicFile, Durability, FileMode};
 use netpipe_spec::escape_truncated;
 use netpipe_spec::options::format_clap_error;
-use netpipe_store::etcd::{is_token_error, new_request_stream, request_requiring_leader};
+use netpipe_store::etcd::{is_auth_token_error_text, new_request_stream, request_requiring_leader};
 use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;
 use netpipe_store::proto::mvccpb::event::EventType;
 use netpipe_store::proto::mvccpb::{Event, KeyValue};
@@ -59,7 +59,7 @@ pub struct KvWatchArgs {
     #[arg(short, long, conflicts_with = "key")]
     interactive: bool,
     #[command(flatten)]
-    render: WatchRenderArgs,
+    render: RenderToFileArgs,
 }
 
 /// A watch, from the command line or a line of stdin.
@@ -293,7 +293,7 @@ async fn open_watch_stream(
     request: &pb::WatchCreateRequest,
 ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)> {
     let create = RequestUnion::CreateRequest(request.clone());
-    let (sender, requests) = new_request_stream(build_watch_request(create));
+    let (sender, requests) = new_request_stream(union_to_watch_request(create));
     let requests = request_requiring_leader(requests);
     let mut service = remote.watch();
     let opened = async {
@@ -323,7 +323,7 @@ async fn watch_until_disconnected(
             answer = answers.next() => answer,
             Some(()) = asked.recv() => {
                 let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                let _ = sender.send(build_watch_request(progress)).await;
+                let _ = sender.send(union_to_watch_request(progress)).await;
                 continue;
             }
         };
@@ -332,7 +332,7 @@ async fn watch_until_disconnected(
             Some(Err(status)) => return Ok(StreamEndReason::Lost(remote.status_to_error(&status))),
             None => return Ok(StreamEndReason::closed_by_server()),
         };
-        if answer.canceled && remote.has_user() && is_token_error(&answer.cancel_reason) {
+        if answer.canceled && remote.has_user() && is_auth_token_error_text(&answer.cancel_reason) {
             return Ok(StreamEndReason::Refused(Error::failed(
                 answer.cancel_reason,
             )));
@@ -348,7 +348,7 @@ async fn watch_until_disconnected(
     }
 }
 
-fn build_watch_request(union: RequestUnion) -> pb::WatchRequest {
+fn union_to_watch_request(union: RequestUnion) -> pb::WatchRequest {
     pb::WatchRequest {
         request_union: Some(union),
     }
@@ -484,7 +484,7 @@ impl PrintableResponse for pb::WatchResponse {
 }
 
 #[derive(Debug, Args)]
-pub struct WatchRenderArgs {
+pub struct RenderToFileArgs {
     /// Write the value of KEY to this file and keep the file up to date, instead of printing
     /// changes. The values of several keys are written in key order. COMMAND starts when there is a
     /// value, and is signalled after each change
@@ -504,7 +504,7 @@ fn parse_signal_name(text: &str) -> Result<Signal, String> {
         .map_err(|_| "write the name of a signal, such as HUP or USR1".into())
 }
 
-impl WatchRenderArgs {
+impl RenderToFileArgs {
     pub fn output_path(&self) -> Option<&Path> {
         self.render.as_deref()
     }
@@ -542,7 +542,7 @@ impl WatchRenderArgs {
                     Some(reader) => reader.forward_signal(signal),
                     None => return Err(Error::interrupted(signal as i32)),
                 },
-                status = SupervisedChild::wait_for_exit_if_started(&mut reader) => return status,
+                status = SignalableChild::wait_for_exit_if_started(&mut reader) => return status,
             }
         }
     }
@@ -552,7 +552,7 @@ impl WatchRenderArgs {
         &self,
         file: &Path,
         kvs: &[KeyValue],
-        reader: &mut Option<SupervisedChild>,
+        reader: &mut Option<SignalableChild>,
         command: &[OsString],
     ) -> Result<()> {
         if kvs.is_empty() {
@@ -561,7 +561,7 @@ impl WatchRenderArgs {
         let changed = replace_file_if_changed(file, &join_values_as_lines(kvs));
         let changed = changed.or_fail_with(|| format!("cannot write {}", file.display()))?;
         match (reader.as_ref(), command.split_first()) {
-            (None, Some(command)) => *reader = Some(SupervisedChild::start(command, &[])?),
+            (None, Some(command)) => *reader = Some(SignalableChild::start(command, &[])?),
             (Some(program), _) if changed => program.send_signal_when_ready(self.signal).await,
             _ => {}
         }

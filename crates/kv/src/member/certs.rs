@@ -6,7 +6,7 @@ use clap::Args;
 
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_member::certs::{self, CertPurpose, CertRequest, GeneratedCert};
+use netpipe_member::certs::{self, CertGenerationOptions, CertPurpose, CertSummary};
 
 /// Create a CA, and certificates for members and clients
 ///
@@ -54,7 +54,7 @@ pub struct CertsArgs {
 
 impl CertsArgs {
     pub fn run(self, out: &Output) -> Result<()> {
-        let made = certs::create_certificates(&CertRequest {
+        let made = certs::create_certificates(&CertGenerationOptions {
             directory: self.directory,
             hosts: self.hosts,
             users: self.users,
@@ -68,7 +68,7 @@ impl CertsArgs {
     }
 }
 
-fn cert_to_table_row(made: &GeneratedCert) -> Vec<String> {
+fn cert_to_table_row(made: &CertSummary) -> Vec<String> {
     let purpose = match made.purpose {
         CertPurpose::Ca => "ca",
         CertPurpose::Server => "server",

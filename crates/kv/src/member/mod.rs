@@ -18,7 +18,7 @@ use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
 
 pub use restore::SnapshotRestoreArgs;
-pub use serve::{normalize_etcd_args, parse_serve_flags};
+pub use serve::{normalize_etcd_args, parse_args_to_raw_flags};
 
 /// The subcommands that work on the files of a member.
 #[derive(Debug, Subcommand)]
@@ -26,7 +26,7 @@ pub enum MemberBinaryCommand {
     Certs(certs::CertsArgs),
     Serve(serve::KvServeArgs),
     Proxy(Box<proxy::KvProxyArgs>),
-    TakeBack(take_back::TakeBackArgs),
+    TakeBack(take_back::TakeBackToLocalStoreArgs),
 }
 
 impl MemberBinaryCommand {

@@ -5,10 +5,10 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use netpipe_member::machine::{self, AppliedPosition, StateMachine, StateMachineOptions};
-use netpipe_member::tls::{ReloadingTls, TlsLoadOptions};
+use netpipe_member::state_machine::{self, AppliedPosition, StateMachine, StateMachineOptions};
+use netpipe_member::tls::{ReloadingTls, TlsPathsAndPolicy};
 use netpipe_store::RangeRequest;
-use netpipe_store::bolt::{BoltReader, BoltRow, BoltWriter};
+use netpipe_store::bolt::{BoltReader, BoltWriter, BucketNameOrKeyValue};
 use netpipe_store::proto::mvccpb::KeyValue;
 use prost::Message as _;
 use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
@@ -46,8 +46,8 @@ fn read_bolt_file(path: &Path) -> Result<Buckets> {
     let mut all: Vec<(Vec<u8>, BucketRows)> = Vec::new();
     BoltReader::open(path)?.for_each_row(&mut |found| {
         match found {
-            BoltRow::Bucket(name) => all.push((name.into(), BucketRows::new())),
-            BoltRow::Pair(key, value) => {
+            BucketNameOrKeyValue::Bucket(name) => all.push((name.into(), BucketRows::new())),
+            BucketNameOrKeyValue::Pair(key, value) => {
                 all.last_mut().unwrap().1.insert(key.into(), value.into());
             }
         }
@@ -58,7 +58,7 @@ fn read_bolt_file(path: &Path) -> Result<Buckets> {
 
 /// Small buckets lie in their parent's page, and large ones have branches and overflow pages.
 #[test]
-fn snapshot_pages() {
+fn bolt_file_round_trips_despite_a_torn_meta_page() {
     let directory = create_tmpfs_dir();
     netpipe_fuzz::fuzz_generated(200, &|draw| {
         let row = |draw: &mut ValueGenerator<'_>| {
@@ -149,12 +149,12 @@ fn generate_random_history(draw: &mut ValueGenerator<'_>) -> (Buckets, BucketRow
 fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
     let directory = create_tmpfs_dir();
     let (path, file) = (directory.path(), write_bolt_file(buckets, directory.path()));
-    let done = machine::restore_from_snapshot(
+    let done = state_machine::restore_from_snapshot(
         &BoltReader::open(file.path())?,
         path,
         &AppliedPosition::default(),
     );
-    assert_eq!(machine::has_state_file(path), done.is_ok());
+    assert_eq!(state_machine::has_state_file(path), done.is_ok());
     let revision = done?;
     let member = StateMachine::open(path, &StateMachineOptions::default()).unwrap();
     assert_eq!(member.revision(), revision);
@@ -164,7 +164,7 @@ fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
 }
 
 #[test]
-fn snapshot_rows() {
+fn restore_keeps_live_keys_or_fails_cleanly() {
     netpipe_fuzz::fuzz_generated(16, &|draw| {
         let (mut buckets, left) = generate_random_history(draw);
         if draw.gen_below(4) == 0 {
@@ -220,12 +220,12 @@ fn generate_certificate(
     params.self_signed(&fixed_ed25519_key()).unwrap()
 }
 
-fn write_tls_files(directory: &Path, allowed: &str) -> TlsLoadOptions {
-    let files = TlsLoadOptions {
+fn write_tls_files(directory: &Path, allowed: &str) -> TlsPathsAndPolicy {
+    let files = TlsPathsAndPolicy {
         cert: directory.join("cert.pem"),
         key: directory.join("key.pem"),
         allowed_cn: vec![allowed.into()],
-        ..TlsLoadOptions::default()
+        ..TlsPathsAndPolicy::default()
     };
     let own = CertificateParams::default()
         .self_signed(&fixed_ed25519_key())
@@ -237,7 +237,7 @@ fn write_tls_files(directory: &Path, allowed: &str) -> TlsLoadOptions {
 
 /// The common name alone decides, in each form of its length (X.690 section 8.1.3).
 #[test]
-fn certificate_names() {
+fn only_the_exact_common_name_is_allowed() {
     let directory = create_tmpfs_dir();
     netpipe_fuzz::fuzz_generated(100, &|draw| {
         let allowed = draw
@@ -253,7 +253,7 @@ fn certificate_names() {
 }
 
 #[test]
-fn damaged_certificates() {
+fn damaged_certificate_still_needs_the_allowed_name() {
     let directory = create_tmpfs_dir();
     let tls = ReloadingTls::load(write_tls_files(directory.path(), "peer")).unwrap();
     let samples = netpipe_fuzz::generate_samples(8, &|draw| {
@@ -264,21 +264,22 @@ fn damaged_certificates() {
     });
     netpipe_fuzz::fuzz_bytes(1500, &samples, &|der| {
         if tls.check_allowed_names(Some(&[der.into()][..])).is_ok() {
-            let is_name =
-                |part: &[u8]| part.starts_with(b"\x55\x04\x03") && has_peer_common_name(part);
+            let is_name = |part: &[u8]| {
+                part.starts_with(b"\x55\x04\x03") && is_der_attribute_value_peer(part)
+            };
             assert!((0..der.len()).any(|at| is_name(&der[at..])));
         }
     });
 }
 
 /// Whether the name follows the object id, behind a tag and a length of up to three bytes.
-fn has_peer_common_name(attribute: &[u8]) -> bool {
+fn is_der_attribute_value_peer(attribute: &[u8]) -> bool {
     (5..=7).any(|at| attribute.get(at..at + 4) == Some(&b"peer"[..]))
 }
 
 /// A file that cannot be used is refused by its name.
 #[test]
-fn damaged_certificate_files() {
+fn damaged_certificate_file_is_named_in_the_error() {
     let directory = create_tmpfs_dir();
     let mut files = write_tls_files(directory.path(), "peer");
     files.trusted_ca = Some(files.cert.clone());

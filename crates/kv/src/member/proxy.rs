@@ -9,12 +9,12 @@ use nix::sys::prctl;
 use nix::sys::signal::Signal;
 
 use crate::client::KvConnectionArgs;
-use crate::client::value::parse_duration;
+use crate::client::value_format::parse_duration;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
-use netpipe_console::{GlobalOptions, telemetry};
+use netpipe_console::{GlobalOptions, logging};
 use netpipe_member::config::MemberTlsConfig;
-use netpipe_member::proxy::{self, ProxyConfig, ProxyRegistration};
+use netpipe_member::proxy::{self, ProxyConfig, ProxyRegistrar};
 use netpipe_member::tls::TlsPolicy;
 use netpipe_sys::boot;
 
@@ -186,7 +186,7 @@ impl KvProxyArgs {
                 .or_fail_with(|| "cannot end with another process".into())?;
         }
         self.ignored.warn_if_set(out);
-        telemetry::init_server_log(
+        logging::init_server_log(
             if self.debug { "debug" } else { "warn" },
             Output::print_json_log_line,
         );
@@ -223,7 +223,7 @@ impl KvProxyArgs {
                 .with_settings_file_defaults()?
                 .host_name
                 .map_or_else(boot::read_hostname, Ok)?,
-            resolver: resolver.map(|(prefix, ttl)| ProxyRegistration { prefix, ttl }),
+            resolver: resolver.map(|(prefix, ttl)| ProxyRegistrar { prefix, ttl }),
             advertise: self.advertise_client_url,
             tls,
             terms,

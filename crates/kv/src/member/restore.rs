@@ -6,7 +6,7 @@ use clap::Args;
 
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_member::config::{DefaultsProfile, MemberConfig, RawFlags};
+use netpipe_member::config::{FlagDefaultsProfile, MemberConfig, RawFlags};
 use netpipe_member::node::recover;
 
 /// Restore a snapshot into the data directory of a member of a new cluster
@@ -60,7 +60,7 @@ impl SnapshotRestoreArgs {
         given.extend(self.initial_cluster.map(|value| ("initial-cluster", value)));
         given.extend(self.data_dir.map(|value| ("data-dir", value)));
         given.extend(self.wal_dir.map(|value| ("wal-dir", value)));
-        let config = MemberConfig::new(&given, &DefaultsProfile::Etcd)?;
+        let config = MemberConfig::load_and_discover(&given, &FlagDefaultsProfile::Etcd)?;
         let revision =
             recover::restore_member_from_snapshot(&self.file, self.skip_hash_check, &config)?;
         out.print_outcome(

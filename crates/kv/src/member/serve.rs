@@ -8,9 +8,9 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_console::{GlobalOptions, telemetry};
+use netpipe_console::{GlobalOptions, logging};
 use netpipe_context::{records::membership::FabricFile, settings_file::KvServeSettings};
-use netpipe_member::config::{DefaultsProfile, MemberConfig, RawFlags};
+use netpipe_member::config::{FlagDefaultsProfile, MemberConfig, RawFlags};
 use netpipe_member::serve;
 use netpipe_store::server_flags::{FLAGS, FlagValueKind, ServerFlag, find_flag};
 use netpipe_sys::boot;
@@ -47,17 +47,17 @@ impl KvServeArgs {
         let mut given = read_flags_from_env(out);
         given.extend(self.given);
         let style = if self.as_etcd {
-            DefaultsProfile::Etcd
+            FlagDefaultsProfile::Etcd
         } else {
             let file = global.read_settings_file()?;
             let options = global.with_defaults_from(&file.options);
             given = merge_flags_over_settings(given, file.member.unwrap_or_default());
-            DefaultsProfile::Own {
+            FlagDefaultsProfile::Own {
                 state_dir: options.state_dir_or_default(),
                 host: options.host_name.map_or_else(boot::read_hostname, Ok)?,
             }
         };
-        let config = MemberConfig::new(&given, &style)?;
+        let config = MemberConfig::load_and_discover(&given, &style)?;
         // An unset variable in a script must not make a member of the host's own store.
         if config.local.is_some() && given.contains_key("data-dir") {
             let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
@@ -65,7 +65,7 @@ impl KvServeArgs {
                 .with_hint("specify a directory, or omit the option to share this host's store"));
         }
         if let Some(level) = config.log_level {
-            telemetry::init_server_log(level, Output::print_json_log_line);
+            logging::init_server_log(level, Output::print_json_log_line);
         }
         config.notes.iter().for_each(|note| out.print_warning(note));
         let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
@@ -223,7 +223,7 @@ impl FromArgMatches for KvServeArgs {
 }
 
 /// The flags in these options of `netpipe kv serve`.
-pub fn parse_serve_flags(options: &[String]) -> Result<RawFlags> {
+pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
     let line = ["netpipe", "kv", "serve"].into_iter();
     let line = line.chain(options.iter().map(String::as_str));
     let words = normalize_etcd_args(line.map(Into::into).collect());

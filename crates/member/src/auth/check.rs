@@ -6,7 +6,7 @@
 use super::command::{Permission, PermissionType, UserIdentity};
 use super::state::AuthState;
 use crate::error::EtcdResult;
-use crate::machine::AlarmRequest;
+use crate::state_machine::AlarmRequest;
 use crate::{EtcdError, StateChange};
 use netpipe_store::{DeleteRequest, LeaseId, Op, PutRequest, Txn};
 

@@ -22,17 +22,17 @@
 //!   | the rest of Alarm, Maintenance; changes of members | `check_admin` |
 
 mod check;
-mod claim;
 mod command;
-mod keys;
+mod credentials;
+mod jwt;
+mod jwt_keys;
+mod key_ranges;
 mod password;
-mod ranges;
 mod rows;
-mod signed;
+mod simple_token;
 mod state;
 #[cfg(test)]
 mod tests;
-mod token;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -41,15 +41,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 pub use check::LeaseKeysLookup;
-pub use claim::RequestCredentials;
-pub use command::{AuthCommand, AuthOutcome, Permission, PermissionType, UserIdentity};
+pub use command::{AuthCommand, AuthCommandOutcome, Permission, PermissionType, UserIdentity};
+pub use credentials::RequestCredentials;
+pub use jwt::JwtTokenProvider;
 pub use password::DEFAULT_BCRYPT_COST;
 use password::PasswordHasher;
-pub use rows::{ROLE_KEY_PREFIX, SETTINGS_KEY, USER_KEY_PREFIX, encode_settings};
-pub use signed::JwtSigner;
+pub use rows::{ROLE_KEY_PREFIX, SETTINGS_KEY, USER_KEY_PREFIX, encode_enabled_and_revision};
+use simple_token::SimpleTokens;
+pub use simple_token::generate_token_prefix;
 pub use state::{AuthState, AuthUser};
-use token::SimpleTokens;
-pub use token::generate_token_prefix;
 
 use super::error::{EtcdError, EtcdResult};
 use netpipe_base::lock_ignoring_poison;
@@ -66,7 +66,7 @@ const TOKEN_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct AuthOptions {
     pub token_ttl: Duration,
     /// The signer of tokens; without one they are random and remembered.
-    pub signer: Option<Arc<JwtSigner>>,
+    pub signer: Option<Arc<JwtTokenProvider>>,
     /// The cost of a password's hash: 4 to 31, each twice the one before.
     pub bcrypt_cost: u32,
     /// Whether the name in a client's certificate says who it is, where there is no token
@@ -92,7 +92,7 @@ pub struct AuthStore {
     enabled: AtomicBool,
     state: RwLock<AuthState>,
     tokens: Mutex<SimpleTokens>,
-    signer: Option<Arc<JwtSigner>>,
+    signer: Option<Arc<JwtTokenProvider>>,
     /// The index of the last command applied.
     applied: watch::Sender<u64>,
     passwords: PasswordHasher,
@@ -141,7 +141,7 @@ impl AuthStore {
         index: u64,
         who: &UserIdentity,
         command: &AuthCommand,
-    ) -> EtcdResult<AuthOutcome> {
+    ) -> EtcdResult<AuthCommandOutcome> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let applied = state.apply(index, who, command)?;
         let enabled = state.enabled();
@@ -187,7 +187,7 @@ impl AuthStore {
                         .verify_token(token)
                         .ok_or(EtcdError::InvalidAuthToken);
                 }
-                None => self.resolve_token_user(token).await?,
+                None => self.resolve_and_renew_token(token).await?,
             },
             (None, Some(name)) if self.client_cert_auth => name.clone(),
             (None, _) => return Ok(UserIdentity::anonymous()),
@@ -198,8 +198,9 @@ impl AuthStore {
         })
     }
 
-    async fn resolve_token_user(&self, token: &str) -> EtcdResult<String> {
-        let index = token::parse_log_index(token).ok_or(EtcdError::InvalidAuthToken)?;
+    async fn resolve_and_renew_token(&self, token: &str) -> EtcdResult<String> {
+        let index =
+            simple_token::parse_token_raft_index(token).ok_or(EtcdError::InvalidAuthToken)?;
         let known = || lock_ignoring_poison(&self.tokens).renew_and_get_user(token, Instant::now());
         if let Some(user) = known() {
             return Ok(user);
@@ -212,7 +213,7 @@ impl AuthStore {
     }
 
     /// The signer of tokens, if they are signed.
-    pub fn signer(&self) -> Option<&JwtSigner> {
+    pub fn signer(&self) -> Option<&JwtTokenProvider> {
         self.signer.as_deref()
     }
 

@@ -20,14 +20,14 @@ pub const ROLE_KEY_PREFIX: &[u8] = b"role/";
 type RowUpdate = (Vec<u8>, Option<Vec<u8>>);
 
 /// The value of [`SETTINGS_KEY`]: whether authentication is on, and the revision.
-pub fn encode_settings(enabled: bool, revision: u64) -> Vec<u8> {
+pub fn encode_enabled_and_revision(enabled: bool, revision: u64) -> Vec<u8> {
     let mut value = vec![u8::from(enabled)];
     value.extend_from_slice(&revision.to_be_bytes());
     value
 }
 
 pub(super) fn encode_settings_row(state: &AuthState) -> RowUpdate {
-    let value = encode_settings(state.enabled, state.revision);
+    let value = encode_enabled_and_revision(state.enabled, state.revision);
     (SETTINGS_KEY.to_vec(), Some(value))
 }
 

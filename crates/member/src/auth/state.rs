@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::command::{AuthCommand, AuthOutcome, Permission, UserIdentity};
-use super::ranges::{KeyRangeSet, is_valid_permission_range};
+use super::command::{AuthCommand, AuthCommandOutcome, Permission, UserIdentity};
+use super::key_ranges::{KeyRangeSet, is_valid_permission_range};
 use super::rows;
 use crate::error::{EtcdError, EtcdResult};
 
@@ -36,7 +36,7 @@ impl AuthUser {
 
 /// The permissions of a user, merged from the user's roles.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct MergedPermissions {
+pub(super) struct UserPermittedRanges {
     pub(super) read: KeyRangeSet,
     pub(super) write: KeyRangeSet,
 }
@@ -49,7 +49,7 @@ pub struct AuthState {
     pub(super) users: BTreeMap<String, AuthUser>,
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
     /// Made from the above: each user's rights.
-    pub(super) rights: HashMap<String, MergedPermissions>,
+    pub(super) rights: HashMap<String, UserPermittedRanges>,
 }
 
 impl Default for AuthState {
@@ -72,7 +72,7 @@ impl AuthState {
         index: u64,
         who: &UserIdentity,
         command: &AuthCommand,
-    ) -> EtcdResult<AuthOutcome> {
+    ) -> EtcdResult<AuthCommandOutcome> {
         if !matches!(command, AuthCommand::Authenticate { .. }) {
             self.check_admin(who)?;
         }
@@ -100,9 +100,9 @@ impl AuthState {
         }
     }
 
-    fn enable(&mut self) -> EtcdResult<AuthOutcome> {
+    fn enable(&mut self) -> EtcdResult<AuthCommandOutcome> {
         if self.enabled {
-            return Ok(AuthOutcome::default());
+            return Ok(AuthCommandOutcome::default());
         }
         let root = self
             .users
@@ -112,26 +112,31 @@ impl AuthState {
             return Err(EtcdError::RootRoleNotExist);
         }
         self.enabled = true;
-        Ok(AuthOutcome {
+        Ok(AuthCommandOutcome {
             rows: vec![rows::encode_settings_row(self)],
             token: None,
         })
     }
 
-    fn disable(&mut self) -> AuthOutcome {
+    fn disable(&mut self) -> AuthCommandOutcome {
         if !self.enabled {
-            return AuthOutcome::default();
+            return AuthCommandOutcome::default();
         }
         self.enabled = false;
         self.bump_revision_and_encode(&[], &[])
     }
 
-    fn build_simple_token(&self, user: &str, prefix: &str, index: u64) -> EtcdResult<AuthOutcome> {
+    fn build_simple_token(
+        &self,
+        user: &str,
+        prefix: &str,
+        index: u64,
+    ) -> EtcdResult<AuthCommandOutcome> {
         if !self.enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
         match self.users.get(user) {
-            Some(user) if !user.no_password => Ok(AuthOutcome {
+            Some(user) if !user.no_password => Ok(AuthCommandOutcome {
                 token: Some(format!("{prefix}.{index}")),
                 rows: Vec::new(),
             }),
@@ -139,7 +144,7 @@ impl AuthState {
         }
     }
 
-    fn user_add(&mut self, name: &str, hash: Option<&[u8]>) -> EtcdResult<AuthOutcome> {
+    fn user_add(&mut self, name: &str, hash: Option<&[u8]>) -> EtcdResult<AuthCommandOutcome> {
         if name.is_empty() {
             return Err(EtcdError::UserEmpty);
         }
@@ -155,7 +160,7 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn user_delete(&mut self, name: &str) -> EtcdResult<AuthOutcome> {
+    fn user_delete(&mut self, name: &str) -> EtcdResult<AuthCommandOutcome> {
         if self.enabled && name == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -163,7 +168,7 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn change_password(&mut self, name: &str, hash: &[u8]) -> EtcdResult<AuthOutcome> {
+    fn change_password(&mut self, name: &str, hash: &[u8]) -> EtcdResult<AuthCommandOutcome> {
         let user = self.user_mut(name)?;
         if !user.no_password {
             hash.clone_into(&mut user.hash);
@@ -171,21 +176,21 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<AuthOutcome> {
+    fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<AuthCommandOutcome> {
         let known = role == ROOT_NAME || self.roles.contains_key(role);
         let user = self.user_mut(name)?;
         if !known {
             return Err(EtcdError::RoleNotFound);
         }
         if user.has_role(role) {
-            return Ok(AuthOutcome::default());
+            return Ok(AuthCommandOutcome::default());
         }
         user.roles.push(role.to_owned());
         user.roles.sort_unstable();
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn revoke_role(&mut self, name: &str, role: &str) -> EtcdResult<AuthOutcome> {
+    fn revoke_role(&mut self, name: &str, role: &str) -> EtcdResult<AuthCommandOutcome> {
         if self.enabled && name == ROOT_NAME && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -197,7 +202,7 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn role_add(&mut self, name: &str) -> EtcdResult<AuthOutcome> {
+    fn role_add(&mut self, name: &str) -> EtcdResult<AuthCommandOutcome> {
         if name.is_empty() {
             return Err(EtcdError::RoleEmpty);
         }
@@ -208,7 +213,7 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[], &[name]))
     }
 
-    fn role_delete(&mut self, role: &str) -> EtcdResult<AuthOutcome> {
+    fn role_delete(&mut self, role: &str) -> EtcdResult<AuthCommandOutcome> {
         if self.enabled && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -221,7 +226,11 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&had, &[role]))
     }
 
-    fn grant_permission(&mut self, role: &str, permission: &Permission) -> EtcdResult<AuthOutcome> {
+    fn grant_permission(
+        &mut self,
+        role: &str,
+        permission: &Permission,
+    ) -> EtcdResult<AuthCommandOutcome> {
         if !is_valid_permission_range(&permission.key, &permission.range_end) {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -244,7 +253,12 @@ impl AuthState {
         Ok(self.finish_role_change(role))
     }
 
-    fn revoke_permission(&mut self, role: &str, key: &[u8], end: &[u8]) -> EtcdResult<AuthOutcome> {
+    fn revoke_permission(
+        &mut self,
+        role: &str,
+        key: &[u8],
+        end: &[u8],
+    ) -> EtcdResult<AuthCommandOutcome> {
         let permissions = self.role_mut(role)?;
         let before = permissions.len();
         permissions.retain(|given| given.key != key || given.range_end != end);
@@ -270,7 +284,7 @@ impl AuthState {
             .collect()
     }
 
-    fn finish_role_change(&mut self, role: &str) -> AuthOutcome {
+    fn finish_role_change(&mut self, role: &str) -> AuthCommandOutcome {
         for name in self.users_with_role(role) {
             self.rebuild_user_permissions(&name);
         }
@@ -278,14 +292,14 @@ impl AuthState {
     }
 
     /// Ends every change: raises the revision, and gathers the rows of what was changed.
-    fn bump_revision_and_encode(&mut self, users: &[&str], roles: &[&str]) -> AuthOutcome {
+    fn bump_revision_and_encode(&mut self, users: &[&str], roles: &[&str]) -> AuthCommandOutcome {
         self.revision += 1;
         for name in users {
             self.rebuild_user_permissions(name);
         }
         let users = users.iter().map(|name| rows::encode_user_row(self, name));
         let roles = roles.iter().map(|name| rows::encode_role_row(self, name));
-        AuthOutcome {
+        AuthCommandOutcome {
             token: None,
             rows: users
                 .chain(roles)
@@ -312,7 +326,7 @@ impl AuthState {
                     .map(|given| (given.key.as_slice(), given.range_end.as_slice())),
             )
         };
-        let rights = MergedPermissions {
+        let rights = UserPermittedRanges {
             read: of(|permission| permission.access.includes_read()),
             write: of(|permission| permission.access.includes_write()),
         };

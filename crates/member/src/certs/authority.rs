@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, anchor_from_trusted_cert};
 
 use super::files::CertDirectory;
-use super::{CertPurpose, GeneratedCert, build_distinguished_name};
+use super::{CertPurpose, CertSummary, build_distinguished_name};
 use crate::auth::generate_token_prefix;
 use crate::tls;
 use netpipe_base::{Error, Result, since_epoch};
@@ -43,7 +43,7 @@ pub(super) struct ClusterCa {
 }
 
 impl ClusterCa {
-    pub(super) fn load_or_create(directory: &CertDirectory) -> Result<(Self, GeneratedCert)> {
+    pub(super) fn load_or_create(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
         let (cert, key) = (
             directory.cert_path(CA_FILE_STEM),
             directory.key_path(CA_FILE_STEM),
@@ -66,7 +66,7 @@ impl ClusterCa {
         }
     }
 
-    fn create(directory: &CertDirectory) -> Result<(Self, GeneratedCert)> {
+    fn create(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
         let failed = |cause: rcgen::Error| Error::failed("cannot create a CA").with_cause(cause);
         // Two CAs can be told apart.
         let name = format!("netpipe CA {}", generate_token_prefix()?);
@@ -85,7 +85,7 @@ impl ClusterCa {
         Ok((authority, made))
     }
 
-    fn load(directory: &CertDirectory) -> Result<(Self, GeneratedCert)> {
+    fn load(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
         let (path, key) = (
             directory.cert_path(CA_FILE_STEM),
             directory.key_path(CA_FILE_STEM),
@@ -149,8 +149,8 @@ impl ClusterCa {
     }
 }
 
-fn build_ca_summary(directory: &CertDirectory, name: &str, until: Option<String>) -> GeneratedCert {
-    GeneratedCert {
+fn build_ca_summary(directory: &CertDirectory, name: &str, until: Option<String>) -> CertSummary {
+    CertSummary {
         purpose: CertPurpose::Ca,
         name: name.to_owned(),
         cert: directory.cert_path(CA_FILE_STEM),

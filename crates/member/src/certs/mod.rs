@@ -30,7 +30,7 @@ pub const ROOT_USER: &str = "root";
 const MAX_COMMON_NAME_LEN: usize = 64;
 
 #[derive(Debug, Clone)]
-pub struct CertRequest {
+pub struct CertGenerationOptions {
     /// Where; made if it is missing.
     pub directory: PathBuf,
     /// The names and addresses by which the members are reached, beside those of the loopback.
@@ -53,7 +53,7 @@ pub enum CertPurpose {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct GeneratedCert {
+pub struct CertSummary {
     pub purpose: CertPurpose,
     /// Its common name; the user's, of a client's.
     pub name: String,
@@ -76,7 +76,7 @@ struct LeafCertSpec {
 /// A certificate is there already and `force` is not set (a conflict; nothing was made), or it
 /// is and no hosts are given, a host or a user is none, the CA in the directory is not netpipe's,
 /// or a file cannot be written.
-pub fn create_certificates(request: &CertRequest) -> Result<Vec<GeneratedCert>> {
+pub fn create_certificates(request: &CertGenerationOptions) -> Result<Vec<CertSummary>> {
     let hosts = build_subject_alt_names(&request.hosts)?;
     let leaves = build_leaf_specs(&request.users)?;
     if !(1..=authority::CA_VALIDITY_DAYS).contains(&request.days) {
@@ -109,7 +109,7 @@ pub fn create_certificates(request: &CertRequest) -> Result<Vec<GeneratedCert>> 
 
 /// Refuses to write over what is there, if not asked to, or if a cluster would miss it: hosts that
 /// are not told again are not in the new certificates.
-fn check_overwrite_allowed(request: &CertRequest, path: &Path) -> Result<()> {
+fn check_overwrite_allowed(request: &CertGenerationOptions, path: &Path) -> Result<()> {
     let path = path.display();
     if !request.force {
         return Err(Error::conflict(format!("{path} exists"))
@@ -200,7 +200,7 @@ impl LeafCertSpec {
         authority: &ClusterCa,
         hosts: &[SanType],
         days: u32,
-    ) -> Result<GeneratedCert> {
+    ) -> Result<CertSummary> {
         let key = KeyPair::generate().map_err(|cause| self.creation_error(cause))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = build_distinguished_name(&self.name);
@@ -224,7 +224,7 @@ impl LeafCertSpec {
         let cert = authority.sign(&params, &key)?;
         directory.write_key(&self.file, &key.serialize_pem())?;
         directory.write_cert(&self.file, &cert.pem())?;
-        Ok(GeneratedCert {
+        Ok(CertSummary {
             purpose: self.purpose,
             name: self.name.clone(),
             cert: directory.cert_path(&self.file),

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use super::*;
 
-fn sample_cert_request(directory: &Path) -> CertRequest {
-    CertRequest {
+fn sample_cert_options(directory: &Path) -> CertGenerationOptions {
+    CertGenerationOptions {
         directory: directory.to_owned(),
         hosts: ["10.0.0.1", "fd00::1", "db1.example.net"]
             .map(str::to_owned)
@@ -62,7 +62,7 @@ fn verify_args_for_purpose(purpose: CertPurpose) -> &'static [&'static [&'static
 #[ignore = "needs openssl; scripts/test runs it"]
 fn openssl_agrees() {
     let root = tempfile::tempdir().unwrap();
-    let made = create_certificates(&sample_cert_request(root.path())).unwrap();
+    let made = create_certificates(&sample_cert_options(root.path())).unwrap();
     assert_eq!(made.len(), 4);
     for one in &made {
         for more in verify_args_for_purpose(one.purpose) {
@@ -94,7 +94,7 @@ fn the_keys_are_for_their_owner() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path().join("new/certs");
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    for one in create_certificates(&sample_cert_request(&directory)).unwrap() {
+    for one in create_certificates(&sample_cert_options(&directory)).unwrap() {
         assert_eq!((mode(&one.key), mode(&one.cert)), (0o600, 0o644));
     }
     assert_eq!(mode(&directory), 0o700);
@@ -104,7 +104,7 @@ fn the_keys_are_for_their_owner() {
 #[ignore = "needs openssl; scripts/test runs it"]
 fn they_are_good_for_so_many_days() {
     let root = tempfile::tempdir().unwrap();
-    create_certificates(&sample_cert_request(root.path())).unwrap();
+    create_certificates(&sample_cert_options(root.path())).unwrap();
     let ends = |cert: &Path, days: u32| {
         let seconds = (days * 24 * 60 * 60).to_string();
         !run_openssl(&[
@@ -127,23 +127,23 @@ fn they_are_good_for_so_many_days() {
 fn nothing_is_overwritten_unasked_and_the_ca_never() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path();
-    create_certificates(&sample_cert_request(directory)).unwrap();
+    create_certificates(&sample_cert_options(directory)).unwrap();
     let files = ["ca.crt", "ca.key", "server.crt", "server.key", "client.crt"];
     let read = || files.map(|file| read_file(directory, file));
     let before = read();
-    let refused = create_certificates(&sample_cert_request(directory)).unwrap_err();
+    let refused = create_certificates(&sample_cert_options(directory)).unwrap_err();
     assert_eq!(refused.exit_code(), 3);
     assert!(refused.to_string().contains("server.crt"), "{refused}");
     assert!(read() == before);
     // A key alone is not overwritten either.
     std::fs::remove_file(directory.join("server.crt")).unwrap();
-    let refused = create_certificates(&sample_cert_request(directory)).unwrap_err();
+    let refused = create_certificates(&sample_cert_options(directory)).unwrap_err();
     assert!(refused.to_string().contains("server.key"), "{refused}");
-    let forced = CertRequest {
+    let forced = CertGenerationOptions {
         force: true,
-        ..sample_cert_request(directory)
+        ..sample_cert_options(directory)
     };
-    let no_hosts = CertRequest {
+    let no_hosts = CertGenerationOptions {
         hosts: Vec::new(),
         ..forced.clone()
     };
@@ -166,10 +166,10 @@ fn nothing_is_overwritten_unasked_and_the_ca_never() {
 #[test]
 fn users_get_certificates_of_their_own() {
     let root = tempfile::tempdir().unwrap();
-    create_certificates(&sample_cert_request(root.path())).unwrap();
-    let users = |users: &[&str]| CertRequest {
+    create_certificates(&sample_cert_options(root.path())).unwrap();
+    let users = |users: &[&str]| CertGenerationOptions {
         users: users.iter().map(|user| (*user).to_owned()).collect(),
-        ..sample_cert_request(root.path())
+        ..sample_cert_options(root.path())
     };
     let made = create_certificates(&users(&["alice", "bob@example.net"])).unwrap();
     let names: Vec<_> = made.iter().map(|one| one.name.as_str()).collect();
@@ -190,7 +190,7 @@ fn what_makes_no_sense_makes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path().join("certs");
     for host in ["", "10.0.0.1:2379", "https://a", "a b", "*", "10.0.0.0/24"] {
-        let mut wrong = sample_cert_request(&directory);
+        let mut wrong = sample_cert_options(&directory);
         wrong.hosts.push(host.to_owned());
         assert_eq!(
             create_certificates(&wrong).unwrap_err().exit_code(),
@@ -199,9 +199,9 @@ fn what_makes_no_sense_makes_nothing() {
         );
     }
     for days in [0, 3651] {
-        let wrong = CertRequest {
+        let wrong = CertGenerationOptions {
             days,
-            ..sample_cert_request(&directory)
+            ..sample_cert_options(&directory)
         };
         assert_eq!(
             create_certificates(&wrong).unwrap_err().exit_code(),
@@ -217,11 +217,11 @@ fn what_makes_no_sense_makes_nothing() {
 fn only_a_whole_ca_of_netpipe_is_used() {
     let (root, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let directory = root.path();
-    create_certificates(&sample_cert_request(directory)).unwrap();
-    create_certificates(&sample_cert_request(other.path())).unwrap();
-    let forced = CertRequest {
+    create_certificates(&sample_cert_options(directory)).unwrap();
+    create_certificates(&sample_cert_options(other.path())).unwrap();
+    let forced = CertGenerationOptions {
         force: true,
-        ..sample_cert_request(directory)
+        ..sample_cert_options(directory)
     };
     let before = read_file(directory, "server.crt");
     let refused = |why: &str| {

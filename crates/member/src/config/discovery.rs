@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio_stream::StreamExt as _;
 
-use super::values::FlagParser;
+use super::flag_parser::FlagParser;
 use super::{MemberUrl, url};
 use crate::node::identity::MemberIdentity;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
@@ -22,13 +22,13 @@ use xxhash_rust::xxh3::xxh3_64;
 type PeerUrlsByName = BTreeMap<String, Vec<MemberUrl>>;
 
 /// The key below which a cluster's members are, by its token.
-pub fn registry_key_prefix(token: &str) -> String {
+pub fn cluster_key_prefix(token: &str) -> String {
     format!("/_etcd/registry/{token}")
 }
 
 /// The key that says how many members begin a cluster.
 pub fn cluster_size_key(token: &str) -> String {
-    format!("{}/_config/size", registry_key_prefix(token))
+    format!("{}/_config/size", cluster_key_prefix(token))
 }
 
 /// The pause after which the others are looked for again when the store was away.
@@ -169,7 +169,7 @@ impl ClusterDiscoveryClient {
         let size = self.read_cluster_size()?;
         let urls = own.iter().map(|url| format!("{name}={url}"));
         let told = urls.collect::<Vec<_>>().join(",");
-        let prefix = format!("{}/members/", registry_key_prefix(&self.token));
+        let prefix = format!("{}/members/", cluster_key_prefix(&self.token));
         let key = format!("{prefix}{:x}", xxh3_64(told.as_bytes()));
         let all = RangeRequest::for_prefix(prefix.clone());
         let there = self.kv.range(&all)?.kvs;

@@ -3,8 +3,8 @@
 mod discovery;
 pub mod file;
 
+mod flag_parser;
 mod url;
-mod values;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,13 +14,13 @@ use std::time::Duration;
 pub use url::MemberUrl;
 pub(super) use url::parse_client_urls;
 
-use super::auth::JwtSigner;
+use super::auth::JwtTokenProvider;
 use super::tls::TlsPolicy;
+use flag_parser::FlagParser;
 use netpipe_base::{Error, Result, ResultExt as _};
-use values::FlagParser;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DefaultsProfile {
+pub enum FlagDefaultsProfile {
     /// `etcd`: everything that is not said is as etcd has it.
     Etcd,
     Own {
@@ -119,7 +119,7 @@ pub struct MemberConfig {
     pub corrupt_check: Duration,
     pub initial_corrupt_check: bool,
     /// The signer of tokens; none if they are random.
-    pub signer: Option<Arc<JwtSigner>>,
+    pub signer: Option<Arc<JwtTokenProvider>>,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
     /// Refuse changes of members that would lose the majority.
@@ -145,9 +145,9 @@ pub type RawFlags = BTreeMap<&'static str, String>;
 impl MemberConfig {
     /// Makes sense of the flags that were given, or of the file that they name, which etcd reads in
     /// place of all others.
-    pub fn new(given: &RawFlags, style: &DefaultsProfile) -> Result<Self> {
+    pub fn load_and_discover(given: &RawFlags, style: &FlagDefaultsProfile) -> Result<Self> {
         let Some(path) = given.get("config-file").filter(|path| !path.is_empty()) else {
-            return Self::from_flags(given, style);
+            return Self::parse_flags_and_discover(given, style);
         };
         let cannot = || format!("cannot read `{path}`");
         let bytes = netpipe_base::file::read_first_bytes(path, file::MAX_CONFIG_FILE_BYTES)
@@ -155,10 +155,10 @@ impl MemberConfig {
         let text = String::from_utf8(bytes).or_fail_with(cannot)?;
         let mut given = file::parse(&text).map_err(|error| error.with_prefix(&cannot()))?;
         given.remove("config-file");
-        Self::from_flags(&given, style)
+        Self::parse_flags_and_discover(&given, style)
     }
 
-    fn from_flags(given: &RawFlags, style: &DefaultsProfile) -> Result<Self> {
+    fn parse_flags_and_discover(given: &RawFlags, style: &FlagDefaultsProfile) -> Result<Self> {
         let of = FlagParser { given };
         let days = of.self_signed_validity_days()?;
         let client_tls = of.parse_tls_config("", days)?;
@@ -210,7 +210,7 @@ impl MemberConfig {
             compaction: of.parse_auto_compaction()?,
             corrupt_check: of.parse_duration("corrupt-check-time")?,
             initial_corrupt_check: of.parse_bool("initial-corrupt-check")?,
-            signer: JwtSigner::from_auth_token_flag(of.value_or_default("auth-token"))?,
+            signer: JwtTokenProvider::from_auth_token_flag(of.value_or_default("auth-token"))?,
             auth_token_ttl: Duration::from_secs(of.parse_number("auth-token-ttl")?),
             bcrypt_cost: of.parse_number("bcrypt-cost")?,
             strict_reconfig: of.parse_bool("strict-reconfig-check")?,
@@ -218,16 +218,18 @@ impl MemberConfig {
             known_users_only: of.parse_bool("known-users-only")?,
             max_segment: of.parse_number("max-segment-size")?,
             log_level: of.log_level()?,
-            as_etcd: *style == DefaultsProfile::Etcd,
+            as_etcd: *style == FlagDefaultsProfile::Etcd,
             local: match style {
-                DefaultsProfile::Own { state_dir, .. } if of.parse_path("data-dir").is_none() => {
+                FlagDefaultsProfile::Own { state_dir, .. }
+                    if of.parse_path("data-dir").is_none() =>
+                {
                     Some(state_dir.clone())
                 }
                 _ => None,
             },
             state_dir: match style {
-                DefaultsProfile::Own { state_dir, .. } => Some(state_dir.clone()),
-                DefaultsProfile::Etcd => None,
+                FlagDefaultsProfile::Own { state_dir, .. } => Some(state_dir.clone()),
+                FlagDefaultsProfile::Etcd => None,
             },
             notes: of.ignored_flag_warnings(),
         };

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use super::entries::RecordLocation;
+use super::entry_index::RecordLocation;
 use super::files::LogFileSystem;
-use super::record::{self, LogRecordKind, pack_position};
+use super::record::{self, LogRecordKind, pack_segment_and_offset};
 use super::segment::{FIRST_RECORD_OFFSET, LogSegment, PreallocatedSegment};
-use super::{LogMetadata, LogOwner};
+use super::{ClusterAndMemberId, LogMetadata};
 
 /// The end of a segment is kept for records that are no entries: a full disk takes no entries any
 /// more, but still a vote, and the purge that makes room.
@@ -62,7 +62,7 @@ impl Appender {
         chain: u64,
         size: u64,
     ) -> Self {
-        let end = pack_position(current.number, tail);
+        let end = pack_segment_and_offset(current.number, tail);
         Self {
             segments,
             current,
@@ -86,7 +86,7 @@ impl Appender {
         let mut room = self.current.size.saturating_sub(self.tail);
         let mut spares: Vec<u64> = self.spares.iter().map(|spare| spare.size).collect();
         for len in lens {
-            let len = len as u64 + reserved_bytes_for_kind(kind);
+            let len = len as u64 + segment_tail_reserve_bytes(kind);
             if room < len {
                 let fits =
                     |size: &u64| FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len <= *size;
@@ -98,7 +98,7 @@ impl Appender {
                 };
                 room = spares.remove(at) - FIRST_RECORD_OFFSET - MAX_METADATA_RECORD_BYTES;
             }
-            room -= len - reserved_bytes_for_kind(kind);
+            room -= len - segment_tail_reserve_bytes(kind);
         }
         None
     }
@@ -111,7 +111,7 @@ impl Appender {
         bytes: &[u8],
         known: &LogMetadata,
     ) -> io::Result<RecordLocation> {
-        let len = bytes.len() as u64 + reserved_bytes_for_kind(kind);
+        let len = bytes.len() as u64 + segment_tail_reserve_bytes(kind);
         if self.current.size.saturating_sub(self.tail) < len {
             self.start_next_segment(len, known)?;
         }
@@ -187,7 +187,7 @@ impl Appender {
             pieces: std::mem::take(&mut self.queue),
             chain: self.chain,
             durable: self.durable,
-            end: pack_position(self.current.number, self.tail),
+            end: pack_segment_and_offset(self.current.number, self.tail),
         }
     }
 
@@ -215,7 +215,7 @@ impl Appender {
 
     /// Where the next record goes.
     pub(super) fn end_position(&self) -> u64 {
-        pack_position(self.current.number, self.tail)
+        pack_segment_and_offset(self.current.number, self.tail)
     }
 
     /// How many segments there are, and how many bytes they and the spares take.
@@ -236,7 +236,7 @@ impl Appender {
     }
 }
 
-fn reserved_bytes_for_kind(kind: LogRecordKind) -> u64 {
+fn segment_tail_reserve_bytes(kind: LogRecordKind) -> u64 {
     if kind == LogRecordKind::Entry {
         METADATA_RESERVE_BYTES
     } else {
@@ -249,7 +249,7 @@ impl LogWriteBatch {
     pub(super) fn write(
         &mut self,
         files: &dyn LogFileSystem,
-        owner: Option<LogOwner>,
+        owner: Option<ClusterAndMemberId>,
         sync: bool,
     ) -> io::Result<()> {
         let sync = sync || self.has_new_segment();
@@ -262,8 +262,10 @@ impl LogWriteBatch {
             segment.disk.write(piece.offset, &piece.bytes)?;
             if sync {
                 segment.disk.sync()?;
-                self.durable =
-                    pack_position(segment.number, piece.offset + piece.bytes.len() as u64);
+                self.durable = pack_segment_and_offset(
+                    segment.number,
+                    piece.offset + piece.bytes.len() as u64,
+                );
             }
             if let Some(spare) = &piece.spare {
                 files.rename(spare, &LogSegment::file_name(segment.number))?;

@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use super::record::LogRecordKind;
 use super::state::RaftLogState;
 use super::{RaftLog, RaftLogInner, TypeConfig, clone_io_error};
-use crate::figures;
+use crate::stats;
 
 /// As many entries are synced by the thread that also serves.
 const MAX_INLINE_SYNC_ENTRIES: u64 = 4;
@@ -127,7 +127,7 @@ impl RaftLogInner {
         let result = flush.batch.write(&*self.files, flush.known.owner, sync);
         let took = (sync || flush.batch.has_new_segment()).then(|| begun.elapsed());
         took.into_iter()
-            .for_each(|took| figures::LOG_SYNC_LATENCY.observe(took));
+            .for_each(|took| stats::LOG_SYNC_LATENCY.observe(took));
         let mut waiters = std::mem::take(&mut flush.waiters);
         let result = match result {
             Ok(()) => {

@@ -3,8 +3,8 @@
 //! The log is a chain of records (`record`) in segments (`segment`) of a directory (`files`):
 //! entries, votes, and what was cut off or purged, in the order in which openraft asked for them,
 //! so a vote and entries never change places. `appender` says what goes where, `flush` when it is
-//! written and synced, `recover` reads it again, `entries` knows where each entry is and keeps the
-//! newest in memory, `read` gets the others, `upkeep` makes segments and lets go of them, and
+//! written and synced, `recover` reads it again, `entry_index` knows where each entry is and keeps the
+//! newest in memory, `read` gets the others, `preallocation` makes segments and lets go of them, and
 //! `storage` is all that for openraft.
 //!
 //! **A torn tail or a flipped bit?** Reading ends at the first record that is not whole. Each
@@ -17,15 +17,15 @@
 pub mod files;
 
 mod appender;
-mod entries;
+mod entry_index;
 mod flush;
+mod preallocation;
 mod read;
 mod record;
 mod recover;
 mod segment;
 mod state;
 mod storage;
-mod upkeep;
 
 use std::io;
 use std::path::Path;
@@ -57,7 +57,7 @@ struct RaftLogInner {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogOwner {
+pub struct ClusterAndMemberId {
     pub cluster: u64,
     pub member: MemberId,
 }
@@ -87,13 +87,13 @@ impl Default for RaftLogSettings {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct RaftLogStatus {
+pub struct RaftLogDiskStatus {
     pub entries: usize,
     pub segments: usize,
     /// Their size on the disk in bytes, including spare ones.
     pub bytes: u64,
     /// The syncs since it was opened.
-    pub syncs: SyncStats,
+    pub syncs: FsyncStats,
     /// Why there is no room to grow. The log takes what fits into the last segment yet, so no
     /// more should be asked of it than what makes room.
     pub full: Option<String>,
@@ -104,7 +104,7 @@ pub struct RaftLogStatus {
 /// How many syncs there were and how long they took, as etcd counts them
 /// (`etcd_disk_wal_fsync_duration_seconds`, server/storage/wal/metrics.go).
 #[derive(Debug, Clone, Copy, Default)]
-pub struct SyncStats {
+pub struct FsyncStats {
     pub count: u64,
     pub entries: u64,
     /// How long all of them took, the writes before them included.
@@ -119,7 +119,7 @@ struct LogMetadata {
     /// A random number. It makes the sums of what follows others than those of whatever was once
     /// written behind the same records, and lost.
     salt: u64,
-    owner: Option<LogOwner>,
+    owner: Option<ClusterAndMemberId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -158,12 +158,12 @@ impl RaftLog {
         Ok(Self(Arc::new(shared)))
     }
 
-    pub fn owner(&self) -> Option<LogOwner> {
+    pub fn owner(&self) -> Option<ClusterAndMemberId> {
         self.0.lock_state().known.owner
     }
 
     /// Makes it a member's, durably; does nothing if it is that member's already.
-    pub async fn persist_owner(&self, owner: LogOwner) -> netpipe_base::Result<()> {
+    pub async fn persist_owner(&self, owner: ClusterAndMemberId) -> netpipe_base::Result<()> {
         match self.owner() {
             Some(found) if found == owner => return Ok(()),
             Some(found) => return Err(self.wrong_owner_error(found, owner)),
@@ -179,7 +179,7 @@ impl RaftLog {
             .or_fail_with(|| format!("cannot write the Raft log `{}`", self.path()))
     }
 
-    fn wrong_owner_error(&self, found: LogOwner, wanted: LogOwner) -> Error {
+    fn wrong_owner_error(&self, found: ClusterAndMemberId, wanted: ClusterAndMemberId) -> Error {
         Error::conflict(format!(
             "the Raft log `{}` belongs to member {:x} of cluster {:x}, and this is member {:x} of \
              cluster {:x}",
@@ -199,10 +199,10 @@ impl RaftLog {
         state.entries.len() == 0 && known.purged.is_none() && known.vote.is_none()
     }
 
-    pub fn status(&self) -> RaftLogStatus {
+    pub fn status(&self) -> RaftLogDiskStatus {
         let state = self.0.lock_state();
         let (segments, bytes) = state.appender.segment_count_and_bytes();
-        RaftLogStatus {
+        RaftLogDiskStatus {
             entries: state.entries.len(),
             segments,
             bytes,

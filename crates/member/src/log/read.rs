@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use openraft::entry::RaftEntry;
 
-use super::entries::RecordLocation;
+use super::entry_index::RecordLocation;
 use super::files::LogFileSystem;
 use super::record::{self, LogRecordKind};
 use super::segment::{LogSegment, corrupt_log_error};

@@ -8,7 +8,7 @@
 //! Numbers are big-endian. The sum is taken over all that follows it, seeded with the segment's
 //! salt and the record's place, so each record can be checked by itself, and nothing that was
 //! written elsewhere, or in an earlier life of the file, is taken for one. The sum of the record
-//! before makes them a chain. The durable position is the [`pack_position`] up to which all had been
+//! before makes them a chain. The durable position is the [`pack_segment_and_offset`] up to which all had been
 //! synced when the record was written: it proves that what is before that place was whole once.
 
 use std::io;
@@ -64,7 +64,7 @@ pub(super) struct LogRecord<'b> {
 }
 
 /// A place in the log as one number, greater than those of all places before it.
-pub(super) fn pack_position(segment: u32, offset: u64) -> u64 {
+pub(super) fn pack_segment_and_offset(segment: u32, offset: u64) -> u64 {
     u64::from(segment) << 32 | offset
 }
 

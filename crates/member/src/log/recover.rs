@@ -5,15 +5,15 @@ use std::io;
 use std::sync::Arc;
 
 use super::appender::Appender;
-use super::entries::{EntryIndex, RecordLocation};
+use super::entry_index::{EntryIndex, RecordLocation};
 use super::files::LogFileSystem;
-use super::record::{self, LogRecord, LogRecordKind, pack_position};
+use super::preallocation::{parse_preallocated_file_name, preallocated_file_name};
+use super::record::{self, LogRecord, LogRecordKind, pack_segment_and_offset};
 use super::segment::{
     FIRST_RECORD_OFFSET, LogSegment, PreallocatedSegment, cannot_read_error, corrupt_log_error,
     unknown_record_kind_error,
 };
 use super::state::RaftLogState;
-use super::upkeep::{parse_preallocated_number, preallocated_file_name};
 use super::{LogId, LogMetadata, RaftLogSettings};
 use netpipe_base::Error;
 
@@ -31,7 +31,7 @@ pub(super) fn replay_or_create_log(
     numbers.sort_unstable();
     let mut spare = names
         .iter()
-        .filter_map(|n| parse_preallocated_number(n))
+        .filter_map(|n| parse_preallocated_file_name(n))
         .max()
         .unwrap_or(0);
     if numbers.is_empty() {
@@ -115,7 +115,7 @@ fn reuse_or_delete_preallocated(
     let mut spares = Vec::new();
     for name in names
         .iter()
-        .filter(|name| parse_preallocated_number(name).is_some())
+        .filter(|name| parse_preallocated_file_name(name).is_some())
     {
         let usable = files.open(name).ok().filter(|_| spares.is_empty());
         match usable.filter(|disk| disk.len().is_ok_and(|len| len == size)) {
@@ -317,7 +317,7 @@ fn parse_record_at<'b>(
 
 /// Whether a record behind an offset proves that more than what is before it was durable.
 fn was_synced_beyond_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -> bool {
-    let end = pack_position(segment.number, offset as u64);
+    let end = pack_segment_and_offset(segment.number, offset as u64);
     let blocks = bytes
         .chunks(ZERO_BLOCK.len())
         .zip((0..).step_by(ZERO_BLOCK.len()));

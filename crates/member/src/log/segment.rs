@@ -15,7 +15,7 @@ use std::io;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::LogOwner;
+use super::ClusterAndMemberId;
 use super::files::LogFileSystem;
 use netpipe_base::Error;
 use netpipe_store::local::disk::StorageFile;
@@ -85,7 +85,7 @@ impl LogSegment {
         self.salt.wrapping_add(offset)
     }
 
-    pub(super) fn write_header(&self, owner: Option<LogOwner>) -> io::Result<()> {
+    pub(super) fn write_header(&self, owner: Option<ClusterAndMemberId>) -> io::Result<()> {
         let owner = owner.unwrap_or_default();
         let mut head = [
             &MAGIC[..],

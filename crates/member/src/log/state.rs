@@ -11,10 +11,10 @@ use openraft::storage::IOFlushed;
 use serde::Serialize;
 
 use super::appender::{Appender, LogWriteBatch};
-use super::entries::EntryIndex;
+use super::entry_index::EntryIndex;
 use super::record::{self, LogRecordKind};
 use super::segment::{LogSegment, PreallocatedSegment};
-use super::{Entry, LogId, LogMetadata, SyncStats, TypeConfig, clone_io_error};
+use super::{Entry, FsyncStats, LogId, LogMetadata, TypeConfig, clone_io_error};
 
 #[derive(Debug)]
 pub(super) struct RaftLogState {
@@ -48,7 +48,7 @@ pub(super) struct RaftLogState {
     /// Nobody waits for room any more.
     pub(super) stopped: bool,
     pub(super) failed: Option<io::Error>,
-    pub(super) syncs: SyncStats,
+    pub(super) syncs: FsyncStats,
     /// How long a sync takes, as of the last ones.
     pub(super) pace: Duration,
 }
@@ -72,14 +72,14 @@ impl FlushWaiters {
 
 /// The next write to the disk, and the state after it.
 #[derive(Debug)]
-pub(super) struct PendingFlush {
+pub(super) struct FlushBatchWithWaiters {
     pub(super) batch: LogWriteBatch,
     pub(super) waiters: FlushWaiters,
     pub(super) known: LogMetadata,
     pub(super) entries: u64,
 }
 
-impl PendingFlush {
+impl FlushBatchWithWaiters {
     pub(super) fn needs_sync(&self) -> bool {
         self.entries > 0 || !self.waiters.0.is_empty()
     }
@@ -111,7 +111,7 @@ impl RaftLogState {
             full: None,
             stopped: false,
             failed: None,
-            syncs: SyncStats::default(),
+            syncs: FsyncStats::default(),
             pace: Duration::ZERO,
         }
     }
@@ -201,7 +201,7 @@ impl RaftLogState {
     }
 
     /// Takes what is to be written, the hint of what is committed included.
-    pub(super) fn take_pending_flush(&mut self) -> PendingFlush {
+    pub(super) fn take_pending_flush(&mut self) -> FlushBatchWithWaiters {
         if std::mem::take(&mut self.hint) {
             let committed = self.known.committed;
             if let Ok(bytes) = record::encode(LogRecordKind::Committed, &committed)
@@ -217,7 +217,7 @@ impl RaftLogState {
             }
         }
         self.dirty = false;
-        PendingFlush {
+        FlushBatchWithWaiters {
             batch: self.appender.take_batch(),
             waiters: std::mem::take(&mut self.waiters),
             known: self.known.clone(),
@@ -228,7 +228,7 @@ impl RaftLogState {
     /// Takes note of what was written.
     pub(super) fn mark_written(
         &mut self,
-        flush: &PendingFlush,
+        flush: &FlushBatchWithWaiters,
         took: Option<Duration>,
         cache: u64,
     ) {

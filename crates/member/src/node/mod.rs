@@ -1,19 +1,19 @@
 //! A member at work.
 
-mod asked;
-mod compact;
-mod compare;
+mod auto_compaction;
+mod background_tasks;
+mod corruption_check;
+pub mod embedded_migration;
 pub(crate) mod identity;
-mod lead;
-pub mod local;
-mod members;
-mod place;
-mod reads;
+mod log_compaction;
+mod log_dir;
+mod membership;
+mod peer_requests;
+mod quota_compaction;
+mod read_index;
 pub mod recover;
-mod room;
 mod start;
 mod stop;
-mod trim;
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -27,16 +27,16 @@ use tokio::time::Instant;
 
 use super::config::MemberConfig;
 use super::log::RaftLog;
-use super::machine::StateMachine;
 use super::peer::{PeerCallError, PeerConnectionPool, PeerRequest, PeerResponse};
+use super::state_machine::StateMachine;
 use super::tls::PeerConnector;
 use super::{ApplyOutcome, EtcdError, MemberId, RaftCommand, RaftMember, TypeConfig};
 use crate::error::EtcdResult;
-use crate::figures;
+use crate::stats;
 use identity::DataDirLock;
 use netpipe_base::lock_ignoring_poison;
 use netpipe_store::{LeaseId, LeaseTtl};
-use reads::ReadIndexQueue;
+use read_index::ReadIndexQueue;
 
 /// How long a member waits before it asks again who leads, if nothing tells it.
 const LEADER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -111,18 +111,18 @@ impl RaftNode {
     /// Has a change made by the cluster; returns when a majority has it on disk and this member
     /// has applied it. A member that does not lead asks the leader.
     pub async fn propose(&self, command: RaftCommand) -> EtcdResult<ApplyOutcome> {
-        let _pending = figures::PENDING_PROPOSALS.increment_until_drop();
+        let _pending = stats::PENDING_PROPOSALS.increment_until_drop();
         let done = async {
             match self.send_to_leader(PeerRequest::Propose(command)).await? {
                 PeerResponse::Proposed(index, outcome) => {
                     self.wait_until_applied(index).await?;
                     Ok(outcome)
                 }
-                _ => Err(unexpected_response_error()),
+                _ => Err(wrong_response_kind_error()),
             }
         };
         let done = done.await;
-        figures::FAILED_PROPOSALS.add(u64::from(done.is_err()));
+        stats::FAILED_PROPOSALS.add(u64::from(done.is_err()));
         done
     }
 
@@ -143,7 +143,7 @@ impl RaftNode {
     pub async fn lease_keepalive(&self, id: LeaseId) -> EtcdResult<i64> {
         match self.send_to_leader(PeerRequest::KeepAlive(id)).await? {
             PeerResponse::Ttl(ttl) => Ok(ttl),
-            _ => Err(unexpected_response_error()),
+            _ => Err(wrong_response_kind_error()),
         }
     }
 
@@ -154,7 +154,7 @@ impl RaftNode {
             .await?
         {
             PeerResponse::Lease(lease) => Ok(lease),
-            _ => Err(unexpected_response_error()),
+            _ => Err(wrong_response_kind_error()),
         }
     }
 
@@ -295,7 +295,7 @@ impl RaftNode {
                         Err(PeerCallError::NotSent(_)) => PeerResponse::NotLeader,
                         // That the other one has stopped is not true of this one.
                         Err(_) | Ok(PeerResponse::Refused(EtcdError::Stopped)) => {
-                            response_for_lost_request(&question)
+                            retry_or_timeout_response(&question)
                         }
                         Ok(answer) => answer,
                     }
@@ -354,13 +354,13 @@ impl fmt::Debug for RaftNode {
     }
 }
 
-fn unexpected_response_error() -> EtcdError {
+fn wrong_response_kind_error() -> EtcdError {
     EtcdError::internal("a member sent an answer of the wrong kind")
 }
 
 /// The result of a question that another member may have heard, and did not answer: it is asked
 /// again only if it may be heard twice.
-fn response_for_lost_request(question: &PeerRequest) -> PeerResponse {
+fn retry_or_timeout_response(question: &PeerRequest) -> PeerResponse {
     if question.is_idempotent() {
         PeerResponse::NotLeader
     } else {

@@ -12,10 +12,10 @@ use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftStateMachin
 use openraft::{LogId, Membership};
 
 use super::identity::{DataDirLock, MemberIdentity, is_temp_identity_file};
-use super::{place, start};
+use super::{log_dir, start};
 use crate::config::MemberConfig;
 use crate::log::RaftLog;
-use crate::machine::{self, AppliedPosition, StateMachine};
+use crate::state_machine::{self, AppliedPosition, StateMachine};
 use crate::{MemberId, RaftMember, TypeConfig};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_store::Revision;
@@ -46,23 +46,26 @@ pub fn restore_member_from_snapshot(
             ),
         );
     }
-    let (own, members) = start::resolve_initial_cluster(config)?;
+    let (own, members) = start::own_id_and_initial_members(config)?;
     let existed = directory.exists();
     let _lock = DataDirLock::acquire(directory)?;
     // Somebody else may have used it while the file was read.
     require_unused_data_dir(directory)?;
     delete_files_except_lock(directory);
-    let made =
-        machine::restore_from_snapshot(&database, directory, &build_initial_position(&members))
-            .map_err(|error| error.with_prefix(&file.display().to_string()))
-            .and_then(|revision| {
-                let cluster = super::super::ids::derive_cluster_id(members.keys().copied());
-                MemberIdentity::new(cluster, own, config, members).write(directory)?;
-                if let Some(elsewhere) = &config.log_dir {
-                    place::ensure_external_log_dir(directory, elsewhere)?;
-                }
-                Ok(revision)
-            });
+    let made = state_machine::restore_from_snapshot(
+        &database,
+        directory,
+        &initial_applied_position(&members),
+    )
+    .map_err(|error| error.with_prefix(&file.display().to_string()))
+    .and_then(|revision| {
+        let cluster = super::super::ids::derive_cluster_id(members.keys().copied());
+        MemberIdentity::new(cluster, own, config, members).write(directory)?;
+        if let Some(elsewhere) = &config.log_dir {
+            log_dir::ensure_external_log_dir(directory, elsewhere)?;
+        }
+        Ok(revision)
+    });
     if made.is_err() {
         delete_files_except_lock(directory);
         let _ = fs::remove_file(directory.join(DataDirLock::FILE_NAME));
@@ -79,7 +82,7 @@ fn require_unused_data_dir(directory: &Path) -> Result<()> {
     let begun = |name: &OsStr| {
         name == DataDirLock::FILE_NAME
             || is_temp_identity_file(name)
-            || machine::is_state_file_name(name)
+            || state_machine::is_state_or_partial_file_name(name)
     };
     if list_file_names(directory).all(|name| begun(&name)) {
         return Ok(());
@@ -103,7 +106,9 @@ fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
 }
 
 /// The place in the log of a cluster that these members begin.
-pub(super) fn build_initial_position(members: &BTreeMap<MemberId, RaftMember>) -> AppliedPosition {
+pub(super) fn initial_applied_position(
+    members: &BTreeMap<MemberId, RaftMember>,
+) -> AppliedPosition {
     let at = LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(0), INITIAL_LOG_INDEX);
     let voters: BTreeSet<MemberId> = members.keys().copied().collect();
     let membership = Membership::new_with_defaults(vec![voters], []);

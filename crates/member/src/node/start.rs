@@ -11,15 +11,15 @@ use openraft::{Raft, StepDownPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::compare::check_hash_matches_peers;
+use super::corruption_check::check_hash_matches_peers;
 use super::identity::{self, DataDirLock, MemberIdentity};
-use super::reads::{self, ReadIndexQueue};
-use super::{NodeStopReason, RaftNode, RaftNodeInner, local, place, recover};
+use super::read_index::{self, ReadIndexQueue};
+use super::{NodeStopReason, RaftNode, RaftNodeInner, embedded_migration, log_dir, recover};
 use crate::auth::AuthOptions;
 use crate::config::{InitialClusterState, MemberConfig, MemberUrl};
-use crate::log::{LogOwner, RaftLog};
-use crate::machine::{DEFAULT_QUOTA_BYTES, StateMachine, StateMachineOptions};
+use crate::log::{ClusterAndMemberId, RaftLog};
 use crate::peer::{self, PeerConnectionPool, PeerResponse, RaftClientFactory};
+use crate::state_machine::{DEFAULT_QUOTA_BYTES, StateMachine, StateMachineOptions};
 use crate::tls::{ConnectionListener, PeerConnector};
 use crate::{MemberId, RaftMember, ids};
 use netpipe_base::{Error, Result};
@@ -39,7 +39,7 @@ impl RaftNode {
     ) -> Result<Self> {
         identity::reject_etcd_data_dir(&config.data_dir)?;
         let lock = DataDirLock::acquire(&config.data_dir)?;
-        let identity = load_or_create_identity(config, &connector, &listeners).await?;
+        let identity = load_identity_or_init_data_dir(config, &connector, &listeners).await?;
         let (reads, waiting) = ReadIndexQueue::new();
         let node =
             Self::open_storage_and_start_raft(config, connector, &identity, lock, reads).await?;
@@ -47,7 +47,7 @@ impl RaftNode {
             tokio::spawn(peer::serve_peers(node.clone(), listener));
         }
         node.bootstrap_cluster_if_new(identity.begins).await?;
-        tokio::spawn(reads::serve_batched_reads(node.clone(), waiting));
+        tokio::spawn(read_index::run_read_index_rounds(node.clone(), waiting));
         node.spawn_background_tasks();
         Ok(node)
     }
@@ -62,7 +62,7 @@ impl RaftNode {
     ) -> Result<Self> {
         let (id, cluster) = (identity.member, identity.cluster);
         let links = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
-        let (machine, log) = open_state_and_log(config, identity).await?;
+        let (machine, log) = open_or_recover_state_and_log(config, identity).await?;
         if config.initial_corrupt_check {
             check_hash_matches_peers(&machine, &links, id).await?;
         }
@@ -161,19 +161,19 @@ impl RaftNode {
 }
 
 /// The identity of this member. At its first start it finds out, and takes over the store of its host.
-async fn load_or_create_identity(
+async fn load_identity_or_init_data_dir(
     config: &MemberConfig,
     connector: &PeerConnector,
     listeners: &[ConnectionListener],
 ) -> Result<MemberIdentity> {
     if let Some(identity) = MemberIdentity::read(&config.data_dir)? {
         identity.check_matches_config(config)?;
-        ensure_configured_log_dir(config)?;
+        ensure_external_log_dir_if_set(config)?;
         return Ok(identity);
     }
     let identity = resolve_new_identity(config, connector, listeners).await?;
-    ensure_configured_log_dir(config)?;
-    local::migrate_to_cluster(config, &identity)?;
+    ensure_external_log_dir_if_set(config)?;
+    embedded_migration::migrate_store_to_first_member(config, &identity)?;
     identity.write(&config.data_dir)?;
     Ok(identity)
 }
@@ -183,14 +183,14 @@ async fn resolve_new_identity(
     connector: &PeerConnector,
     listeners: &[ConnectionListener],
 ) -> Result<MemberIdentity> {
-    let (own, members) = resolve_initial_cluster(config)?;
+    let (own, members) = own_id_and_initial_members(config)?;
     if config.bootstrap == InitialClusterState::Existing {
         return fetch_identity_from_peers(config, connector).await;
     }
     let cluster = ids::derive_cluster_id(members.keys().copied());
     let mut answers: FuturesUnordered<_> = listeners
         .iter()
-        .map(|listener| peer::serve_during_bootstrap(own, cluster, listener))
+        .map(|listener| peer::serve_empty_member_list(own, cluster, listener))
         .collect();
     tokio::select! {
         refused = reject_repeated_bootstrap(config, connector, cluster, own) => refused?,
@@ -200,7 +200,7 @@ async fn resolve_new_identity(
 }
 
 /// The members that begin the cluster, and which of them this one is.
-pub(super) fn resolve_initial_cluster(
+pub(super) fn own_id_and_initial_members(
     config: &MemberConfig,
 ) -> Result<(MemberId, BTreeMap<MemberId, RaftMember>)> {
     let members = build_initial_members(config);
@@ -232,7 +232,7 @@ pub(super) fn resolve_initial_cluster(
 fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember> {
     let member = |(name, urls): (&String, &Vec<MemberUrl>)| {
         let peer_urls = urls_to_sorted_strings(urls);
-        let id = ids::derive_member_id(peer_urls.iter().map(String::as_str), &config.token);
+        let id = ids::derive_initial_member_id(peer_urls.iter().map(String::as_str), &config.token);
         let member = RaftMember {
             // All who begin the cluster do so with the same words; each tells its name later.
             name: if config.by_srv {
@@ -347,7 +347,7 @@ fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own: &str) -> 
 }
 
 /// Opens the state and the log, as those of a new cluster if they are to become that.
-async fn open_state_and_log(
+async fn open_or_recover_state_and_log(
     config: &MemberConfig,
     identity: &MemberIdentity,
 ) -> Result<(StateMachine, RaftLog)> {
@@ -355,7 +355,7 @@ async fn open_state_and_log(
     let own = config.clone();
     let machine = tokio::task::spawn_blocking(move || open_state_machine(&own)).await;
     let machine = machine.map_err(|error| start_failed_error(&error))??;
-    let mut log = open_log(config, identity).await?;
+    let mut log = open_and_claim_raft_log(config, identity).await?;
     if config.force_new_cluster {
         recover::force_new_cluster(config, identity, &machine, &mut log).await?;
     }
@@ -379,17 +379,20 @@ fn open_state_machine(config: &MemberConfig) -> Result<StateMachine> {
 }
 
 /// Puts the log where it was asked for, while nothing else is changed that a refusal would leave.
-fn ensure_configured_log_dir(config: &MemberConfig) -> Result<()> {
+fn ensure_external_log_dir_if_set(config: &MemberConfig) -> Result<()> {
     match &config.log_dir {
-        Some(elsewhere) => place::ensure_external_log_dir(&config.data_dir, elsewhere),
+        Some(elsewhere) => log_dir::ensure_external_log_dir(&config.data_dir, elsewhere),
         None => Ok(()),
     }
 }
 
 /// Opens the log of a member, which has what followed.
-async fn open_log(config: &MemberConfig, identity: &MemberIdentity) -> Result<RaftLog> {
-    let log = RaftLog::open(&place::resolve_log_dir(&config.data_dir)?)?;
-    log.persist_owner(LogOwner {
+async fn open_and_claim_raft_log(
+    config: &MemberConfig,
+    identity: &MemberIdentity,
+) -> Result<RaftLog> {
+    let log = RaftLog::open(&log_dir::resolve_log_dir(&config.data_dir)?)?;
+    log.persist_owner(ClusterAndMemberId {
         cluster: identity.cluster,
         member: identity.member,
     })

@@ -4,16 +4,16 @@
 //! Each connection begins with who speaks, of which cluster, in which version: who is of another
 //! cluster, or no member, is refused, and nobody else notices. Everything that comes is bounded.
 
+mod client;
 mod frame;
 mod lag;
-mod link;
-mod network;
+mod messages;
+mod raft_network;
 mod server;
 #[cfg(test)]
 mod tests;
-mod wire;
 
-pub(super) use link::{PeerConnectionPool, fetch_member_list};
-pub(super) use network::RaftClientFactory;
-pub(super) use server::{PeerRequestHandler, serve_during_bootstrap, serve_peers};
-pub(super) use wire::{MemberChange, PeerCallError, PeerRequest, PeerResponse};
+pub(super) use client::{PeerConnectionPool, fetch_member_list};
+pub(super) use messages::{MemberChange, PeerCallError, PeerRequest, PeerResponse};
+pub(super) use raft_network::RaftClientFactory;
+pub(super) use server::{PeerRequestHandler, serve_empty_member_list, serve_peers};

@@ -15,11 +15,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::super::machine::{IncomingSnapshot, StateMachine};
+use super::super::state_machine::{IncomingSnapshot, StateMachine};
 use super::super::tls::{ConnectionListener, IncomingConnection};
 use super::super::{MemberId, TypeConfig};
 use super::frame::{self, PeerFrame, PeerFrameKind};
-use super::wire::{
+use super::messages::{
     HandshakeRejection, MAGIC, PROTOCOL_VERSION, PeerHello, PeerHelloResponse, PeerRequest,
     PeerResponse, SnapshotStart,
 };
@@ -93,7 +93,7 @@ pub(in super::super) async fn serve_peers(
 
 /// Tells those who ask that this member begins too, while it asks others itself: two that start at once
 /// would wait for each other. Does not end.
-pub(in super::super) async fn serve_during_bootstrap(
+pub(in super::super) async fn serve_empty_member_list(
     own: MemberId,
     cluster: u64,
     listener: &ConnectionListener,
@@ -157,7 +157,7 @@ async fn serve_connection(
     let refusal = if full {
         Some(HandshakeRejection::Busy)
     } else {
-        find_rejection_reason(&handler, &hello)
+        find_handshake_rejection(&handler, &hello)
     };
     let welcome = match &refusal {
         Some(refusal) => PeerHelloResponse::No(refusal.clone()),
@@ -205,7 +205,7 @@ async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
     Ok(Some(hello).filter(|hello| hello.magic == MAGIC))
 }
 
-fn find_rejection_reason(
+fn find_handshake_rejection(
     handler: &impl PeerRequestHandler,
     hello: &PeerHello,
 ) -> Option<HandshakeRejection> {
@@ -346,7 +346,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
                     .handler
                     .raft()
                     .stream_append(ReceiverStream::new(input));
-                tokio::spawn(send_response_stream(
+                tokio::spawn(send_append_responses(
                     Box::pin(answers),
                     frame.id,
                     self.out.clone(),
@@ -382,7 +382,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
 }
 
 /// Sends the answers to a stream of entries.
-async fn send_response_stream<T: Serialize, E: std::fmt::Display>(
+async fn send_append_responses<T: Serialize, E: std::fmt::Display>(
     mut answers: impl futures_util::Stream<Item = Result<T, E>> + Unpin,
     id: u32,
     out: mpsc::Sender<Vec<u8>>,

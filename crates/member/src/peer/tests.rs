@@ -8,13 +8,13 @@ use std::time::Duration;
 use openraft::Raft;
 use tokio::net::TcpListener;
 
-use super::link::PeerConnectionKind;
+use super::client::PeerConnectionPurpose;
 use super::{
     PeerConnectionPool, PeerRequest, PeerRequestHandler, PeerResponse, frame, serve_peers,
 };
-use crate::certs::{self, CertRequest};
-use crate::machine::StateMachine;
-use crate::tls::{ConnectionListener, PeerConnector, ReloadingTls, TlsLoadOptions};
+use crate::certs::{self, CertGenerationOptions};
+use crate::state_machine::StateMachine;
+use crate::tls::{ConnectionListener, PeerConnector, ReloadingTls, TlsPathsAndPolicy};
 use crate::{MemberId, TypeConfig};
 
 const CLUSTER_ID: u64 = 7;
@@ -56,14 +56,14 @@ impl PeerRequestHandler for CaRotatingHandler {
         // The connection waits for its next frame first, as it does while a snapshot is installed.
         tokio::task::yield_now().await;
         std::fs::rename(&self.next, &self.trusted).unwrap();
-        drop(self.tls.server_config());
+        drop(self.tls.reload_and_get_server_config());
         PeerResponse::Done
     }
 }
 
 /// Makes a CA, and returns the files of a member.
-fn create_peer_certs(directory: &Path) -> TlsLoadOptions {
-    let request = CertRequest {
+fn create_peer_certs(directory: &Path) -> TlsPathsAndPolicy {
+    let request = CertGenerationOptions {
         directory: directory.to_owned(),
         hosts: Vec::new(),
         users: Vec::new(),
@@ -71,11 +71,11 @@ fn create_peer_certs(directory: &Path) -> TlsLoadOptions {
         force: false,
     };
     certs::create_certificates(&request).unwrap();
-    TlsLoadOptions {
+    TlsPathsAndPolicy {
         cert: directory.join("peer.crt"),
         key: directory.join("peer.key"),
         trusted_ca: Some(directory.join("ca.crt")),
-        ..TlsLoadOptions::default()
+        ..TlsPathsAndPolicy::default()
     }
 }
 
@@ -102,7 +102,7 @@ async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
     ));
     links.set_peer_urls(SERVER_MEMBER_ID, &[url]);
     let connection = links
-        .get_or_connect(SERVER_MEMBER_ID, PeerConnectionKind::Snapshot)
+        .get_or_connect(SERVER_MEMBER_ID, PeerConnectionPurpose::Snapshot)
         .await
         .unwrap();
     let mut channel = connection.open_stream();

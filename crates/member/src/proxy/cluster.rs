@@ -2,8 +2,8 @@
 
 use tonic::{Request, Response, Status};
 
-use super::resolver::ProxyRegistration;
-use super::way::RequestForwarder;
+use super::forwarder::RequestForwarder;
+use super::registration::ProxyRegistrar;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::cluster_server::Cluster;
@@ -14,7 +14,7 @@ type GrpcResult<T> = Result<Response<T>, Status>;
 pub struct ProxyClusterService {
     pub way: RequestForwarder,
     pub own: pb::Member,
-    pub resolver: Option<ProxyRegistration>,
+    pub resolver: Option<ProxyRegistrar>,
 }
 
 impl ProxyClusterService {

@@ -29,7 +29,7 @@ const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The least pause: many requests may fail at once.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-pub struct ProxiedMember {
+pub struct UpstreamMember {
     url: KvUrl,
     transport: FailoverTransport,
     /// For watches: clients that do not read an answer hold up all that comes by the same connection.
@@ -59,16 +59,16 @@ pub enum MemberSelectionPolicy {
     Leader,
 }
 
-pub struct ProxiedMembers {
+pub struct UpstreamMemberPool {
     access: KvClientConfig,
-    all: RwLock<Vec<Arc<ProxiedMember>>>,
+    all: RwLock<Vec<Arc<UpstreamMember>>>,
     /// The id of the member that led when it was asked last; 0 if none did.
     leader: AtomicU64,
     turn: AtomicUsize,
     failed: Notify,
 }
 
-impl ProxiedMember {
+impl UpstreamMember {
     fn new(access: &KvClientConfig, url: &KvUrl, is_given: bool) -> Result<Self> {
         let mut access = access.clone();
         access.endpoints = vec![url.clone()];
@@ -135,10 +135,10 @@ impl ProxiedMember {
     }
 }
 
-impl ProxiedMembers {
+impl UpstreamMemberPool {
     pub fn new(access: &KvClientConfig) -> Result<Arc<Self>> {
         let given = access.endpoints.iter();
-        let given = given.map(|url| ProxiedMember::new(access, url, true).map(Arc::new));
+        let given = given.map(|url| UpstreamMember::new(access, url, true).map(Arc::new));
         Ok(Arc::new(Self {
             access: access.clone(),
             all: RwLock::new(given.collect::<Result<_>>()?),
@@ -148,7 +148,7 @@ impl ProxiedMembers {
         }))
     }
 
-    fn read_members(&self) -> RwLockReadGuard<'_, Vec<Arc<ProxiedMember>>> {
+    fn read_members(&self) -> RwLockReadGuard<'_, Vec<Arc<UpstreamMember>>> {
         self.all.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -166,11 +166,12 @@ impl ProxiedMembers {
     /// The member for the next request, but none of those; without one that answers, any.
     pub fn pick_next_member(
         &self,
-        tried: &[Arc<ProxiedMember>],
+        tried: &[Arc<UpstreamMember>],
         choice: MemberSelectionPolicy,
-    ) -> Option<Arc<ProxiedMember>> {
+    ) -> Option<Arc<UpstreamMember>> {
         let all = self.read_members();
-        let is_tried = |one: &Arc<ProxiedMember>| tried.iter().any(|tried| Arc::ptr_eq(tried, one));
+        let is_tried =
+            |one: &Arc<UpstreamMember>| tried.iter().any(|tried| Arc::ptr_eq(tried, one));
         let left: Vec<_> = all.iter().filter(|one| !is_tried(one)).collect();
         let live: Vec<_> = left
             .iter()
@@ -180,7 +181,7 @@ impl ProxiedMembers {
         let these = if live.is_empty() { left } else { live };
         let leader = self.leader.load(Ordering::Relaxed);
         let leads =
-            |one: &&Arc<ProxiedMember>| leader != 0 && one.id.load(Ordering::Relaxed) == leader;
+            |one: &&Arc<UpstreamMember>| leader != 0 && one.id.load(Ordering::Relaxed) == leader;
         let chosen = match choice {
             MemberSelectionPolicy::Any => None,
             MemberSelectionPolicy::Soonest => {
@@ -202,7 +203,7 @@ impl ProxiedMembers {
     }
 
     /// Notes that a member failed: it gets no more requests until it answers again.
-    pub fn mark_unreachable(&self, member: &ProxiedMember) {
+    pub fn mark_unreachable(&self, member: &UpstreamMember) {
         member.away.store(true, Ordering::Relaxed);
         self.failed.notify_one();
     }
@@ -261,7 +262,7 @@ impl ProxiedMembers {
                 .iter()
                 .filter_map(|url| url.parse().ok())
             {
-                let Ok(new) = ProxiedMember::new(&self.access, &url, false) else {
+                let Ok(new) = UpstreamMember::new(&self.access, &url, false) else {
                     continue;
                 };
                 let same = new

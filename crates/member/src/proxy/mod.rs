@@ -1,21 +1,21 @@
 //! A proxy for hosts without a member: one address that stands for the whole cluster.
 //!
 //! - `members`: which members there are, and which of them answer.
-//! - `way`: a request goes to one of them, and to another one if nothing was done.
-//! - `feeds`: watches of the same keys are one at a member, which goes on at another member where the
+//! - `forwarder`: a request goes to one of them, and to another one if nothing was done.
+//! - `upstream_watches`: watches of the same keys are one at a member, which goes on at another member where the
 //!   last one ended; `watches`: the clients' side of them.
 //! - `namespace`: clients see only the keys behind a prefix.
-//! - `cluster`, `resolver`: clients take proxies for the members.
-//! - `front`: tells the requests apart.
+//! - `cluster`, `registration`: clients take proxies for the members.
+//! - `request_router`: tells the requests apart.
 
 mod cluster;
-mod feeds;
-mod front;
+mod forwarder;
 mod members;
 mod namespace;
-mod resolver;
+mod registration;
+mod request_router;
+mod upstream_watches;
 mod watches;
-mod way;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,18 +24,18 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Server;
 
-use self::front::ProxyRequestRouter;
-use self::members::ProxiedMembers;
-pub use self::resolver::ProxyRegistration;
+use self::members::UpstreamMemberPool;
+pub use self::registration::ProxyRegistrar;
+use self::request_router::ProxyRequestRouter;
 use super::config::{MemberTlsConfig, MemberUrl, parse_client_urls};
 use super::serve::{
     MAX_METRICS_CONNECTIONS, apply_connection_limit, bind_listeners, install_shutdown_signals,
 };
 use super::service::MAX_STREAMS;
 use super::tls::{self, ConnectionListener, TlsListenerKind, TlsPolicy};
-use super::{descriptors, notify};
+use super::{fd_limit, sd_notify};
 use netpipe_base::{Error, Result, escape_truncated};
-use netpipe_store::etcd::{CoalescingStream, KvClientConfig};
+use netpipe_store::etcd::{KvClientConfig, WriteCoalescingStream};
 use netpipe_store::proto::etcdserverpb as pb;
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub struct ProxyConfig {
     pub namespace: String,
     /// The name of this proxy in lists of members.
     pub name: String,
-    pub resolver: Option<ProxyRegistration>,
+    pub resolver: Option<ProxyRegistrar>,
     /// What clients are told that ask for the members; none: the members.
     pub advertise: Option<String>,
     pub tls: MemberTlsConfig,
@@ -111,7 +111,7 @@ impl ProxyConfig {
             bind_listeners("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
         let monitors = bind_listeners("--metrics-addr", &mut self.monitors, tls, insecure).await?;
         Ok([
-            apply_connection_limit(clients, descriptors::raise_fd_limit_for_clients()?),
+            apply_connection_limit(clients, fd_limit::raise_fd_limit_for_clients()?),
             apply_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
         ])
     }
@@ -127,7 +127,7 @@ impl ProxyConfig {
     }
 
     /// The proxy's own work at the members, which has no end.
-    async fn run_member_sync_and_register(&self, members: &ProxiedMembers) {
+    async fn run_member_sync_and_register(&self, members: &UpstreamMemberPool) {
         let registered = async {
             if let (Some(resolver), Some(own)) = (&self.resolver, self.advertised_member()) {
                 resolver.keep_registered(members, &own).await;
@@ -141,7 +141,7 @@ impl ProxyConfig {
 pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     let [clients, monitors] = config.bind_listeners().await?;
     let told = install_shutdown_signals()?;
-    let members = ProxiedMembers::new(&config.access)?;
+    let members = UpstreamMemberPool::new(&config.access)?;
     let front = ProxyRequestRouter::new(&members, &config)?;
     let mut serving = JoinSet::new();
     for (front, listeners) in [(front.clone_for_metrics_port(), monitors), (front, clients)] {
@@ -149,18 +149,18 @@ pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
             let (server, front) = (config.build_grpc_server(), front.clone());
             let incoming = listener
                 .start_accepting()
-                .map(|one| one.map(CoalescingStream::new));
+                .map(|one| one.map(WriteCoalescingStream::new));
             serving.spawn(server.serve_with_incoming(front, incoming));
         }
     }
     print_ready_message(&config);
-    notify::send_ready();
+    sd_notify::send_ready();
     let ended = tokio::select! {
         Some(ended) = serving.join_next() => ended,
         () = config.run_member_sync_and_register(&members) => Ok(Ok(())),
         () = told => Ok(Ok(())),
     };
-    notify::send_stopping();
+    sd_notify::send_stopping();
     let failed = || Error::failed("cannot serve clients");
     match ended {
         Ok(ended) => ended.map_err(|cause| failed().with_cause(cause)),

@@ -15,7 +15,7 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::{Request, Response, Status, Streaming, client, server};
 
 use crate::EtcdError;
-use crate::service::{DynamicCodec, InProcessGrpcService, ServiceResponse};
+use crate::service::{DynamicCodec, InProcessGrpcService, RouterHttpResponse};
 use netpipe_store::etcd::KeyNamespace;
 
 /// The calls that name keys. Permissions of roles are not among them, as with etcd's proxy.
@@ -50,7 +50,7 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         self,
         request: http::Request<Body>,
         most: usize,
-    ) -> ServiceResponse {
+    ) -> RouterHttpResponse {
         let reads = self.method.input();
         let mut grpc = server::Grpc::new(DynamicCodec { reads }).max_decoding_message_size(most);
         grpc.streaming(self, request).await

@@ -12,9 +12,9 @@ use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::feeds::{
-    AuthHeaders, NO_LEADER_TIMEOUT, UpstreamWatchKey, UpstreamWatchUpdate, UpstreamWatches,
-    WatchSubscription, is_token_error,
+use super::upstream_watches::{
+    AuthHeaders, NO_LEADER_TIMEOUT, SharedUpstreamWatches, UpstreamWatchSpec, UpstreamWatchUpdate,
+    WatchSubscription, is_canceled_for_auth_token,
 };
 use crate::EtcdError;
 use crate::service::split_into_fragments;
@@ -44,13 +44,13 @@ type ResponseSender = mpsc::Sender<Vec<WatchResult>>;
 const MAX_WATCHES_PER_STREAM: usize = 1 << 16;
 
 pub struct ProxyWatchService {
-    feeds: Arc<UpstreamWatches>,
+    feeds: Arc<SharedUpstreamWatches>,
     /// The most bytes of an answer to a client that takes it in pieces.
     most: usize,
 }
 
 impl ProxyWatchService {
-    pub fn new(feeds: &Arc<UpstreamWatches>, most: usize) -> Self {
+    pub fn new(feeds: &Arc<SharedUpstreamWatches>, most: usize) -> Self {
         let feeds = Arc::clone(feeds);
         Self { feeds, most }
     }
@@ -85,7 +85,7 @@ impl Watch for ProxyWatchService {
 
 /// A client's stream of watches.
 struct ClientWatchStream {
-    feeds: Arc<UpstreamWatches>,
+    feeds: Arc<SharedUpstreamWatches>,
     most: usize,
     who: AuthHeaders,
     needs_leader: bool,
@@ -224,7 +224,7 @@ impl ClientWatchStream {
         }
         let mut filters = create.filters.clone();
         filters.sort_unstable();
-        let wish = UpstreamWatchKey {
+        let wish = UpstreamWatchSpec {
             key: create.key.clone(),
             range_end: create.range_end.clone(),
             filters,
@@ -264,7 +264,7 @@ impl ClientWatchStream {
         &mut self,
         id: i64,
         create: &pb::WatchCreateRequest,
-        wish: UpstreamWatchKey,
+        wish: UpstreamWatchSpec,
         now: Revision,
     ) {
         let asked = Arc::new(Notify::new());
@@ -312,7 +312,7 @@ impl ClientWatchStream {
     /// There is no leader, and the client wants to know.
     async fn fetch_current_revision(
         &self,
-        wish: &UpstreamWatchKey,
+        wish: &UpstreamWatchSpec,
     ) -> Result<Result<pb::ResponseHeader, Status>, Status> {
         let first = |key: &[u8]| {
             if key.is_empty() {
@@ -353,8 +353,8 @@ impl ClientWatchStream {
 
 /// One watch of a client.
 struct ClientWatcher {
-    feeds: Arc<UpstreamWatches>,
-    wish: Arc<UpstreamWatchKey>,
+    feeds: Arc<SharedUpstreamWatches>,
+    wish: Arc<UpstreamWatchSpec>,
     id: i64,
     /// The first revision whose events the client has not got.
     next: Revision,
@@ -439,7 +439,7 @@ impl ClientWatcher {
                 })
             }
             // It begins anew then, with the next token.
-            UpstreamWatchUpdate::Refused(refused) if is_token_error(&refused) => {
+            UpstreamWatchUpdate::Refused(refused) if is_canceled_for_auth_token(&refused) => {
                 return vec![Err(Status::unavailable(refused.cancel_reason.clone()))];
             }
             UpstreamWatchUpdate::Refused(refused) => Some(pb::WatchResponse {

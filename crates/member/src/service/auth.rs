@@ -11,7 +11,7 @@ use crate::auth::{
     AuthState, Permission, RequestCredentials, generate_token_prefix, no_password_user_error,
 };
 use crate::error::EtcdResult;
-use crate::tls::PeerInfo;
+use crate::tls::RemoteAddrAndTlsInfo;
 use crate::{
     ApplyOutcome, ApplyResponse, AuthCommand, AuthStore, EtcdError, RaftCommand, StateChange,
     UserIdentity,
@@ -33,7 +33,7 @@ impl EtcdServices {
     }
 
     pub(super) fn extract_credentials<T>(&self, request: &Request<T>) -> RequestCredentials {
-        let peer = request.extensions().get::<PeerInfo>();
+        let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
         let name = peer.and_then(|peer| peer.common_name.as_deref());
         RequestCredentials::new(request.metadata(), name)
     }

@@ -7,7 +7,7 @@ use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 
-use super::session::{CandidateKeyGuard, build_oldest_or_newest_request};
+use super::concurrency::{CandidateKeyGuard, oldest_or_newest_key_request};
 use super::watch::WatchResponseStream;
 use super::{EtcdServices, GrpcResult};
 use crate::auth::RequestCredentials;
@@ -78,7 +78,7 @@ impl pb::election_server::Election for EtcdServices {
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> GrpcResult<pb::LeaderResponse> {
         let claim = self.extract_credentials(&request);
         let name = request.into_inner().name;
-        let first = build_oldest_or_newest_request(&name, SortOrder::Ascend);
+        let first = oldest_or_newest_key_request(&name, SortOrder::Ascend);
         let found = self.read_range_as_user(&claim, &first).await?;
         let Some(kv) = found.kvs.into_iter().next() else {
             return Err(Status::unknown("election: no leader"));
@@ -170,7 +170,7 @@ impl ElectionObserver {
             let Some(leader) = &mut self.leader else {
                 return self.find_and_watch_leader().await;
             };
-            let response = response_unless_canceled(leader.next().await)?;
+            let response = watch_response_if_active(leader.next().await)?;
             for event in response.events {
                 if event.r#type() == EventType::Delete {
                     self.leader = None;
@@ -184,7 +184,7 @@ impl ElectionObserver {
 
     /// The leader that there is, or the first to come.
     async fn find_and_watch_leader(&mut self) -> Option<pb::LeaderResponse> {
-        let first = build_oldest_or_newest_request(&self.name, SortOrder::Ascend);
+        let first = oldest_or_newest_key_request(&self.name, SortOrder::Ascend);
         let found = self
             .services
             .read_range_as_user(&self.claim, &first)
@@ -209,7 +209,7 @@ impl ElectionObserver {
         let prefix = [&self.name[..], b"/"].concat();
         let mut events = WatchResponseStream::watch_prefix(&self.services, prefix, from).ok()?;
         loop {
-            let response = response_unless_canceled(events.next().await)?;
+            let response = watch_response_if_active(events.next().await)?;
             let put = response
                 .events
                 .into_iter()
@@ -222,6 +222,6 @@ impl ElectionObserver {
 }
 
 /// The result of a watch that has not ended.
-fn response_unless_canceled(next: Option<Result<WatchResponse, Status>>) -> Option<WatchResponse> {
+fn watch_response_if_active(next: Option<Result<WatchResponse, Status>>) -> Option<WatchResponse> {
     next?.ok().filter(|response| !response.canceled)
 }

@@ -9,12 +9,15 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
-use super::front::ServiceResponse;
 use super::gateway::{self, text_response};
+use super::request_router::RouterHttpResponse;
 use super::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices};
-use crate::machine::AlarmKind;
+use crate::state_machine::AlarmKind;
 
-pub async fn handle_request(services: &EtcdServices, request: &Parts) -> ServiceResponse {
+pub async fn handle_monitoring_request(
+    services: &EtcdServices,
+    request: &Parts,
+) -> RouterHttpResponse {
     let path = request.uri.path();
     let query = HealthQueryParams::from_request(request);
     let check = path.split('/').nth(2);
@@ -49,9 +52,9 @@ pub async fn handle_request(services: &EtcdServices, request: &Parts) -> Service
 pub struct MetricsPortService(pub EtcdServices);
 
 impl Service<Request<Body>> for MetricsPortService {
-    type Response = ServiceResponse;
+    type Response = RouterHttpResponse;
     type Error = Infallible;
-    type Future = BoxFuture<ServiceResponse, Infallible>;
+    type Future = BoxFuture<RouterHttpResponse, Infallible>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -63,13 +66,13 @@ impl Service<Request<Body>> for MetricsPortService {
             let (head, _) = request.into_parts();
             Ok(match head.uri.path() {
                 "/version" => not_found_response(),
-                _ => handle_request(&services, &head).await,
+                _ => handle_monitoring_request(&services, &head).await,
             })
         })
     }
 }
 
-fn not_found_response() -> ServiceResponse {
+fn not_found_response() -> RouterHttpResponse {
     text_response(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
@@ -110,7 +113,7 @@ impl<'a> HealthQueryParams<'a> {
 async fn handle_health_request(
     services: &EtcdServices,
     query: &HealthQueryParams<'_>,
-) -> ServiceResponse {
+) -> RouterHttpResponse {
     let outcome = check_health(services, query).await;
     services.counts.record_result(outcome.is_ok());
     match outcome {
@@ -158,7 +161,7 @@ async fn handle_livez_or_readyz(
     services: &EtcdServices,
     names: &[&str],
     query: &HealthQueryParams<'_>,
-) -> ServiceResponse {
+) -> RouterHttpResponse {
     let mut reason = String::new();
     let mut failed = false;
     for name in names.iter().filter(|name| !query.excluded.contains(name)) {
@@ -197,7 +200,7 @@ async fn run_named_health_check(services: &EtcdServices, name: &str) -> Result<(
     }
 }
 
-fn version_response(services: &EtcdServices) -> ServiceResponse {
+fn version_response(services: &EtcdServices) -> RouterHttpResponse {
     let decided = services.node.leader().is_some();
     let cluster = if decided {
         CLUSTER_VERSION

@@ -6,9 +6,9 @@ use tonic::{Request, Response, Status};
 use super::{EtcdServices, GrpcResult};
 use crate::auth::PermissionType;
 use crate::error::EtcdResult;
-use crate::machine::StateMachine;
+use crate::state_machine::StateMachine;
 use crate::{
-    ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateChange, UserIdentity, figures,
+    ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateChange, UserIdentity, stats,
 };
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::etcdserverpb::request_op::Request as OpRequest;
@@ -52,7 +52,7 @@ impl pb::kv_server::Kv for EtcdServices {
         let put = PutRequest::from(request.into_inner());
         let (revision, done) = self.propose_single_op(who, Op::Put(put)).await?;
         let OpResponse::Put(done) = done else {
-            return Err(unexpected_response_error());
+            return Err(wrong_apply_response_error());
         };
         Ok(Response::new(pb::PutResponse {
             header: self.response_header(revision),
@@ -72,7 +72,7 @@ impl pb::kv_server::Kv for EtcdServices {
         let delete = DeleteRequest::from(request.into_inner());
         let (revision, done) = self.propose_single_op(who, Op::DeleteRange(delete)).await?;
         let OpResponse::Delete(done) = done else {
-            return Err(unexpected_response_error());
+            return Err(wrong_apply_response_error());
         };
         let header = self.response_header(revision);
         Ok(Response::new(pb::DeleteRangeResponse {
@@ -86,7 +86,7 @@ impl pb::kv_server::Kv for EtcdServices {
         let who = self.identify_user(&request).await?;
         let size = request.get_ref().encoded_len();
         let reads = TxnReadMode::from_txn(request.get_ref());
-        let puts = has_put(request.get_ref());
+        let puts = txn_request_has_put(request.get_ref());
         let txn = Txn::try_from(request.into_inner()).map_err(EtcdError::from)?;
         let (revision, done) = match reads {
             TxnReadMode::Not => {
@@ -148,7 +148,7 @@ impl EtcdServices {
         who: &UserIdentity,
         range: &RangeRequest,
     ) -> EtcdResult<RangeResponse> {
-        figures::RANGE_COUNT.add(1);
+        stats::RANGE_COUNT.add(1);
         let machine = self.state_machine_for_read(range.serializable).await?;
         let auth = machine.auth();
         if !auth.enabled() {
@@ -204,7 +204,7 @@ impl EtcdServices {
     ) -> Result<(i64, OpResponse), Status> {
         let (revision, done) = self.propose_txn(who, Txn::unconditional([op])).await?;
         let first = done.responses.into_iter().next();
-        Ok((revision, first.ok_or_else(unexpected_response_error)?))
+        Ok((revision, first.ok_or_else(wrong_apply_response_error)?))
     }
 
     pub(super) async fn propose_txn(
@@ -215,7 +215,7 @@ impl EtcdServices {
         let outcome = self.propose(who, StateChange::Txn(txn)).await?;
         match outcome.result? {
             ApplyResponse::Txn(done) => Ok((outcome.revision, done)),
-            _ => Err(unexpected_response_error()),
+            _ => Err(wrong_apply_response_error()),
         }
     }
 
@@ -243,7 +243,7 @@ impl EtcdServices {
 }
 
 /// The state machine's answer is not to what was asked.
-pub(super) fn unexpected_response_error() -> Status {
+pub(super) fn wrong_apply_response_error() -> Status {
     Status::internal("etcdserver: the answer does not fit the request")
 }
 
@@ -261,11 +261,11 @@ fn validate_put_request(put: &pb::PutRequest) -> EtcdResult {
 }
 
 /// Whether a transaction stores anything, in either branch.
-fn has_put(txn: &pb::TxnRequest) -> bool {
+fn txn_request_has_put(txn: &pb::TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.any(|op| match &op.request {
         Some(OpRequest::RequestPut(_)) => true,
-        Some(OpRequest::RequestTxn(nested)) => has_put(nested),
+        Some(OpRequest::RequestTxn(nested)) => txn_request_has_put(nested),
         _ => false,
     })
 }

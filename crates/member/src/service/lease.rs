@@ -7,8 +7,8 @@ use futures_util::stream::try_unfold;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::front::translate_too_large_error;
-use super::kv::unexpected_response_error;
+use super::kv::wrong_apply_response_error;
+use super::request_router::too_large_error_to_grpc_go;
 use super::{EtcdServices, GrpcResult};
 use crate::auth::RequestCredentials;
 use crate::error::EtcdResult;
@@ -64,8 +64,8 @@ impl pb::lease_server::Lease for EtcdServices {
             state,
             |(services, claim, mut requests)| async move {
                 let asked = requests.message().await;
-                let asked =
-                    asked.map_err(|status| translate_too_large_error(&status).unwrap_or(status))?;
+                let asked = asked
+                    .map_err(|status| too_large_error_to_grpc_go(&status).unwrap_or(status))?;
                 let Some(asked) = asked else { return Ok(None) };
                 let answer = services.renew_lease(&claim, asked.id).await?;
                 Ok(Some((answer, (services, claim, requests))))
@@ -146,7 +146,7 @@ impl EtcdServices {
             let outcome = self.propose(who.clone(), change).await?;
             match outcome.result {
                 Ok(ApplyResponse::Lease(granted)) => return Ok((outcome.revision, granted)),
-                Ok(_) => return Err(unexpected_response_error()),
+                Ok(_) => return Err(wrong_apply_response_error()),
                 Err(EtcdError::LeaseExists) if !chosen => {}
                 Err(refused) => return Err(refused.into()),
             }

@@ -2,8 +2,10 @@
 
 use tonic::{Request, Response, Status};
 
-use super::kv::unexpected_response_error;
-use super::session::{CandidateKeyGuard, build_oldest_or_newest_request, error_to_unknown_status};
+use super::concurrency::{
+    CandidateKeyGuard, error_to_unknown_status, oldest_or_newest_key_request,
+};
+use super::kv::wrong_apply_response_error;
 use super::{EtcdServices, GrpcResult};
 use crate::EtcdError;
 use netpipe_store::proto::v3lockpb as pb;
@@ -16,7 +18,7 @@ impl pb::lock_server::Lock for EtcdServices {
         let pb::LockRequest { name, lease } = request.into_inner();
         let lease = self.renew_or_grant_session_lease(&claim, lease).await?;
         let key = [&name[..], format!("/{lease:x}").as_bytes()].concat();
-        let owner = || Op::Range(build_oldest_or_newest_request(&name, SortOrder::Ascend));
+        let owner = || Op::Range(oldest_or_newest_key_request(&name, SortOrder::Ascend));
         let enter = Txn::when([Compare::key_missing(key.clone())])
             .then([Op::put_leased(key.clone(), "", lease), owner()])
             .otherwise([Op::get(key.clone()), owner()]);
@@ -26,10 +28,10 @@ impl pb::lock_server::Lock for EtcdServices {
             Some(OpResponse::Put(_)) => revision,
             Some(own) => {
                 first_kv_of_range(own)
-                    .ok_or_else(unexpected_response_error)?
+                    .ok_or_else(wrong_apply_response_error)?
                     .create_revision
             }
-            None => return Err(unexpected_response_error()),
+            None => return Err(wrong_apply_response_error()),
         };
         let entry = CandidateKeyGuard::new(self, key, created);
         let owner = responses.next().and_then(first_kv_of_range);

@@ -7,10 +7,10 @@ use futures_util::stream::try_unfold;
 use tonic::{Request, Response, Status};
 
 use super::http::alarm_name;
-use super::kv::unexpected_response_error;
+use super::kv::wrong_apply_response_error;
 use super::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices, GrpcResult};
 use crate::error::EtcdResult;
-use crate::machine::{AlarmKind, AlarmRequest, MemberAlarm};
+use crate::state_machine::{AlarmKind, AlarmRequest, MemberAlarm};
 use crate::{ApplyResponse, EtcdError, StateChange, UserIdentity};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -209,7 +209,7 @@ impl EtcdServices {
         let outcome = self.propose(who, StateChange::Alarm(asked)).await?;
         match outcome.result? {
             ApplyResponse::Alarms(alarms) => Ok((outcome.revision, alarms)),
-            _ => Err(unexpected_response_error()),
+            _ => Err(wrong_apply_response_error()),
         }
     }
 }

@@ -1,17 +1,17 @@
 //! etcd's services, a file each: what is asked is checked, made a command or a read, and answered
 //! with etcd's words and codes.
 //!
-//! - `front`: one port for gRPC and plain HTTP, which tells them apart; `require_leader`: streams
+//! - `request_router`: one port for gRPC and plain HTTP, which tells them apart; `require_leader`: streams
 //!   that end without a leader.
 //! - `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`: the services.
-//! - `gateway`: the same calls in JSON; `http`: health, metrics and the version; `browser`: what of
+//! - `gateway`: the same calls in JSON; `http`: health, metrics and the version; `cors`: what of
 //!   both a page in a browser gets.
 
 mod auth;
-mod browser;
 mod cluster;
+mod concurrency;
+mod cors;
 mod election;
-mod front;
 mod gateway;
 mod http;
 mod kv;
@@ -19,8 +19,8 @@ mod lease;
 mod lock;
 mod maintenance;
 mod metrics;
+mod request_router;
 mod require_leader;
-mod session;
 mod watch;
 
 use std::convert::Infallible;
@@ -35,16 +35,16 @@ use tonic::codegen::http::Request;
 use tonic::transport::Server;
 use tonic::{Response, Status};
 
-use self::front::MemberRequestRouter;
-pub(crate) use self::front::{ServiceResponse, is_grpc};
 pub(crate) use self::gateway::{DynamicCodec, InProcessGrpcService, JsonGateway, text_response};
 use self::http::MetricsPortService;
 use self::metrics::{GrpcCallCounters, HealthCheckCounters};
+use self::request_router::MemberRequestRouter;
+pub(crate) use self::request_router::{RouterHttpResponse, is_grpc_request};
 pub(crate) use self::require_leader::status_to_trailers;
 use self::watch::WatchDispatcher;
 pub(crate) use self::watch::split_into_fragments;
 use super::RaftNode;
-use super::tls::{ClientCertFilter, ConnectionListener};
+use super::tls::{ClientAllowedPredicate, ConnectionListener};
 use netpipe_base::Error;
 use netpipe_store::Revision;
 use netpipe_store::proto::etcdserverpb::ResponseHeader;
@@ -106,15 +106,15 @@ impl EtcdServices {
         runtimes: Vec<Handle>,
     ) -> netpipe_base::Result<()> {
         let node = self.node.clone();
-        let is_user = move |client: &super::tls::ClientCertIdentity| {
+        let is_user = move |client: &super::tls::CertNameAndRevocationRole| {
             node.state_machine()
                 .auth()
                 .state()
                 .has_unrevoked_user(&client.name, &client.revocation)
         };
         let only_users = self.node.config().known_users_only;
-        let listener =
-            listener.with_client_filter(only_users.then(|| ClientCertFilter(Arc::new(is_user))));
+        let listener = listener
+            .with_client_filter(only_users.then(|| ClientAllowedPredicate(Arc::new(is_user))));
         self.serve_on_runtimes(&MemberRequestRouter::new(&self)?, listener, &runtimes)
             .await
     }
@@ -133,7 +133,7 @@ impl EtcdServices {
         runtimes: &[Handle],
     ) -> netpipe_base::Result<()>
     where
-        S: Service<Request<Body>, Response = ServiceResponse, Error = Infallible>
+        S: Service<Request<Body>, Response = RouterHttpResponse, Error = Infallible>
             + Clone
             + Send
             + 'static,

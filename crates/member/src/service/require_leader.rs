@@ -10,7 +10,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Bytes, http};
 
 use super::EtcdServices;
-use super::front::ServiceResponse;
+use super::request_router::RouterHttpResponse;
 use crate::EtcdError;
 
 /// For how many election time-outs there is no leader when they end (etcd: `maxNoLeaderCnt`).
@@ -25,8 +25,8 @@ impl EtcdServices {
     /// The answer of a stream, which ends when there is no leader for long.
     pub(super) async fn end_stream_on_leader_loss<E>(
         &self,
-        answer: BoxFuture<ServiceResponse, E>,
-    ) -> Result<ServiceResponse, E> {
+        answer: BoxFuture<RouterHttpResponse, E>,
+    ) -> Result<RouterHttpResponse, E> {
         let time = MAX_NO_LEADER_ELECTION_TIMEOUTS * self.node.config().election;
         let lost = Box::pin(self.node.wait_until_leaderless(time));
         let led = |body| {

@@ -16,7 +16,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{ReloadingTls, silence};
+use super::{ReloadingTls, tcp_keepalive};
 use netpipe_base::{Error, Result};
 
 /// How long opening a connection may take, TLS included.
@@ -68,14 +68,14 @@ impl PeerConnector {
             .await
             .map_err(|cause| failed().with_cause(cause))?;
         let _ = stream.set_nodelay(true);
-        silence::enable(&stream);
-        silence::set_user_timeout(&stream);
+        tcp_keepalive::enable(&stream);
+        tcp_keepalive::set_user_timeout(&stream);
         let Some(tls) = &self.tls else {
             return Ok(Box::new(stream));
         };
         let name =
             ServerName::try_from(host.to_owned()).map_err(|cause| failed().with_cause(cause))?;
-        let stream = TlsConnector::from(tls.client_config()?)
+        let stream = TlsConnector::from(tls.reload_and_get_client_config()?)
             .connect(name, stream)
             .await
             .map_err(|cause| tls.log_handshake_failure(failed().with_cause(cause)))?;

@@ -20,7 +20,7 @@ use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
 };
 
-use super::TlsLoadOptions;
+use super::TlsPathsAndPolicy;
 use netpipe_base::{Error, Result, ResultExt as _, file};
 use netpipe_store::etcd::SelfSignedAwareVerifier;
 use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
@@ -32,11 +32,11 @@ const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The state of the files, to notice changes: length, time of the last change, and inode of each.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct TlsFileVersions(Vec<Option<(u64, i64, i64, u64)>>);
+pub(super) struct TlsFileStats(Vec<Option<(u64, i64, i64, u64)>>);
 
-impl TlsFileVersions {
+impl TlsFileStats {
     /// Reads the current state of the files.
-    pub(super) fn stat_files(files: &TlsLoadOptions) -> Self {
+    pub(super) fn stat_files(files: &TlsPathsAndPolicy) -> Self {
         let paths = [Some(&files.cert), Some(&files.key)];
         let paths = paths.into_iter().flatten();
         let dialling = files.dialling.iter().flat_map(|(cert, key)| [cert, key]);
@@ -74,7 +74,7 @@ struct CertsAndKeys {
 }
 
 impl RustlsConfigs {
-    pub(super) fn read(files: &TlsLoadOptions) -> Result<Self> {
+    pub(super) fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
         let provider = Arc::clone(&files.terms.provider);
         let parts = CertsAndKeys::read(files)?;
         let clients = build_client_verifier(files, &parts, &provider)?;
@@ -113,7 +113,7 @@ impl RustlsConfigs {
 }
 
 impl CertsAndKeys {
-    fn read(files: &TlsLoadOptions) -> Result<Self> {
+    fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
         let chain = read_certificates(&files.cert)?;
         let provider = &files.terms.provider;
         let key = read_private_key(&files.key, provider)?;
@@ -162,7 +162,7 @@ impl CertsAndKeys {
 }
 
 fn build_client_verifier(
-    files: &TlsLoadOptions,
+    files: &TlsPathsAndPolicy,
     parts: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>> {
@@ -182,7 +182,7 @@ fn build_client_verifier(
 }
 
 fn build_server_config(
-    files: &TlsLoadOptions,
+    files: &TlsPathsAndPolicy,
     parts: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ClientCertVerifier>,
@@ -198,7 +198,7 @@ fn build_server_config(
 }
 
 fn build_client_config(
-    files: &TlsLoadOptions,
+    files: &TlsPathsAndPolicy,
     parts: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ServerCertVerifier>,
@@ -269,7 +269,7 @@ fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> 
     })
 }
 
-fn ca_or_cert_path(files: &TlsLoadOptions) -> &Path {
+fn ca_or_cert_path(files: &TlsPathsAndPolicy) -> &Path {
     files.trusted_ca.as_deref().unwrap_or(&files.cert)
 }
 

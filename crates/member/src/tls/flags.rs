@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{ReloadingTls, TlsLoadOptions, TlsPolicy};
+use super::{ReloadingTls, TlsPathsAndPolicy, TlsPolicy};
 use crate::certs;
 use crate::config::MemberTlsConfig;
 use netpipe_base::{Error, Result};
@@ -82,7 +82,7 @@ pub fn load_or_create_from_flags(
         _ if flags.ca.is_some() => return needs("trusted-ca-file", "cert-file"),
         _ => return Ok(None),
     };
-    ReloadingTls::load(TlsLoadOptions {
+    ReloadingTls::load(TlsPathsAndPolicy {
         cert,
         key,
         dialling,

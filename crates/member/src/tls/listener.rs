@@ -20,10 +20,12 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
-use super::authority::AuthorityRewriter;
-use super::standing::{ClientCertFilter, ClientCertIdentity, ClientCertValidation};
-use super::{AsyncByteStream, ReloadingTls, names, silence};
-use crate::figures;
+use super::h2_authority::AuthorityRewriter;
+use super::revalidation::{
+    CertNameAndRevocationRole, ClientAllowedPredicate, ClientCertRevalidator,
+};
+use super::{AsyncByteStream, ReloadingTls, cert_names, tcp_keepalive};
+use crate::stats;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,7 +45,7 @@ pub struct ConnectionListener {
     socket: ListenSocket,
     tls: Option<Arc<ReloadingTls>>,
     places: Option<Arc<Semaphore>>,
-    welcome: Option<ClientCertFilter>,
+    welcome: Option<ClientAllowedPredicate>,
 }
 
 #[derive(Debug)]
@@ -57,18 +59,18 @@ pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
 
 pub struct IncomingConnection {
     stream: Box<dyn AsyncByteStream>,
-    peer: PeerInfo,
+    peer: RemoteAddrAndTlsInfo,
     requests: AuthorityRewriter,
     place: ConnectionPermit,
     /// None if the other side has no certificate.
-    standing: Option<ClientCertValidation>,
+    standing: Option<ClientCertRevalidator>,
 }
 
 impl IncomingConnection {
     fn revalidate_client_cert(&mut self) -> io::Result<()> {
         self.standing
             .as_mut()
-            .map_or(Ok(()), ClientCertValidation::revalidate)
+            .map_or(Ok(()), ClientCertRevalidator::revalidate)
     }
 }
 
@@ -86,7 +88,7 @@ struct ConnectionPermit {
 impl ConnectionPermit {
     fn record_bytes_sent(&self, written: &Poll<io::Result<usize>>) {
         if let (true, Poll::Ready(Ok(bytes))) = (self.is_clients, written) {
-            figures::CLIENT_BYTES_SENT.add(*bytes as u64);
+            stats::CLIENT_BYTES_SENT.add(*bytes as u64);
         }
     }
 }
@@ -114,7 +116,7 @@ enum TransportStream {
 
 /// The other end of a connection; in the extensions of each request on it.
 #[derive(Debug, Clone, Default)]
-pub struct PeerInfo {
+pub struct RemoteAddrAndTlsInfo {
     pub address: Option<SocketAddr>,
     pub encrypted: bool,
     /// The common name of its certificate, if it has one: the handshake checked it.
@@ -152,7 +154,7 @@ impl ConnectionListener {
     }
 
     /// Ends the connections of clients as soon as their certificates are not welcome.
-    pub fn with_client_filter(self, welcome: Option<ClientCertFilter>) -> Self {
+    pub fn with_client_filter(self, welcome: Option<ClientAllowedPredicate>) -> Self {
         Self { welcome, ..self }
     }
 
@@ -255,7 +257,7 @@ impl ListenSocket {
                 let (stream, _) = tcp.accept().await?;
                 // A request is answered as soon as it can be, not when more fills the packet.
                 let _ = stream.set_nodelay(true);
-                silence::enable(&stream);
+                tcp_keepalive::enable(&stream);
                 stream.into_std().map(AcceptedSocket::Tcp)
             }
             Self::Local(socket) => socket
@@ -301,7 +303,7 @@ impl RuntimeAcceptQueue {
 async fn handshake_and_enqueue(
     socket: AcceptedSocket,
     tls: Option<Arc<ReloadingTls>>,
-    welcome: Option<ClientCertFilter>,
+    welcome: Option<ClientAllowedPredicate>,
     place: ConnectionPermit,
     ready: mpsc::Sender<io::Result<IncomingConnection>>,
 ) {
@@ -330,14 +332,14 @@ async fn handshake_and_enqueue(
     };
     match way {
         Ok(way) => {
-            let peer = way.peer_info();
+            let peer = way.remote_addr_and_tls_info();
             let standing =
                 tls.zip(edition)
                     .zip(way.peer_cert_chain())
-                    .map(|((tls, edition), chain)| ClientCertValidation {
+                    .map(|((tls, edition), chain)| ClientCertRevalidator {
                         client: welcome.map(|it| {
                             (
-                                ClientCertIdentity::new(
+                                CertNameAndRevocationRole::new(
                                     peer.common_name.clone().unwrap_or_default(),
                                     &chain,
                                 ),
@@ -373,7 +375,7 @@ async fn accept_tls_handshake(
     let failed = || netpipe_base::Error::failed("the TLS handshake failed");
     let stream = timeout(
         HANDSHAKE_TIMEOUT,
-        TlsAcceptor::from(tls.server_config()).accept(stream),
+        TlsAcceptor::from(tls.reload_and_get_server_config()).accept(stream),
     )
     .await
     .map_err(|slow| failed().with_cause(slow))?
@@ -383,29 +385,29 @@ async fn accept_tls_handshake(
 }
 
 impl Connected for IncomingConnection {
-    type ConnectInfo = PeerInfo;
+    type ConnectInfo = RemoteAddrAndTlsInfo;
 
-    fn connect_info(&self) -> PeerInfo {
+    fn connect_info(&self) -> RemoteAddrAndTlsInfo {
         self.peer.clone()
     }
 }
 
 impl TransportStream {
-    fn peer_info(&self) -> PeerInfo {
+    fn remote_addr_and_tls_info(&self) -> RemoteAddrAndTlsInfo {
         match self {
-            TransportStream::Local(_) => PeerInfo::default(),
-            TransportStream::Plain(stream) => PeerInfo {
+            TransportStream::Local(_) => RemoteAddrAndTlsInfo::default(),
+            TransportStream::Plain(stream) => RemoteAddrAndTlsInfo {
                 address: stream.peer_addr().ok(),
-                ..PeerInfo::default()
+                ..RemoteAddrAndTlsInfo::default()
             },
             TransportStream::Tls(stream) => {
                 let (stream, session) = stream.get_ref();
                 let certificate = session.peer_certificates().and_then(<[_]>::first);
-                PeerInfo {
+                RemoteAddrAndTlsInfo {
                     address: stream.peer_addr().ok(),
                     encrypted: true,
                     common_name: certificate
-                        .and_then(names::parse_common_name)
+                        .and_then(cert_names::parse_common_name)
                         .map(Arc::from),
                 }
             }
@@ -439,7 +441,7 @@ impl AsyncRead for IncomingConnection {
         let before = buf.filled().len();
         let read = this.requests.poll_read(Pin::new(&mut this.stream), cx, buf);
         if this.place.is_clients {
-            figures::CLIENT_BYTES_RECEIVED.add((buf.filled().len() - before) as u64);
+            stats::CLIENT_BYTES_RECEIVED.add((buf.filled().len() - before) as u64);
         }
         read
     }

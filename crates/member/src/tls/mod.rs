@@ -5,16 +5,16 @@
 //! [`select_listener_tls`] decides what a listener uses, and [`ConnectionListener`] accepts clients or members, in
 //! the clear or with TLS; [`PeerConnector`] opens connections to members.
 
-mod authority;
+mod cert_names;
 mod connector;
 mod files;
 mod flags;
+mod h2_authority;
+mod handshake_log;
 mod listener;
-mod names;
-mod refused;
-mod silence;
-mod standing;
-mod terms;
+mod policy;
+mod revalidation;
+mod tcp_keepalive;
 #[cfg(test)]
 mod tests;
 
@@ -26,16 +26,16 @@ use std::time::Instant;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
+pub(super) use cert_names::parse_common_name;
 pub use connector::{AsyncByteStream, PeerConnector};
-use files::{RustlsConfigs, TlsFileVersions};
+use files::{RustlsConfigs, TlsFileStats};
 pub use flags::{
     TlsListenerKind, load_or_create_from_flags, reject_non_loopback_plaintext, select_listener_tls,
 };
-pub use listener::{ConnectionListener, IncomingConnection, PeerInfo};
-pub(super) use names::parse_common_name;
-use refused::HandshakeFailureLog;
-pub use standing::{ClientCertFilter, ClientCertIdentity};
-pub use terms::TlsPolicy;
+use handshake_log::HandshakeFailureLog;
+pub use listener::{ConnectionListener, IncomingConnection, RemoteAddrAndTlsInfo};
+pub use policy::TlsPolicy;
+pub use revalidation::{CertNameAndRevocationRole, ClientAllowedPredicate};
 
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 
@@ -44,7 +44,7 @@ const RELOAD_CHECK_INTERVAL_MILLIS: u64 = 200;
 
 /// The files of one side, clients or members, as etcd's flags name them.
 #[derive(Debug, Clone, Default)]
-pub struct TlsLoadOptions {
+pub struct TlsPathsAndPolicy {
     /// The certificate, with those between it and the CA behind it (`--cert-file`).
     pub cert: PathBuf,
     /// Its private key (`--key-file`).
@@ -71,7 +71,7 @@ pub struct TlsLoadOptions {
 /// The TLS of one side. Its answers follow the current files.
 #[derive(Debug)]
 pub struct ReloadingTls {
-    files: TlsLoadOptions,
+    files: TlsPathsAndPolicy,
     current: Mutex<LoadedTlsState>,
     refused: HandshakeFailureLog,
     /// It rises with each reload.
@@ -85,12 +85,12 @@ pub struct ReloadingTls {
 struct LoadedTlsState {
     made: RustlsConfigs,
     /// The state of the last files read, whatever the result was.
-    stamp: TlsFileVersions,
+    stamp: TlsFileStats,
 }
 
 impl ReloadingTls {
-    pub fn load(files: TlsLoadOptions) -> Result<Arc<Self>> {
-        let stamp = TlsFileVersions::stat_files(&files);
+    pub fn load(files: TlsPathsAndPolicy) -> Result<Arc<Self>> {
+        let stamp = TlsFileStats::stat_files(&files);
         let made = RustlsConfigs::read(&files)?;
         let current = Mutex::new(LoadedTlsState { made, stamp });
         Ok(Arc::new(Self {
@@ -104,12 +104,12 @@ impl ReloadingTls {
     }
 
     /// The configuration for accepted connections.
-    pub fn server_config(&self) -> Arc<rustls::ServerConfig> {
+    pub fn reload_and_get_server_config(&self) -> Arc<rustls::ServerConfig> {
         self.with_reloaded_configs(|made| Arc::clone(&made.server))
     }
 
     /// The configuration for connections to members.
-    pub fn client_config(&self) -> Result<Arc<rustls::ClientConfig>> {
+    pub fn reload_and_get_client_config(&self) -> Result<Arc<rustls::ClientConfig>> {
         self.with_reloaded_configs(|made| made.client.clone())
             .ok_or_else(|| {
                 Error::usage("there is no CA to check the other members against")
@@ -119,7 +119,7 @@ impl ReloadingTls {
 
     /// Whether the other side may be who it is, by its certificate that the handshake checked.
     pub fn check_allowed_names(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<()> {
-        names::check_allowed_names(&self.files, chain)
+        cert_names::check_allowed_names(&self.files, chain)
     }
 
     /// The number of reloads so far. It is cheap enough for each read and write of a connection.
@@ -150,7 +150,7 @@ impl ReloadingTls {
     /// being written, the former ones stay in use.
     fn with_reloaded_configs<T>(&self, work: impl FnOnce(&RustlsConfigs) -> T) -> T {
         let mut current = lock_ignoring_poison(&self.current);
-        let stamp = TlsFileVersions::stat_files(&self.files);
+        let stamp = TlsFileStats::stat_files(&self.files);
         if stamp != current.stamp {
             current.stamp = stamp;
             let cert = self.files.cert.display();

@@ -1,37 +1,37 @@
 //! The traffic that access lists have denied or watched, on all hosts.
 //!
-//! Each host reports its raw `notes`. The host that asks puts names to the addresses, and judges each pair again by
+//! Each host reports its raw `deny_log`. The host that asks puts names to the addresses, and judges each pair again by
 //! the lists as they are now.
 
-pub(super) mod members;
-mod notes;
-pub mod paths;
-pub(super) mod probes;
-pub mod rows;
-mod seen;
+pub mod access_graph;
+mod denied_flow;
+pub mod denied_rows;
+mod deny_log;
+pub(super) mod probe_log;
 pub mod suggest;
+pub(super) mod tenant_attachments;
 
-pub use members::AccessVerdict;
-pub use notes::publish_deny_log;
+pub use deny_log::publish_deny_log;
+pub use tenant_attachments::AccessVerdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use members::AccessSubjects;
+use deny_log::HostDenyLog;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::records::question::HostQueryKind;
+use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_registry::record::decode;
 use netpipe_registry::{host, keys};
 use netpipe_spec::{Target, escape_truncated, find_similar_name};
-use netpipe_tenants::access::wanted::{DENY_LOG_BURST, MAX_DENY_LOG_ENTRIES};
+use netpipe_tenants::access::desired::{DENY_LOG_BURST, MAX_DENY_LOG_ENTRIES};
 use netpipe_tenants::mesh;
-use notes::HostDenyLog;
+use tenant_attachments::TenantAttachmentIndex;
 
 /// The notes of all hosts that have answered, and the records to read them by.
 pub struct DeniedTraffic {
-    members: AccessSubjects,
+    members: TenantAttachmentIndex,
     notes: BTreeMap<String, HostDenyLog>,
     pub gaps: Vec<DenyLogGap>,
 }
@@ -46,7 +46,7 @@ pub struct DenyLogGap {
 impl DeniedTraffic {
     fn from_local_log(ctx: &Context, notes: HostDenyLog) -> Result<Self> {
         Ok(Self {
-            members: AccessSubjects::read(ctx)?.with_stopped_containers(ctx)?,
+            members: TenantAttachmentIndex::read(ctx)?.with_stopped_containers(ctx)?,
             notes: [(ctx.host.clone(), notes)].into(),
             gaps: Vec::new(),
         })
@@ -129,7 +129,7 @@ impl DeniedTraffic {
         let mut noted = BTreeSet::new();
         for pair in pairs {
             noted.insert((&pair.tenant, pair.own));
-            if let notes::LoggedPeer::Member(client) = pair.other {
+            if let deny_log::LoggedPeer::Member(client) = pair.other {
                 noted.insert((&pair.tenant, client));
             }
         }

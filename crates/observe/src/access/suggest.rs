@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::DeniedTraffic;
-use super::members::{AccessSubject, AccessVerdict, FlowPeer};
-use super::seen::DeniedFlow;
+use super::denied_flow::DeniedFlow;
+use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
 use netpipe_spec::access::{
-    AccessList, ExtensionPrecision, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficKind,
+    AccessList, ListExtensionOutcome, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficKind,
 };
 use netpipe_spec::{InboundList, OutboundList, Target, TenantName, join_with_commas};
-use netpipe_tenants::access::wanted::AccessDirection;
+use netpipe_tenants::access::desired::AccessDirection;
 
 /// The most entries that one note repeats.
 const MAX_ENTRIES_PER_NOTE: usize = 8;
@@ -77,12 +77,12 @@ impl DeniedTraffic {
 }
 
 fn suggest_for_service(
-    first: &AccessSubject,
-    members: &[&AccessSubject],
+    first: &AttachmentWithAccessLists,
+    members: &[&AttachmentWithAccessLists],
     seen: &[DeniedFlow<'_>],
 ) -> Option<AccessListSuggestion> {
-    let inbound = merge_access_lists(members.iter().filter_map(|it| it.inbound.as_ref()));
-    let outbound = merge_access_lists(members.iter().filter_map(|it| it.outbound.as_ref()));
+    let inbound = merge_replica_access_lists(members.iter().filter_map(|it| it.inbound.as_ref()));
+    let outbound = merge_replica_access_lists(members.iter().filter_map(|it| it.outbound.as_ref()));
     let is_watched = inbound.as_ref().is_some_and(|list| list.watch)
         || outbound.as_ref().is_some_and(|list| list.watch);
     let is_repeated = !is_watched && seen.is_empty();
@@ -107,11 +107,11 @@ fn suggest_for_service(
     ] {
         let list = list.as_str();
         notes.extend(match fit {
-            Some(ExtensionPrecision::Widened) => Some(format!(
+            Some(ListExtensionOutcome::Widened) => Some(format!(
                 "`{list}` allows more than was seen, because a list has at most {MAX_ENTRIES} entries"
             )),
-            Some(ExtensionPrecision::Full) => Some(format!("`{list}` has no room for the traffic that was seen")),
-            Some(ExtensionPrecision::Exact) | None => None,
+            Some(ListExtensionOutcome::Full) => Some(format!("`{list}` has no room for the traffic that was seen")),
+            Some(ListExtensionOutcome::Exact) | None => None,
         });
     }
     let host = members.iter().find(|member| member.record.is_host_target());
@@ -138,7 +138,7 @@ fn suggest_for_service(
 }
 
 /// One list for all links of a service. Their lists differ during an update, and in networks with different defaults.
-fn merge_access_lists<'l, E: Clone + PartialEq + 'l>(
+fn merge_replica_access_lists<'l, E: Clone + PartialEq + 'l>(
     lists: impl Iterator<Item = &'l AccessList<E>>,
 ) -> Option<AccessList<E>> {
     lists.cloned().reduce(|mut all, mut next| {

@@ -1,24 +1,24 @@
 //! Checks everything on which netpipe depends, and suggests fixes. It tests the kernel instead of
 //! guessing, and changes nothing on the host.
 
-mod kinds;
+mod kernel_features;
 mod settings;
-mod used;
+mod used_features;
 
 use std::path::Path;
 
 use crate::finding::{Finding, FindingCode, FindingStatus};
-use crate::health::{HealthReport, host, store};
+use crate::health::{HealthReport, host_kernel, store};
 use netpipe_base::Result;
-use netpipe_context::{HostOptions, StoreAccess};
+use netpipe_context::{HostGlobalOptions, StoreAccessMode};
 use netpipe_host::setup::SetupPaths;
 use netpipe_sys::signal::Interrupt;
-use used::UsedKernelFeatures;
+use used_features::UsedKernelFeatures;
 
 /// Runs all checks, in the order in which problems should be fixed. The files of `netpipe setup`
 /// are looked up below `root`.
 pub fn run_all_checks(
-    given: &HostOptions,
+    given: &HostGlobalOptions,
     root: &Path,
     interrupt: Interrupt,
 ) -> Result<Vec<Finding>> {
@@ -26,19 +26,21 @@ pub fn run_all_checks(
     let settings = given
         .with_defaults_from(&file.options)
         .to_settings_with_fabric()?;
-    let ctx = &settings.build_context(StoreAccess::Read, interrupt)?;
+    let ctx = &settings.build_context(StoreAccessMode::Read, interrupt)?;
     let store = store::check_readable(ctx).always_shown();
     let used = (store.status == FindingStatus::Ok).then(|| UsedKernelFeatures::read(ctx).ok());
     let used = used.flatten().unwrap_or_default();
-    let mut all = host::check_capabilities();
-    all.extend(kinds::probe_links_and_qdiscs(&used));
-    all.push(kinds::probe_required_nftables());
-    let guards = kinds::probe_optional_nftables().into_iter();
+    let mut all = host_kernel::check_capabilities();
+    all.extend(kernel_features::probe_links_and_qdiscs(&used));
+    all.push(kernel_features::probe_required_nftables());
+    let guards = kernel_features::probe_optional_nftables().into_iter();
     all.extend(guards.map(|check| check.hidden_unless_used(used.has_tenants)));
-    all.extend(host::check_netns_support());
-    all.extend(settings::check_settings(ctx, given, &file, &places));
-    all.extend(host::check_forward_policies());
-    let mut reporting = settings.build_context(StoreAccess::Report, ctx.interrupt.clone())?;
+    all.extend(host_kernel::check_netns_cookie_and_mount());
+    all.extend(settings::setting_and_permission_findings(
+        ctx, given, &file, &places,
+    ));
+    all.extend(host_kernel::forward_policy_info_findings());
+    let mut reporting = settings.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
     let mut health =
         HealthReport::collect_when_settled(given, &mut reporting, &places)?.root_causes();
     health.retain(|it| store.code.is_none() || it.code != store.code);

@@ -5,12 +5,12 @@ use serde_json::Value;
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_context::settings_file::SettingsFile;
-use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostOptions};
-use netpipe_host::setup::{SetupPaths, exposure, runtime};
+use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostGlobalOptions};
+use netpipe_host::setup::{SetupPaths, permission_check, runc_wrapper};
 
-pub fn check_settings(
+pub fn setting_and_permission_findings(
     ctx: &Context,
-    given: &HostOptions,
+    given: &HostGlobalOptions,
     file: &SettingsFile,
     places: &SetupPaths,
 ) -> Vec<Finding> {
@@ -45,8 +45,8 @@ pub fn check_settings(
         let detail = format!("{value} ({source})");
         all.push(Finding::info(format!("setting {key}"), detail));
     }
-    let program = runtime::current_exe_path().unwrap_or_default();
-    let exposed = exposure::find_insecure_files(file, places, &program).into_iter();
+    let program = runc_wrapper::current_exe_path().unwrap_or_default();
+    let exposed = permission_check::find_insecure_files(file, places, &program).into_iter();
     all.extend(exposed.map(|it| {
         FindingCode::HostSetup
             .finding("permissions", it.what)
@@ -77,7 +77,7 @@ fn format_override_source(key: &str) -> String {
     let option = format!("--{key}");
     let mut typed = std::env::args_os();
     let is_typed = typed.any(|word| word.to_string_lossy().split('=').next() == Some(&option));
-    let command = HostOptions::augment_args(Command::new("netpipe"));
+    let command = HostGlobalOptions::augment_args(Command::new("netpipe"));
     let mut all = command.get_arguments();
     let variable = all
         .find(|arg| arg.get_long() == Some(key))

@@ -5,19 +5,19 @@ use std::{net::IpAddr, path::Path, time::Duration};
 
 use serde::Serialize;
 
-use super::{FabricHostRole, FabricHostStatus, HostProbeResult};
+use super::{FabricHostRole, FabricHostStatus, HostTunnelProbeResult};
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::records::membership::format_restore_hint;
 use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
-use netpipe_context::records::removed::{self, HOST_REMOVED_MESSAGE, REJOIN_HINT};
+use netpipe_context::records::removed_hosts::{self, HOST_REMOVED_MESSAGE, REJOIN_HINT};
 use netpipe_context::{Context, SharedStoreConfig, agent, links};
 use netpipe_plan::router::LocalOverlayConfig;
-use netpipe_registry::fabric::{self, BackupRecord, FabricHosts};
+use netpipe_registry::fabric::{self, FabricHosts, LastBackupRecord};
 use netpipe_registry::keys;
 use netpipe_registry::trust::CaRecord;
 use netpipe_spec::join_with_commas;
-use netpipe_sys::reach::{self, TcpProbeResult};
+use netpipe_sys::ping::{self, TcpProbeResult};
 use netpipe_tenants::ConvergeComponent;
 
 pub(super) fn host_finding(code: FindingCode, host: &str, what: &str, hint: &str) -> Finding {
@@ -26,8 +26,8 @@ pub(super) fn host_finding(code: FindingCode, host: &str, what: &str, hint: &str
 }
 
 /// The hosts that the store has although this host knows of their removal: after a restore, or an interrupted removal.
-pub(super) fn find_removed_hosts_in_store(ctx: &Context) -> Result<Vec<Finding>> {
-    let removed = removed::read_removals(&ctx.state_dir).unwrap_or_default();
+pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Finding>> {
+    let removed = removed_hosts::read_removed_hosts_file(&ctx.state_dir).unwrap_or_default();
     if removed.0.is_empty() || ctx.records.is_offline() {
         return Ok(Vec::new());
     }
@@ -54,7 +54,7 @@ impl LatestBackupTimes {
     pub fn read(ctx: &Context, own: &FabricMembership) -> Result<Self> {
         let kv = ctx.records.kv()?;
         let ca = CaRecord::read(kv, &own.fabric)?.digest;
-        let saved = fabric::read_record::<BackupRecord>(kv, &keys::last_backup_key())?;
+        let saved = fabric::read_record::<LastBackupRecord>(kv, &keys::last_backup_key())?;
         let daily = membership::list_daily_backups(&ctx.state_dir).pop();
         let daily = daily.and_then(|path| path.metadata().ok()?.mtime().try_into().ok());
         Ok(Self {
@@ -129,7 +129,7 @@ fn probe_store_for_error(mut remote: SharedStoreConfig, host: &str) -> Option<Er
         .err()
 }
 
-fn probe_manager_for_error(
+fn probe_manager_store_for_error(
     state_dir: &Path,
     mut own: FabricMembership,
     from: IpAddr,
@@ -142,7 +142,10 @@ fn probe_manager_for_error(
 }
 
 /// The cause and the remedy, if a certificate that netpipe does not renew keeps this host from its store.
-pub fn explain_tls_failure(remote: &SharedStoreConfig, host: &str) -> Option<(String, String)> {
+pub fn probe_and_explain_tls_failure(
+    remote: &SharedStoreConfig,
+    host: &str,
+) -> Option<(String, String)> {
     let tls = &remote.access.tls;
     let uses_tls = remote
         .access
@@ -181,7 +184,7 @@ fn diagnose_store_outage(
         .records
         .shared_store_config()
         .filter(|_| own.etcd.is_some());
-    if let Some((what, fix)) = etcd.and_then(|it| explain_tls_failure(it, &own.name)) {
+    if let Some((what, fix)) = etcd.and_then(|it| probe_and_explain_tls_failure(it, &own.name)) {
         return (FindingCode::CertificateRefused, what, fix);
     }
 
@@ -189,14 +192,14 @@ fn diagnose_store_outage(
     let try_manager = |ip: IpAddr| {
         let host = (hosts.iter()).find(|it| it.address == ip || it.this_host && ip.is_loopback());
         let is_up = host.and_then(|it| it.probe).map(|it| it.small);
-        let tcp = (is_up != Some(false)).then(|| reach::probe_tcp_port((ip, port).into()));
+        let tcp = (is_up != Some(false)).then(|| ping::probe_tcp_port((ip, port).into()));
         (ip, host.map_or("a manager", |it| &it.name), is_up, tcp)
     };
     let all = Vec::from_iter(own.manager_addresses().into_iter().map(try_manager));
     let is_open = |tcp| tcp == Some(TcpProbeResult::Accepted);
     // The last is another host if possible: a manager always agrees with its own clock.
     let asked = all.iter().rfind(|it| etcd.is_none() && is_open(it.3));
-    let read = || probe_manager_for_error(state_dir, own.clone(), asked?.0);
+    let read = || probe_manager_store_for_error(state_dir, own.clone(), asked?.0);
     let crash = read_member_error(state_dir).filter(|_| own.votes);
     let error = crash.clone().or_else(read).unwrap_or_default();
     // Only the text of an error passes gRPC and the member's exit.
@@ -333,11 +336,11 @@ pub fn diagnose_host(own: &LocalOverlayConfig, host: &FabricHostStatus) -> Optio
             format!("on {name}, `netpipe status` tells which; if the agent does not run, {START_AGENT_HINT}"),
         ),
         None => return None,
-        Some(HostProbeResult { small: false, .. }) if host.agent == Some(false) => (
+        Some(HostTunnelProbeResult { small: false, .. }) if host.agent == Some(false) => (
             "no packet passes, and its agent is silent: it may be off, or cut off from the network".into(),
             format!("power it on, try `ping {address}`, and run `netpipe status` there; if it is permanently lost, on a manager: netpipe host del {name}"),
         ),
-        Some(HostProbeResult { small: false, .. }) if host.behind_nat && own.behind_nat => match &host.relay {
+        Some(HostTunnelProbeResult { small: false, .. }) if host.behind_nat && own.behind_nat => match &host.relay {
             Some(relay) => (
                 format!("no packet passes through `{relay}`, which relays between hosts behind NAT"),
                 format!("run `netpipe fabric status` on `{relay}`, which must reach both"),
@@ -347,11 +350,11 @@ pub fn diagnose_host(own: &LocalOverlayConfig, host: &FabricHostStatus) -> Optio
                 format!("in one LAN, allow {packets} between them; for a relay, upgrade netpipe on both and on a host that they reach"),
             ),
         },
-        Some(HostProbeResult { small: false, .. }) => (
+        Some(HostTunnelProbeResult { small: false, .. }) => (
             format!("no packet passes the tunnel to {address}"),
             format!("run `netpipe status` on {name}; if `ping {address}` fails, check its power and its provider's network; if it answers, let {packets} through between the two hosts, in both directions"),
         ),
-        Some(HostProbeResult { full: false, largest, .. }) => {
+        Some(HostTunnelProbeResult { full: false, largest, .. }) => {
             let fits = largest.map(|size| size + own.transport.total_overhead(address.is_ipv6()));
             (
                 format!("packets of {} bytes are lost{}", host.mtu, largest.map(|it| format!(", and {it} pass")).unwrap_or_default()),

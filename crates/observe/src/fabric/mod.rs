@@ -4,8 +4,8 @@ mod faults;
 mod settle;
 
 pub use faults::{
-    LatestBackupTimes, NO_AGENT_MESSAGE, START_MEMBERS_HINT, diagnose_host, explain_tls_failure,
-    packet_loss_finding,
+    LatestBackupTimes, NO_AGENT_MESSAGE, START_MEMBERS_HINT, diagnose_host, packet_loss_finding,
+    probe_and_explain_tls_failure,
 };
 pub use settle::{
     VOTER_PROMOTION_TIMEOUT, is_settling, shorten_timeout_if_no_quorum, wait_for_settled_status,
@@ -23,9 +23,9 @@ use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_plan::router::names;
 use netpipe_registry::fabric::{NodeRecord, VtepRecord};
 use netpipe_registry::host;
-use netpipe_spec::Transport;
-use netpipe_sys::reach::{self, TcpProbeResult};
-use netpipe_tenants::hub::wireguard::{choose_relay, relay_candidates};
+use netpipe_spec::FabricTransport;
+use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_tenants::hub::wireguard_peers::{choose_relay, relay_candidates};
 use netpipe_tenants::{drain, lookup, mesh};
 
 /// The hosts that are probed at once.
@@ -42,7 +42,7 @@ const BUILT_IN_STORE_LABEL: &str = "members";
 
 #[derive(Debug, Clone, Serialize)]
 pub struct FabricStatus {
-    pub transport: Transport,
+    pub transport: FabricTransport,
     pub port: Option<u16>,
     /// That of containers on this host.
     pub mtu: u32,
@@ -79,7 +79,7 @@ pub struct FabricHostStatus {
     /// The MTU of containers' packets to it.
     pub mtu: u32,
     /// None for this host, and if none was sent.
-    pub probe: Option<HostProbeResult>,
+    pub probe: Option<HostTunnelProbeResult>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -104,7 +104,7 @@ impl FabricHostRole {
 
 /// What passed through the tunnel to a host, and back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct HostProbeResult {
+pub struct HostTunnelProbeResult {
     pub small: bool,
     pub full: bool,
     pub tcp: bool,
@@ -115,30 +115,30 @@ pub struct HostProbeResult {
     pub lost_percent: Option<u16>,
 }
 
-impl HostProbeResult {
+impl HostTunnelProbeResult {
     pub fn all_passed(&self) -> bool {
         self.small && self.full && self.tcp
     }
 }
 
 /// Probes one host from the hub, which the calling thread is in.
-fn probe_host(number: u16, mtu: u32, measures: bool) -> HostProbeResult {
+fn probe_tunnel_to_host(number: u16, mtu: u32, measures: bool) -> HostTunnelProbeResult {
     let to = names::host_next_hop_ip(number, false);
-    let Some(time) = reach::measure_unfragmented_rtt(to, SMALL_PROBE_BYTES) else {
-        return HostProbeResult::default();
+    let Some(time) = ping::measure_unfragmented_rtt(to, SMALL_PROBE_BYTES) else {
+        return HostTunnelProbeResult::default();
     };
-    let passes = |size| reach::measure_unfragmented_rtt(to, size).is_some();
+    let passes = |size| ping::measure_unfragmented_rtt(to, size).is_some();
     let full = passes(mtu);
-    HostProbeResult {
+    HostTunnelProbeResult {
         small: true,
         full,
-        tcp: reach::probe_tcp_port(SocketAddr::new(to, CLOSED_PROBE_PORT))
+        tcp: ping::probe_tcp_port(SocketAddr::new(to, CLOSED_PROBE_PORT))
             != TcpProbeResult::Silence,
         round_trip_ms: Some((time.as_secs_f64() * 1e6).round() / 1e3),
         lost_percent: (full && measures)
-            .then(|| reach::measure_loss_percent(to, time))
+            .then(|| ping::measure_loss_percent(to, time))
             .flatten(),
-        largest: (!full && measures).then(|| reach::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes)),
+        largest: (!full && measures).then(|| ping::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes)),
     }
 }
 
@@ -156,7 +156,7 @@ fn probe_hosts_in_parallel(
         std::thread::scope(|scope| {
             let threads = some.iter().map(|(number, host)| {
                 let (number, mtu) = (*number, host.mtu);
-                scope.spawn(move || probe_host(number, mtu, measures))
+                scope.spawn(move || probe_tunnel_to_host(number, mtu, measures))
             });
             for (thread, (_, host)) in Vec::from_iter(threads).into_iter().zip(some) {
                 host.probe = Some(thread.join().unwrap_or_default());
@@ -229,7 +229,7 @@ pub fn list_and_probe_hosts(
 
 /// Probes the other hosts, or the first `most` whose agents run. A host that does not answer gets `patience`,
 /// for it may just be hearing of this one.
-pub fn collect_status(
+pub fn probe_and_collect_status(
     ctx: &Context,
     own: &FabricMembership,
     most: Option<usize>,
@@ -247,7 +247,7 @@ pub fn collect_status(
     }
     let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
     if most.is_none() && !ctx.records.is_offline() {
-        query_voter_health(ctx, own, &mut hosts);
+        fill_in_voter_health(ctx, own, &mut hosts);
     }
     let mut faults = faults::find_local_faults(ctx, own, &hosts)?;
     faults.extend(
@@ -255,7 +255,7 @@ pub fn collect_status(
             .iter()
             .filter_map(|host| diagnose_host(&own.overlay_config(), host)),
     );
-    faults.extend(faults::find_removed_hosts_in_store(ctx)?);
+    faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
     // Right after a join, which asks only some hosts, new managers have had no time to vote.
     let waiting = hosts
         .iter()
@@ -296,7 +296,7 @@ pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
 }
 
 /// A manager that no packet reaches has its fault already, and is not waited for again.
-fn query_voter_health(ctx: &Context, own: &FabricMembership, hosts: &mut [FabricHostStatus]) {
+fn fill_in_voter_health(ctx: &Context, own: &FabricMembership, hosts: &mut [FabricHostStatus]) {
     let voters: Vec<_> = hosts
         .iter_mut()
         .filter(|host| host.role == FabricHostRole::Voter && host.probe.is_none_or(|it| it.small))

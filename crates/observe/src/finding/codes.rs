@@ -14,7 +14,7 @@ pub enum Severity {
     Fatal,
 }
 
-pub struct FindingCodeRule {
+pub struct FindingCodeDefinition {
     /// The released name of its check. If this is empty, the finding's subject is that name.
     pub check: &'static str,
     pub severity: Severity,
@@ -31,7 +31,7 @@ macro_rules! define_finding_codes {
         #[serde(rename_all = "kebab-case")]
         pub enum FindingCode { $($(#[$serde])? $code),* }
 
-        pub(super) static FINDING_CODE_RULES: &[(FindingCode, FindingCodeRule)] = &[$((FindingCode::$code, FindingCodeRule {
+        pub(super) static FINDING_CODE_RULES: &[(FindingCode, FindingCodeDefinition)] = &[$((FindingCode::$code, FindingCodeDefinition {
             check: $check,
             severity: Severity::$severity,
             lasts: Duration::from_secs($lasts),

@@ -7,7 +7,7 @@ pub use codes::FindingCode;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
-use codes::{FINDING_CODE_RULES, FindingCodeRule, Severity};
+use codes::{FINDING_CODE_RULES, FindingCodeDefinition, Severity};
 use netpipe_base::{Error, Result};
 use netpipe_spec::escape_truncated;
 
@@ -57,7 +57,7 @@ impl Default for Finding {
 }
 
 impl FindingCode {
-    pub fn rule(self) -> &'static FindingCodeRule {
+    pub fn definition(self) -> &'static FindingCodeDefinition {
         &FINDING_CODE_RULES[self as usize].1
     }
 
@@ -66,7 +66,7 @@ impl FindingCode {
         subject: impl std::fmt::Display,
         text: impl Into<String>,
     ) -> Finding {
-        let (rule, subject) = (self.rule(), subject.to_string());
+        let (rule, subject) = (self.definition(), subject.to_string());
         let check = Some(rule.check).filter(|it| !it.is_empty());
         Finding {
             code: Some(self),
@@ -138,7 +138,7 @@ impl Finding {
 
     pub(crate) fn is_cause_of(&self, effect: &Self) -> bool {
         let codes = self.code.zip(effect.code);
-        codes.is_some_and(|(cause, effect)| effect.rule().explained_by.contains(&cause))
+        codes.is_some_and(|(cause, effect)| effect.definition().explained_by.contains(&cause))
             && self.is_problem()
             && (self.host.is_none() || effect.host.is_none() || self.host == effect.host)
             && (self.subject.is_empty() || self.subject == effect.subject)
@@ -225,8 +225,12 @@ mod tests {
         for (code, rule) in FINDING_CODE_RULES {
             let mut causes = rule.explained_by.to_vec();
             for _ in FINDING_CODE_RULES {
-                causes =
-                    Vec::from_iter(causes.iter().flat_map(|it| it.rule().explained_by).copied());
+                causes = Vec::from_iter(
+                    causes
+                        .iter()
+                        .flat_map(|it| it.definition().explained_by)
+                        .copied(),
+                );
                 causes.sort_unstable();
                 causes.dedup();
             }

@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::host_list;
 use crate::list::{self, KernelLinkState};
-use crate::served::ManagedNetworkList;
+use crate::managed_network::TenantOrNatNetworks;
 use crate::service::ServiceOverview;
 use model::{EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge;
 use netpipe_plan::router::names;
-use netpipe_registry::port::PortRecord;
+use netpipe_registry::port::NicPortRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, PortVlanMode};
 
@@ -30,7 +30,7 @@ struct GraphBuilder<'a> {
     links: HashMap<String, GraphElementState>,
     /// The names of the kernel's bridges.
     bridges: HashSet<String>,
-    served: &'a ManagedNetworkList,
+    served: &'a TenantOrNatNetworks,
     services: &'a ServiceOverview,
 }
 
@@ -39,7 +39,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     for broken in &everything.broken {
         ctx.warn(broken.clone());
     }
-    let served = ManagedNetworkList::read(ctx)?;
+    let served = TenantOrNatNetworks::read(ctx)?;
     let services = ServiceOverview::read(ctx)?;
     let mut draft = GraphBuilder::new(ctx, &served, &services)?;
     let bridges = bridge::list(ctx)?;
@@ -108,7 +108,7 @@ fn kernel_to_graph_state(kernel: KernelLinkState) -> GraphElementState {
 impl<'a> GraphBuilder<'a> {
     fn new(
         ctx: &'a Context,
-        served: &'a ManagedNetworkList,
+        served: &'a TenantOrNatNetworks,
         services: &'a ServiceOverview,
     ) -> Result<Self> {
         let up = |up: bool| {
@@ -204,7 +204,7 @@ impl<'a> GraphBuilder<'a> {
             .clone()
     }
 
-    fn add_bridge_port_edge(&mut self, record: &PortRecord) {
+    fn add_bridge_port_edge(&mut self, record: &NicPortRecord) {
         let host = record.host.as_str();
         let nic = self.ensure_nic_node(host, record.nic.as_str());
         let bridge = self.ensure_bridge_node(host, record.bridge.as_str(), LinkKind::Bridge);

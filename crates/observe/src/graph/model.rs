@@ -6,7 +6,10 @@ use serde::{Serialize, Serializer};
 pub(super) const OUTBOUND_NAT_LABEL: &str = "outbound NAT";
 
 /// Scripts may match the `about` of an uplink, so JSON keeps its released value.
-fn serialize_description<S: Serializer>(about: &Option<String>, out: S) -> Result<S::Ok, S::Error> {
+fn serialize_with_legacy_nat_label<S: Serializer>(
+    about: &Option<String>,
+    out: S,
+) -> Result<S::Ok, S::Error> {
     match about.as_deref() {
         Some(OUTBOUND_NAT_LABEL) => out.serialize_some("way out, by NAT"),
         other => other.serialize(out),
@@ -101,7 +104,7 @@ pub struct GraphNode {
     pub parent: Option<String>,
     pub state: GraphElementState,
     /// Further details, such as a tunnel's kind and ends.
-    #[serde(serialize_with = "serialize_description")]
+    #[serde(serialize_with = "serialize_with_legacy_nat_label")]
     pub about: Option<String>,
     pub network: Option<String>,
     /// Those of a bridge of this host, or of a service.

@@ -4,12 +4,12 @@ use super::GraphBuilder;
 use super::model::{
     EdgeKind, GraphEdge, GraphElementState, GraphNode, NodeKind, OUTBOUND_NAT_LABEL,
 };
-use crate::served::ManagedNetworkView;
+use crate::managed_network::TenantOrNatNetwork;
 use netpipe_context::Context;
-use netpipe_context::hints::complete;
+use netpipe_context::hints::completion;
 use netpipe_plan::router::names;
 use netpipe_spec::LinkKind;
-use netpipe_tenants::lookup::{needs_router, open_router_netns};
+use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 
 /// Adds the served networks of this host, also those without containers.
 pub(super) fn add_to_graph(ctx: &Context, draft: &mut GraphBuilder<'_>) {
@@ -17,7 +17,7 @@ pub(super) fn add_to_graph(ctx: &Context, draft: &mut GraphBuilder<'_>) {
     for tenant in served.tenants() {
         let state = match open_router_netns(ctx, tenant) {
             Ok(Some(_)) => GraphElementState::Up,
-            Ok(None) if matches!(needs_router(ctx, tenant), Ok(false)) => continue,
+            Ok(None) if matches!(host_needs_tenant_router(ctx, tenant), Ok(false)) => continue,
             Ok(None) => GraphElementState::Missing,
             Err(_) => GraphElementState::Recorded,
         };
@@ -67,7 +67,7 @@ impl GraphBuilder<'_> {
     pub(super) fn ensure_network_node(
         &mut self,
         host: &str,
-        network: &ManagedNetworkView,
+        network: &TenantOrNatNetwork,
         state: GraphElementState,
     ) -> Option<String> {
         let (name, spec) = (network.name.as_str(), &network.spec);
@@ -90,7 +90,7 @@ impl GraphBuilder<'_> {
     fn ensure_network_bridge_node(&mut self, ctx: &Context, name: &str) -> String {
         let is_switched = !self.bridges.contains(name)
             && ctx.has_ovs()
-            && complete::list_bridges(ctx).iter().any(|it| it == name);
+            && completion::list_bridges(ctx).iter().any(|it| it == name);
         let kind = match is_switched {
             true => LinkKind::Ovs,
             false => LinkKind::Bridge,
@@ -98,7 +98,7 @@ impl GraphBuilder<'_> {
         self.ensure_bridge_node(self.here, name, kind)
     }
 
-    fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &ManagedNetworkView) {
+    fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &TenantOrNatNetwork) {
         let (Some(bridge), Some(vlan)) = (&network.spec.bridge, network.spec.vlan) else {
             return;
         };

@@ -9,12 +9,12 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::tunnel;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{Encap, LinkKind, PortVlanMode};
+use netpipe_spec::{EncapParams, LinkKind, PortVlanMode};
 
 pub(super) struct GraphTunnelEnd {
     host: String,
     name: String,
-    encap: Encap,
+    encap: EncapParams,
     peers: Vec<IpAddr>,
     bridge: Option<(String, LinkKind)>,
     vlan: Option<String>,
@@ -67,7 +67,7 @@ impl GraphTunnelEnd {
     }
 
     fn description(&self) -> String {
-        let Encap {
+        let EncapParams {
             kind,
             local,
             remote,
@@ -129,13 +129,13 @@ pub(super) fn add_to_graph(draft: &mut GraphBuilder<'_>, ends: &[GraphTunnelEnd]
     ends.iter().for_each(|end| add_end_to_graph(draft, end));
     for (at, end) in ends.iter().enumerate() {
         for remote in end.remote_addresses() {
-            let is_reached = |other: &&GraphTunnelEnd| is_remote_end(end, remote, other, ends);
+            let is_reached = |other: &&GraphTunnelEnd| tunnel_reaches_end(end, remote, other, ends);
             let reached: Vec<&GraphTunnelEnd> = ends.iter().filter(is_reached).collect();
             // Draw each pair only once.
             let first = |other: &&GraphTunnelEnd| {
                 let back = other
                     .remote_addresses()
-                    .any(|ip| is_remote_end(other, ip, end, ends));
+                    .any(|ip| tunnel_reaches_end(other, ip, end, ends));
                 !back
                     || ends[..at]
                         .iter()
@@ -160,7 +160,7 @@ pub(super) fn add_to_graph(draft: &mut GraphBuilder<'_>, ends: &[GraphTunnelEnd]
 
 /// Whether packets that `end` sends to `remote` arrive at `other`: some tunnel of that host has
 /// `remote` as its local address, or both ends are in the same multicast group.
-fn is_remote_end(
+fn tunnel_reaches_end(
     end: &GraphTunnelEnd,
     remote: IpAddr,
     other: &GraphTunnelEnd,

@@ -19,7 +19,7 @@ const REPAIR_HINT: &str = "remove that cause, then: netpipe check --repair";
 const AGENT_LOG_HINT: &str = "journalctl -p warning -u netpipe-agent";
 
 /// None if there is no answer in time. The usual clients would wait longer than another host waits for this one.
-pub fn query_with_timeout<T: Send + 'static>(
+pub fn run_in_thread_with_timeout<T: Send + 'static>(
     ask: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     let (tell, ended) = std::sync::mpsc::channel();
@@ -75,8 +75,8 @@ pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) 
         agent::call_dns_server(&own, &DnsControlRequest::Identity).filter(|it| !it.is_empty())
     };
     if status.dns
-        && !agent::has_builtin_dns(state_dir)
-        && query_with_timeout(ask_dns).flatten().is_none()
+        && !agent::is_old_agent_serving_dns(state_dir)
+        && run_in_thread_with_timeout(ask_dns).flatten().is_none()
     {
         let detail = "the DNS server does not answer, so containers resolve no names";
         let fix = "systemctl restart netpipe-dns";
@@ -93,7 +93,8 @@ pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) 
         all.push(found.with_fix("netpipe agent resume"));
     }
     let convert = |code: FindingCode, it: AgentProblem, fix: &str| Finding {
-        has_lasted: it.kind != "store" && it.since + code.rule().lasts.as_secs() < unix_now_secs(),
+        has_lasted: it.kind != "store"
+            && it.since + code.definition().lasts.as_secs() < unix_now_secs(),
         fix: it.hint.or_else(|| Some(fix.into())),
         ..code.finding(it.name, it.detail)
     };

@@ -3,7 +3,7 @@
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::kind::bridge::{has_risky_mcast_snooping, is_created_by_netpipe};
+use netpipe_plan::link_kind::bridge::{has_risky_mcast_snooping, is_created_by_netpipe};
 use netpipe_resolve::vlan_bridges::{self, VlanBridge, VlanConntrackState};
 use netpipe_sys::firewall::{self, IpFamily};
 
@@ -30,7 +30,7 @@ pub fn check_vlan_risks(ctx: &Context) -> Result<Vec<Finding>> {
             );
         }
 
-        if let Some((cause, fix)) = explain_lost_datagrams(bridge, tracking.table.is_some())? {
+        if let Some((cause, fix)) = explain_trunk_fragment_loss(bridge, tracking.table.is_some())? {
             let detail = format!(
                 "the trunks of `{name}` lose datagrams above the MTU: br_netfilter tracks its VLANs, because {cause}"
             );
@@ -41,7 +41,7 @@ pub fn check_vlan_risks(ctx: &Context) -> Result<Vec<Finding>> {
 }
 
 /// The cause and its remedy.
-fn explain_lost_datagrams(
+fn explain_trunk_fragment_loss(
     bridge: &VlanBridge,
     has_table: bool,
 ) -> Result<Option<(&'static str, String)>> {
@@ -50,7 +50,7 @@ fn explain_lost_datagrams(
         if !bridge.has_trunk || !firewall::is_bridge_netfilter_on(family, bridge.link.nf_call)? {
             continue;
         }
-        let (cause, command) = if vlan_bridges::is_vlan_br_netfilter_enabled() {
+        let (cause, command) = if vlan_bridges::is_br_netfilter_on_for_vlans() {
             (
                 "it is set to filter tagged frames",
                 "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0".into(),

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::unix_now_secs;
 use netpipe_context::records::membership::FabricFile;
-use netpipe_context::{Context, HostOptions};
-use netpipe_store::access::MemberInspection;
-use netpipe_store::certificate::{CertificateSummary, find_chain_expiry, parse_certificates};
+use netpipe_context::{Context, HostGlobalOptions};
+use netpipe_store::certificate::{CertNamesAndExpiry, earliest_expiry, parse_certificates};
+use netpipe_store::client_config::MemberCertsAndQuota;
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 const EXPIRY_WARNING_SECS: u64 = 30 * SECONDS_PER_DAY;
@@ -21,7 +21,7 @@ const RENEW_CA_HINT: &str =
 struct CertificateFile {
     path: PathBuf,
     is_ca: bool,
-    contents: Vec<CertificateSummary>,
+    contents: Vec<CertNamesAndExpiry>,
     remedy: String,
 }
 
@@ -39,7 +39,7 @@ impl CertificateFile {
 
 /// One finding for this host's expired files, and one for those that expire soon.
 pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
-    let files = read_files(ctx);
+    let files = read_all_certificate_files(ctx);
     let chains = files.iter().filter(|file| !file.is_ca);
     let used: Vec<_> = chains.flat_map(|file| file.contents.clone()).collect();
 
@@ -48,9 +48,9 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
         let mut remedies = BTreeSet::new();
         for file in &files {
             let expiry = if file.is_ca {
-                find_bundle_expiry(&file.contents, &used)
+                earliest_expiry_of_used_cas(&file.contents, &used)
             } else {
-                find_chain_expiry(&file.contents)
+                earliest_expiry(&file.contents)
             };
             if let Some((found, when)) = expiry.and_then(|at| classify_expiry(at, unix_now_secs()))
                 && found == code
@@ -70,7 +70,7 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
 }
 
 /// Checks the certificates that the members present, because their machines may not run netpipe.
-pub fn check_server_expiry(ctx: &Context, members: &[MemberInspection]) -> Vec<Finding> {
+pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota]) -> Vec<Finding> {
     if ctx
         .membership
         .as_ref()
@@ -78,11 +78,11 @@ pub fn check_server_expiry(ctx: &Context, members: &[MemberInspection]) -> Vec<F
     {
         return Vec::new();
     }
-    let files = read_member_files(ctx);
+    let files = read_store_member_certificates(ctx);
     let is_local =
-        |member: &MemberInspection| files.iter().any(|file| file.contents == member.chain);
-    let report = |member: &MemberInspection| {
-        let (code, when) = classify_expiry(find_chain_expiry(&member.chain)?, unix_now_secs())?;
+        |member: &MemberCertsAndQuota| files.iter().any(|file| file.contents == member.chain);
+    let report = |member: &MemberCertsAndQuota| {
+        let (code, when) = classify_expiry(earliest_expiry(&member.chain)?, unix_now_secs())?;
         let detail = format!("the certificate of the store at {} {when}", member.url);
         let remedy = "on that machine, replace the files of --cert-file and --peer-cert-file";
         Some(code.finding(&member.url, detail).with_fix(remedy))
@@ -94,8 +94,8 @@ pub fn check_server_expiry(ctx: &Context, members: &[MemberInspection]) -> Vec<F
         .collect()
 }
 
-fn read_files(ctx: &Context) -> Vec<CertificateFile> {
-    let mut files = read_member_files(ctx);
+fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
+    let mut files = read_store_member_certificates(ctx);
     let has_own_store = ctx
         .membership
         .as_ref()
@@ -144,10 +144,10 @@ fn read_files(ctx: &Context) -> Vec<CertificateFile> {
 }
 
 /// The files of the member that `setup --member` has configured.
-fn read_member_files(ctx: &Context) -> Vec<CertificateFile> {
-    let options = HostOptions {
+fn read_store_member_certificates(ctx: &Context) -> Vec<CertificateFile> {
+    let options = HostGlobalOptions {
         state_dir: Some(ctx.state_dir.clone()),
-        ..HostOptions::default()
+        ..HostGlobalOptions::default()
     };
     let settings = options.read_settings_file().ok();
     let member = settings.and_then(|file| file.member).unwrap_or_default();
@@ -172,7 +172,10 @@ fn read_member_files(ctx: &Context) -> Vec<CertificateFile> {
 
 /// A bundle may keep unrelated CAs, and a CA beside its renewal. So only the newest CA of each used certificate
 /// counts, or the newest of all if none is known to be used.
-fn find_bundle_expiry(bundle: &[CertificateSummary], used: &[CertificateSummary]) -> Option<u64> {
+fn earliest_expiry_of_used_cas(
+    bundle: &[CertNamesAndExpiry],
+    used: &[CertNamesAndExpiry],
+) -> Option<u64> {
     let of_issuers = used.iter().filter_map(|certificate| {
         let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
         issuers.map(|ca| ca.expires_at).max()
@@ -213,7 +216,7 @@ mod tests {
 
     #[test]
     fn replaced_and_unused_cas_do_not_count() {
-        let create = |name: &str, expires_at| CertificateSummary {
+        let create = |name: &str, expires_at| CertNamesAndExpiry {
             issuer: name.into(),
             subject: name.into(),
             expires_at,
@@ -224,7 +227,10 @@ mod tests {
             create("ours", 3),
             create("other", 4),
         ];
-        assert_eq!(find_bundle_expiry(&bundle, &[create("ours", 9)]), Some(3));
-        assert_eq!(find_bundle_expiry(&bundle, &[]), Some(4));
+        assert_eq!(
+            earliest_expiry_of_used_cas(&bundle, &[create("ours", 9)]),
+            Some(3)
+        );
+        assert_eq!(earliest_expiry_of_used_cas(&bundle, &[]), Some(4));
     }
 }

@@ -1,11 +1,11 @@
 //! Finds the containers of netpipe's networks that their engine should run, and that cannot serve.
 
-use super::hooks::{check_hooks, list_hook_target_containers};
-use super::listening::find_closed_port;
+use super::compose_hooks::{check_hooks, list_hook_target_containers};
+use super::listening_ports::find_closed_port;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::disconnected::{self, DisconnectedTarget};
 use netpipe_base::{ErrorKind, Result};
-use netpipe_containers::{ListedContainer, condition::ContainerRunState, networks::DRIVER_NAME};
+use netpipe_containers::{ListedContainer, networks::DRIVER_NAME, run_state::ContainerRunState};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::labels::is_netpipe_label;
@@ -72,7 +72,7 @@ pub fn check_container_states(ctx: &Context) -> Result<Vec<Finding>> {
                         .with_fix(fix),
                 );
             }
-            condition => all.extend(condition_to_finding(name, condition?, closed, &links)),
+            condition => all.extend(run_state_to_finding(name, condition?, closed, &links)),
         }
     }
     stopped.truncate(8);
@@ -92,7 +92,7 @@ pub fn check_container_states(ctx: &Context) -> Result<Vec<Finding>> {
 }
 
 /// The running targets that netpipe itself has disconnected, and that are not in that network again.
-pub fn find_disconnected(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
     let describe = |note: DisconnectedTarget| {
         let DisconnectedTarget {
             target,
@@ -120,7 +120,7 @@ pub fn find_disconnected(ctx: &Context) -> Result<Vec<Finding>> {
         .collect())
 }
 
-fn condition_to_finding(
+fn run_state_to_finding(
     name: &str,
     condition: ContainerRunState,
     closed: Option<String>,

@@ -3,13 +3,13 @@
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_tenants::exit::faults;
+use netpipe_tenants::exit::diagnose;
 
 const CHECK_NAME: &str = "exit";
 
 pub fn check_tenant_exits(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
-    for report in faults::build_exit_reports(ctx, None)? {
+    for report in diagnose::read_exit_status_reports(ctx, None)? {
         let (tenant, ways) = (report.tenant, report.ways.join(", and "));
         if !ways.is_empty() {
             all.push(

@@ -5,17 +5,17 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_spec::escape_truncated;
-use netpipe_tenants::{access, reused};
+use netpipe_tenants::{access, address_reuse};
 
 const CHECK_NAME: &str = "fabric";
 
 /// The hosts that do not enforce access lists, or keep addresses from being used again.
-pub fn find_outdated_or_blocking_hosts(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_old_hosts_and_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>> {
     let mut checks = Vec::new();
     if ctx.membership.is_none() {
         return Ok(checks);
     }
-    for host in access::admit::find_hosts_on_older_release(ctx)? {
+    for host in access::validate::find_hosts_on_older_release(ctx)? {
         let detail = format!(
             "host `{}` runs an earlier release of netpipe, which ignores access lists",
             escape_truncated(&host)
@@ -25,7 +25,7 @@ pub fn find_outdated_or_blocking_hosts(ctx: &Context) -> Result<Vec<Finding>> {
             .with_check_name(CHECK_NAME);
         checks.push(found.with_fix("upgrade netpipe on that host"));
     }
-    for block in reused::describe_active_blocks(ctx)? {
+    for block in address_reuse::describe_active_blocks(ctx)? {
         let found = FindingCode::FabricAtRisk.finding("addresses", block);
         checks.push(found.with_fix("on that host: netpipe doctor"));
     }

@@ -7,11 +7,11 @@ use ipnetwork::IpNetwork;
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::firewall::FirewallCheck;
+use netpipe_host::firewall_check::FirewallCheck;
 use netpipe_host::{bridge, direct_route};
 use netpipe_spec::LinkKind;
-use netpipe_tenants::ports::every_host::{self, LocalFabricPorts};
-use netpipe_tenants::{firewall, lookup, mesh};
+use netpipe_tenants::ports::fabric_ports::{self, LocalFabricPorts};
+use netpipe_tenants::{firewall_check, lookup, mesh};
 
 /// The records are read only if the store `answers`.
 pub fn find_blocked_traffic(ctx: &Context, answers: bool) -> Result<Vec<Finding>> {
@@ -22,7 +22,7 @@ pub fn find_blocked_traffic(ctx: &Context, answers: bool) -> Result<Vec<Finding>
             .map(|one| (one.link.name, Vec::new())),
     );
     if answers {
-        check_recorded_objects(ctx, &mut survey, &mut bridges)?;
+        check_traffic_of_recorded_objects(ctx, &mut survey, &mut bridges)?;
     }
     // Without a bridge, the further findings concern only a bridge that may be added later.
     let real = bridges.is_empty().then(|| survey.found.clone());
@@ -41,7 +41,7 @@ pub fn find_blocked_traffic(ctx: &Context, answers: bool) -> Result<Vec<Finding>
         check.hidden_unless_used(is_used)
     });
     let conflicts = answers
-        .then(|| every_host::find_conflicts(ctx))
+        .then(|| fabric_ports::find_conflicts(ctx))
         .transpose()?;
     let conflicts = conflicts.into_iter().flatten().map(|conflict| {
         let found = FindingCode::PortTaken.finding(conflict.port, conflict.to_string());
@@ -51,7 +51,7 @@ pub fn find_blocked_traffic(ctx: &Context, answers: bool) -> Result<Vec<Finding>
 }
 
 /// Checks the recorded ways out, ports, tunnels and routes, and adds the bridges that are in use, with their subnets.
-fn check_recorded_objects(
+fn check_traffic_of_recorded_objects(
     ctx: &Context,
     survey: &mut FirewallCheck<'_>,
     bridges: &mut BTreeMap<String, Vec<IpNetwork>>,
@@ -77,12 +77,12 @@ fn check_recorded_objects(
     }
     let served = lookup::read_managed_networks(ctx)?;
     for name in served.networks.keys() {
-        firewall::check_outbound_access(survey, &served, name)?;
+        firewall_check::check_outbound_access(survey, &served, name)?;
     }
     for record in ctx.registry()?.attachments_publishing_ports()? {
-        firewall::check_published_ports(survey, &served, &record)?;
+        firewall_check::check_published_ports(survey, &served, &record)?;
     }
-    firewall::check_fabric_ports(
+    firewall_check::check_fabric_ports(
         survey,
         &served,
         &LocalFabricPorts::read_for_host(ctx)?.forwards,

@@ -1,32 +1,32 @@
 //! The one judgement of health: of `status`, `doctor`, `check`, `top`, `fabric status`, `fabric upgrade` and the metrics.
 
+mod access_lists;
 mod agent;
 mod bridges;
-mod capacity;
 mod certificates;
-mod connections;
+mod compose_hooks;
+mod compose_projects;
+mod conntrack;
 mod containers;
+mod debounce;
 mod exits;
 mod fabric;
 mod firewall;
-mod hooks;
-pub(crate) mod host;
-mod lasting;
-mod listening;
-mod lists;
-mod managers;
-mod others;
+pub(crate) mod host_kernel;
+mod listening_ports;
+mod network_managers;
 mod ports;
-mod projects;
+mod remote_hosts;
 mod services;
 mod setup;
 pub(crate) mod store;
+mod store_capacity;
 mod this_host;
 mod tunnels;
 mod uplinks;
 
-pub use lasting::ProblemDebouncer;
-pub use others::publish_local_findings;
+pub use debounce::ProblemDebouncer;
+pub use remote_hosts::publish_local_findings;
 pub use this_host::HealthCheckScope;
 
 use std::collections::BTreeSet;
@@ -35,16 +35,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::fabric::{
-    FabricStatus, START_MEMBERS_HINT, VOTER_PROMOTION_TIMEOUT, collect_status, explain_tls_failure,
-    is_settling,
+    FabricStatus, START_MEMBERS_HINT, VOTER_PROMOTION_TIMEOUT, is_settling,
+    probe_and_collect_status, probe_and_explain_tls_failure,
 };
 use crate::finding::{Finding, FindingCode};
 use crate::service::ServiceOverview;
 use netpipe_base::Result;
-use netpipe_context::{Context, HostOptions, HostSettings, StoreAccess};
+use netpipe_context::{Context, HostGlobalOptions, HostSettings, StoreAccessMode};
 use netpipe_host::setup::SetupPaths;
 use netpipe_sys::signal::Interrupt;
-use others::{HealthResponses, join_thread};
+use remote_hosts::{HealthResponses, join_thread};
 
 pub struct HealthReport {
     /// The fabric as this host sees it, if it is in one.
@@ -60,9 +60,9 @@ impl HealthReport {
     /// costs one timeout.
     pub fn collect(ctx: &Context, places: &SetupPaths, extent: HealthCheckScope) -> Self {
         let (settings, interrupt, silent) = (&*ctx.settings, &ctx.interrupt, &OnceLock::new());
-        let open = || settings.build_context(StoreAccess::Report, interrupt.clone());
+        let open = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
         let probe = |own| {
-            let found = collect_status(&open()?, own, None, Duration::ZERO)?;
+            let found = probe_and_collect_status(&open()?, own, None, Duration::ZERO)?;
             let hosts = found.hosts.iter();
             let lost = hosts.filter(|host| host.probe.is_some_and(|it| !it.small));
             silent.get_or_init(|| lost.map(|host| host.name.clone()).collect());
@@ -73,19 +73,19 @@ impl HealthReport {
             let probing = membership.map(|own| scope.spawn(move || probe(own)));
             let asking = scope.spawn(|| match extent {
                 HealthCheckScope::OwnView => Ok(HealthResponses::default()),
-                _ => others::query_agents(&open()?, silent),
+                _ => remote_hosts::query_agents(&open()?, silent),
             });
             // A member that is off would delay each command that only adds warnings.
             let remote = ctx
                 .records
                 .shared_store_config()
                 .filter(|_| extent != HealthCheckScope::WithoutRecords);
-            let inspecting = remote.map(|it| scope.spawn(|| it.access.inspect_members()));
+            let inspecting = remote.map(|it| scope.spawn(|| it.access.fetch_certs_and_quotas()));
             let (mut own, services) = check_host_and_shared_state(ctx, places, extent);
 
             let members = inspecting.and_then(|it| it.join().ok()).unwrap_or_default();
-            own.extend(capacity::check_capacity(ctx, &members));
-            own.extend(certificates::check_server_expiry(ctx, &members));
+            own.extend(store_capacity::check_capacity(ctx, &members));
+            own.extend(certificates::check_store_server_expiry(ctx, &members));
             (
                 (own, services),
                 probing.map(join_thread),
@@ -121,7 +121,7 @@ impl HealthReport {
             found.retain(|it| it.code.is_none() || !known.contains(&it.id()));
             findings.extend(found);
         }
-        tunnels::downgrade_unproven_faults(&mut findings, examined);
+        tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined);
         Self {
             fabric,
             findings,
@@ -131,12 +131,12 @@ impl HealthReport {
 
     /// The same, after new managers have taken up their role. `ctx` is replaced if that has changed the store's addresses.
     pub fn collect_when_settled(
-        options: &HostOptions,
+        options: &HostGlobalOptions,
         ctx: &mut Context,
         places: &SetupPaths,
     ) -> Result<Self> {
         let deadline =
-            (ctx.interrupt).retry_deadline(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
+            (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
         // The agents may restart just after a look without faults, so only a whole judgement ends the wait.
         loop {
             let health = Self::collect(ctx, places, HealthCheckScope::Full);
@@ -145,7 +145,7 @@ impl HealthReport {
             if !found.is_some_and(|it| is_settling(ctx, it)) || !deadline.sleep_before_retry()? {
                 return Ok(health);
             }
-            *ctx = options.build_context(StoreAccess::Report, ctx.interrupt.clone())?;
+            *ctx = options.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
         }
     }
 
@@ -159,7 +159,7 @@ impl HealthReport {
         let (began, mut ages) = (Instant::now(), ProblemDebouncer::default());
         while let Some(pause) = ages.record_check_round(&mut self.findings, began.elapsed()) {
             ctx.interrupt.sleep_for(pause)?;
-            *ctx = (ctx.settings).build_context(StoreAccess::Report, ctx.interrupt.clone())?;
+            *ctx = (ctx.settings).build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
             self = Self::collect(ctx, &SetupPaths::for_this_host(), extent);
         }
         Ok(self)
@@ -170,7 +170,7 @@ impl HealthReport {
         settings: &HostSettings,
         extent: HealthCheckScope,
     ) -> Vec<Finding> {
-        let ctx = settings.build_context(StoreAccess::Report, Interrupt::default());
+        let ctx = settings.build_context(StoreAccessMode::Report, Interrupt::default());
         let health = ctx.and_then(|mut ctx| {
             Self::collect(&ctx, &SetupPaths::for_this_host(), extent)
                 .recheck_until_confirmed(&mut ctx, extent)
@@ -227,7 +227,7 @@ fn check_host_and_shared_state(
             let refusal = ctx
                 .records
                 .shared_store_config()
-                .and_then(|it| explain_tls_failure(it, &ctx.host));
+                .and_then(|it| probe_and_explain_tls_failure(it, &ctx.host));
             let (detail, fix) =
                 refusal.unwrap_or_else(|| (error.to_string(), START_MEMBERS_HINT.into()));
             all.push(FindingCode::StoreFailed.finding("", detail).with_fix(fix));
@@ -235,15 +235,15 @@ fn check_host_and_shared_state(
         (Some(error), _) => all.push(FindingCode::StoreFailed.finding_from_error("", &error)),
         (None, None) => {
             let found = ServiceOverview::read(ctx).map(|it| read = it);
-            let found = found.map(|()| services::check_backends_and_drains(&read));
+            let found = found.map(|()| services::check_backends_and_drained_hosts(&read));
             all.extend(Finding::from_check_result("services", found));
             all.extend(Finding::from_check_result(
                 "projects",
-                projects::check_name_clashes(ctx),
+                compose_projects::check_name_clashes(ctx),
             ));
             all.extend(Finding::from_check_result(
                 "fabric",
-                fabric::find_outdated_or_blocking_hosts(ctx),
+                fabric::find_old_hosts_and_ip_reuse_blocks(ctx),
             ));
         }
     }

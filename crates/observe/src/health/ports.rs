@@ -6,10 +6,10 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Protocol, join_with_commas};
+use netpipe_spec::{PortProtocol, join_with_commas};
 use netpipe_sys::route::Route;
 use netpipe_sys::{addr::InterfaceAddress, firewall, listeners};
-use netpipe_tenants::ports::wanted::protocol_to_transport;
+use netpipe_tenants::ports::desired::to_l4_protocol;
 
 /// On its own networks, Docker relays IPv6 clients to a container without IPv6.
 fn check_ipv6_reachability(
@@ -57,14 +57,14 @@ pub fn check_published_ports(ctx: &Context) -> Result<Vec<Finding>> {
     let translated = firewall::list_dnat_ports()?;
     // A program may have taken a port while no agent had bound it. The runtimes of plugins bind their own.
     all.retain(|it| it.engine_network.is_none() || it.is_docker_endpoint());
-    for by in Protocol::ALL {
-        let taken = listeners::list_bound_ports(protocol_to_transport(by));
+    for by in PortProtocol::ALL {
+        let taken = listeners::list_bound_ports(to_l4_protocol(by));
         for (record, one) in all
             .iter()
             .flat_map(|it| std::iter::repeat(it).zip(&it.publish))
         {
             let (port, target) = (one.host, &record.owner.target);
-            let is_translated = translated.contains(&(protocol_to_transport(by) as u8, port, port));
+            let is_translated = translated.contains(&(to_l4_protocol(by) as u8, port, port));
             if one.protocol == by && one.address.is_none() && is_translated {
                 let detail = format!("another NAT rule may take port {port}/{by} from `{target}`");
                 let fix =
@@ -74,11 +74,8 @@ pub fn check_published_ports(ctx: &Context) -> Result<Vec<Finding>> {
             if one.protocol == by
                 && !one.fabric
                 && taken.range(one.host_ports()).next().is_some()
-                && let Some((port, holder)) = listeners::find_port_owner(
-                    protocol_to_transport(by),
-                    one.address,
-                    one.host_ports(),
-                )
+                && let Some((port, holder)) =
+                    listeners::find_port_owner(to_l4_protocol(by), one.address, one.host_ports())
             {
                 let detail = format!(
                     "{holder} has bound port {port}/{by}, so `{target}` cannot start again"

@@ -13,7 +13,7 @@ const CHECK_NAME: &str = "services";
 const START_CONTAINERS_HINT: &str = "start its containers, or remove the service: netpipe gc";
 
 /// A store without services and drains gives no line.
-pub fn check_backends_and_drains(services: &ServiceOverview) -> Vec<Finding> {
+pub fn check_backends_and_drained_hosts(services: &ServiceOverview) -> Vec<Finding> {
     let mut all = Vec::from_iter(services.all.iter().flat_map(check_service_backends));
     if all.is_empty() && !services.all.is_empty() {
         let detail = "every service has a healthy backend";
@@ -29,7 +29,7 @@ pub fn check_backends_and_drains(services: &ServiceOverview) -> Vec<Finding> {
 }
 
 /// The containers of this host that the clients of discovery cannot see, although they share a network.
-pub fn find_missing_from_discovery(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
     let mut askers = ctx.registry()?.attachments_with_listing()?;
     askers.retain(|it| it.listing.as_ref().is_some_and(|listing| listing.asks));
     if askers.is_empty() {

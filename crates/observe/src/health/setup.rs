@@ -6,14 +6,14 @@ use std::process::{Command, Stdio};
 
 use crate::finding::{Finding, FindingCode, FindingStatus};
 use netpipe_containers::EngineInfo;
-use netpipe_containers::abilities::CdiSupport;
+use netpipe_containers::engine_info::CdiSupport;
 use netpipe_context::Context;
 use netpipe_context::settings_file::SettingsFile;
 use netpipe_host::setup::systemd::{self, UnitStatus};
 use netpipe_host::setup::units::{
     AGENT_SOCKET_UNIT, AGENT_UNIT, BOOT_UNIT, DRAIN_UNIT, MEMBER_UNIT,
 };
-use netpipe_host::setup::{self, SetupPaths, devices, files};
+use netpipe_host::setup::{self, SetupPaths, cdi_devices, files};
 
 const SETUP_HINT: &str = "netpipe setup";
 const DEVICES_CHECK_NAME: &str = "engine devices";
@@ -208,7 +208,7 @@ fn check_docker_runtime(engine: &EngineInfo) -> Option<Finding> {
 fn check_cdi_file_is_current(ctx: &Context, path: &Path, check: Finding) -> Finding {
     // Without the store there is nothing to compare with, and another check says so.
     let is_outdated =
-        || devices::render_spec_if_outdated(ctx, path).is_ok_and(|wanted| wanted.is_some());
+        || cdi_devices::render_spec_if_outdated(ctx, path).is_ok_and(|wanted| wanted.is_some());
     if check.status != FindingStatus::Ok || !is_outdated() {
         return check;
     }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::{
-    agent, bridges, certificates, connections, containers, exits, firewall, host, lists, managers,
-    ports, services, setup, store, tunnels, uplinks,
+    access_lists, agent, bridges, certificates, conntrack, containers, exits, firewall,
+    host_kernel, network_managers, ports, services, setup, store, tunnels, uplinks,
 };
 use crate::finding::{Finding, FindingCode, FindingStatus};
 use netpipe_base::Result;
-use netpipe_containers::{EngineClient, awake};
+use netpipe_containers::{EngineClient, engine_status};
 use netpipe_context::Context;
 use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_reconcile::{DriftRemedy, ReconcileScope};
@@ -72,43 +72,47 @@ pub fn run_all_checks(
     run(
         "access lists",
         compares && is_online,
-        lists::find_unknown_clients,
+        access_lists::find_unknown_clients,
     );
     run(
         "access labels",
         has_containers,
-        lists::find_ineffective_labels,
+        access_lists::find_ineffective_labels,
     );
-    run("access labels", has_store, lists::find_unread_podman_labels);
-    run("containers", has_store, containers::find_disconnected);
+    run(
+        "access labels",
+        has_store,
+        access_lists::find_unread_podman_labels,
+    );
+    run(
+        "containers",
+        has_store,
+        containers::find_disconnected_by_netpipe,
+    );
     run(
         "denied traffic",
         is_online && has_dns,
-        lists::find_recent_denials,
+        access_lists::find_recent_denials,
     );
     run(
         "network manager",
         has_store,
-        managers::check_for_interference,
+        network_managers::check_for_interference,
     );
     run("uplinks", has_store, uplinks::check_routing_conflicts);
-    run(
-        "connections",
-        has_store,
-        connections::check_table_and_limits,
-    );
+    run("connections", has_store, conntrack::check_table_and_limits);
     run(
         "discovery",
         is_online,
-        services::find_missing_from_discovery,
+        services::find_containers_not_in_discovery,
     );
     let firewall = firewall::find_blocked_traffic(ctx, has_store);
     all.extend(Finding::from_check_result("firewall", firewall));
     all.push(check_ovs(ctx));
     all.extend(
-        host::check_sysctls()
+        host_kernel::check_rp_filter_and_forwarding()
             .into_iter()
-            .chain(host::check_neighbour_tables()),
+            .chain(host_kernel::check_neighbour_tables()),
     );
     all.into_iter()
         .map(|it| it.with_default_host(&ctx.host))
@@ -169,7 +173,11 @@ fn check_container_engine(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
     let absent = FindingCode::EngineDown.replaced_if(is_optional, FindingCode::EngineAbsent);
     match ctx.connect_engine() {
         Err(error) => (absent.finding_from_error("", &error), ReconcileScope::All),
-        Ok(engine) if awake::is_only_systemd_listening(engine.canonical_socket_path().as_ref()) => {
+        Ok(engine)
+            if engine_status::is_only_systemd_listening(
+                engine.canonical_socket_path().as_ref(),
+            ) =>
+        {
             let found = absent.finding("", "Docker is stopped");
             (
                 found.with_fix("systemctl start docker"),
@@ -192,7 +200,7 @@ fn check_container_engine(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
 }
 
 fn query_engine_version(socket: String) -> Option<Result<String>> {
-    agent::query_with_timeout(move || {
+    agent::run_in_thread_with_timeout(move || {
         EngineClient::from_url(Some(&socket))?.version(&Interrupt::default())
     })
 }

@@ -5,11 +5,11 @@ use std::thread;
 
 use crate::finding::{Finding, FindingCode};
 use crate::tunnels::compare::TunnelFault;
-use crate::tunnels::site::{DEFAULT_VLAN, HostVlan};
-use crate::tunnels::{TunnelSnapshot, check_stp_blocks_vlan, probe_for_loop};
+use crate::tunnels::topology::{DEFAULT_VLAN, HostBridgeVlan};
+use crate::tunnels::{TunnelSnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::loops;
+use netpipe_host::bridge::loop_detection;
 use netpipe_host::{tunnel, vlan};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
@@ -54,7 +54,7 @@ pub fn check_tunnels_and_vlans(ctx: &Context) -> Result<Vec<Finding>> {
 }
 
 /// Silence proves a fault only if the other host is among the `examined` ones, and all its links are in use.
-pub fn downgrade_unproven_faults(all: &mut [Finding], mut examined: Vec<Option<String>>) {
+pub fn downgrade_unproven_silent_tunnels(all: &mut [Finding], mut examined: Vec<Option<String>>) {
     let doubts = [
         FindingCode::LinkUnused,
         FindingCode::LinkDiffers,
@@ -72,7 +72,7 @@ pub fn downgrade_unproven_faults(all: &mut [Finding], mut examined: Vec<Option<S
 }
 
 fn find_faults(ctx: &Context, seen: &TunnelSnapshot) -> Vec<TunnelFault> {
-    let mut crossings = seen.local_tunnel_paths(ctx);
+    let mut crossings = seen.local_tunnels_per_remote(ctx);
     // A link that is missing or down is among the differences from the records.
     crossings.retain(|it| match it.port {
         Some((_, port)) => port.link.iter().all(|link| link.up),
@@ -95,8 +95,8 @@ fn find_faults(ctx: &Context, seen: &TunnelSnapshot) -> Vec<TunnelFault> {
         let mut vlans = seen.site.used_vlans(ours);
         vlans.insert(ours.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
         let fault = vlans.into_iter().find_map(|vlan| match bridge.link.stp {
-            true => check_stp_blocks_vlan(bridge, vlan),
-            false => find_recorded_loop(ctx, seen, ours.host_vlan(vlan)),
+            true => find_vlan_cut_off_by_stp(bridge, vlan),
+            false => predict_loop_from_records(ctx, seen, ours.host_bridge_vlan(vlan)),
         });
         all.extend(fault.map(|it| it.with_subject(&bridge.link.name)));
     }
@@ -117,14 +117,14 @@ fn probe_in_parallel<T: Sync>(
 }
 
 /// Detects a loop that is only in the records, as it is while one of its hosts is off.
-fn find_recorded_loop(
+fn predict_loop_from_records(
     ctx: &Context,
     seen: &TunnelSnapshot,
-    start: HostVlan<'_>,
+    start: HostBridgeVlan<'_>,
 ) -> Option<TunnelFault> {
     let reached = Some(seen.site.simulate_broadcast(start)).filter(|all| all.contains(&start))?;
     let registry = ctx.registry().ok()?;
-    let made = |it: &HostVlan<'_>| {
+    let made = |it: &HostBridgeVlan<'_>| {
         let key = keys::bridge_key(it.0, it.1?);
         registry.get_record::<BridgeRecord>(&key).ok()??.made
     };
@@ -134,7 +134,7 @@ fn find_recorded_loop(
         start.1?
     );
     let has_tree = reached.iter().filter_map(made).any(|it| it.stp);
-    (!has_tree).then(|| TunnelFault::new(what, loops::LOOP_FIX_HINT).warning_only_if(true))
+    (!has_tree).then(|| TunnelFault::new(what, loop_detection::LOOP_FIX_HINT).warning_only_if(true))
 }
 
 #[cfg(test)]
@@ -150,7 +150,7 @@ mod tests {
         ] {
             let mut all = [FindingCode::TunnelSilent, other]
                 .map(|it| it.finding("", "").with_default_host("h2"));
-            super::downgrade_unproven_faults(&mut all, vec![Some(examined.into())]);
+            super::downgrade_unproven_silent_tunnels(&mut all, vec![Some(examined.into())]);
             assert_eq!(all[0].is_problem(), wanted);
         }
     }

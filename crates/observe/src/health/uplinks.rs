@@ -6,14 +6,14 @@ use ipnetwork::IpNetwork;
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_context::{Context, links, uplink_range};
+use netpipe_context::{Context, links, tenant_snat_range};
 use netpipe_plan::router::names;
 use netpipe_spec::subnets_overlap;
-use netpipe_sys::policy;
+use netpipe_sys::policy_routing;
 use netpipe_sys::routing_rule::RoutingRule;
 use netpipe_tenants::lookup;
-use netpipe_tenants::nat::uplinks;
-use netpipe_tenants::served::ManagedNetworks;
+use netpipe_tenants::managed_network::ManagedNetworks;
+use netpipe_tenants::nat::uplink_addressing;
 
 const CHECK_NAME: &str = "uplinks";
 
@@ -26,19 +26,19 @@ pub fn check_routing_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
         return Ok(Vec::new());
     }
     let (range, mut host) = (served.uplinks, ctx.open_host_netlink()?);
-    let rules = policy::list_non_exit_rules(&mut host)
+    let rules = policy_routing::list_rules_except_tenant_exits(&mut host)
         .or_fail_with(|| "cannot read the routing rules".into())?;
     let own = Vec::from_iter(
         links::list_addresses(&mut host)?
             .iter()
             .map(|it| it.ip.ip()),
     );
-    let mut all = find_ineffective_ip_rules(served, &rules, &own);
+    let mut all = find_ip_rules_on_pre_nat_subnets(served, &rules, &own);
     let again = format!(
         "rm {} && netpipe check --repair",
-        uplink_range::state_file_path(ctx).display()
+        tenant_snat_range::state_file_path(ctx).display()
     );
-    let mut routed = uplinks::list_host_route_destinations(ctx)?;
+    let mut routed = uplink_addressing::list_host_route_destinations(ctx)?;
     routed.retain(|to| range.is_private() && to.prefix() >= MIN_CONFLICT_PREFIX_LEN);
     let hidden = served.tenants.iter().find_map(|(tenant, number)| {
         let address = range.tenant_address(*number, false);
@@ -74,7 +74,7 @@ pub fn check_routing_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
 
 /// The routing rules that name a tenant's subnet as the source, which the host never sees. A rule that covers one of
 /// the host's `own` addresses is meant for the host.
-fn find_ineffective_ip_rules(
+fn find_ip_rules_on_pre_nat_subnets(
     served: &ManagedNetworks,
     rules: &[RoutingRule],
     own: &[IpAddr],

@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::list::ListedAttachment;
-use crate::served::ManagedNetworkList;
+use crate::managed_network::TenantOrNatNetworks;
 use netpipe_context::Context;
 use netpipe_spec::TenantName;
-use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_tenants::access;
-use netpipe_tenants::access::wanted::AccessDirection;
+use netpipe_tenants::access::desired::AccessDirection;
 
 /// Writes nothing on a host without lists.
 pub(super) fn append_metrics(
     ctx: &Context,
-    served: &ManagedNetworkList,
+    served: &TenantOrNatNetworks,
     attachments: &[(MetricLabels, &ListedAttachment)],
-    text: &mut MetricsText,
+    text: &mut MetricsTextBuilder,
 ) {
     let of_list = |tenant: &TenantName, list: AccessDirection| {
         MetricLabels::from_pairs(&[("tenant", tenant.as_str()), ("list", list.as_str())])

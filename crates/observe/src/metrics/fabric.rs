@@ -3,10 +3,10 @@
 use crate::fabric::{self, FabricHostStatus};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 
 /// Writes nothing on a host that is in no fabric.
-pub(super) fn append_metrics(ctx: &Context, text: &mut MetricsText) -> Result<()> {
+pub(super) fn append_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
     let all = fabric::list_and_probe_hosts(ctx, false, |_| true)?;
     if all.is_empty() {
         return Ok(());

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::finding::Finding;
-use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 
 pub fn render_finding_metrics(all: &[Finding]) -> String {
-    let (mut text, mut counts) = (MetricsText::default(), BTreeMap::<_, u32>::new());
+    let (mut text, mut counts) = (MetricsTextBuilder::default(), BTreeMap::<_, u32>::new());
     let problems = all.iter().filter(|it| it.is_problem()).count();
     let help = "The problems that this host sees.";
     text.write_gauge("netpipe_problems", help, problems);

@@ -4,7 +4,7 @@ mod access;
 mod cadvisor;
 mod fabric;
 mod findings;
-mod own;
+mod native;
 mod services;
 mod tenants;
 
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use crate::stats::StatsSampler;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_store::prometheus::MetricsText;
+use netpipe_store::prometheus::MetricsTextBuilder;
 use netpipe_sys::procfile::OpenFileCache;
 
 /// Renders the current metrics. An unreadable part is left out with a warning. `files` lets a
@@ -26,8 +26,8 @@ pub fn render_all(
     with_cadvisor: bool,
 ) -> Result<String> {
     let stats = StatsSampler::without_rates(ctx, files)?.sample()?;
-    let mut text = MetricsText::default();
-    own::append_metrics(ctx, &stats, &mut text);
+    let mut text = MetricsTextBuilder::default();
+    native::append_metrics(ctx, &stats, &mut text);
     if with_cadvisor {
         cadvisor::append_metrics(&stats, files, &mut text)?;
     }

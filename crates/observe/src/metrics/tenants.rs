@@ -3,17 +3,17 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::access;
-use crate::connections::RouterConnCounts;
+use crate::conntrack_usage::RouterConntrackCounters;
 use crate::list::ListedAttachment;
-use crate::served::ManagedNetworkList;
+use crate::managed_network::TenantOrNatNetworks;
 use crate::stats::{InterfaceStats, StatsReport, TrafficStats};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_spec::{Target, TenantName};
-use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_sys::conntrack;
-use netpipe_tenants::lookup::{self, needs_router, open_router_netns};
-use netpipe_tenants::rate;
+use netpipe_tenants::connection_rate_limit;
+use netpipe_tenants::lookup::{self, host_needs_tenant_router, open_router_netns};
 
 struct TenantMetrics<'a> {
     networks: usize,
@@ -22,7 +22,7 @@ struct TenantMetrics<'a> {
     has_router: Option<bool>,
     /// The host's end of the way out.
     uplink: Option<&'a InterfaceStats>,
-    counts: Option<RouterConnCounts>,
+    counts: Option<RouterConntrackCounters>,
     max_connections: u32,
     /// The connections that the host has dropped for their rate.
     too_fast: u64,
@@ -33,10 +33,10 @@ pub(super) fn append_metrics(
     ctx: &Context,
     stats: &StatsReport,
     attachments: &[(MetricLabels, &ListedAttachment)],
-    text: &mut MetricsText,
+    text: &mut MetricsTextBuilder,
 ) -> Result<()> {
-    append_published_port_metrics(attachments, text);
-    let served = ManagedNetworkList::read(ctx)?;
+    append_published_ports_gauge(attachments, text);
+    let served = TenantOrNatNetworks::read(ctx)?;
     access::append_metrics(ctx, &served, attachments, text);
     let all = collect_tenant_metrics(ctx, &served, stats, attachments)?;
     if all.is_empty() {
@@ -79,7 +79,10 @@ pub(super) fn append_metrics(
     Ok(())
 }
 
-fn append_conntrack_metrics(all: &[(MetricLabels, TenantMetrics<'_>)], text: &mut MetricsText) {
+fn append_conntrack_metrics(
+    all: &[(MetricLabels, TenantMetrics<'_>)],
+    text: &mut MetricsTextBuilder,
+) {
     let name = "netpipe_tenant_tracked_connections";
     let help =
         "Connections that a tenant's router tracks, also closed ones and those within the tenant.";
@@ -107,13 +110,13 @@ fn append_conntrack_metrics(all: &[(MetricLabels, TenantMetrics<'_>)], text: &mu
 
 fn collect_tenant_metrics<'a>(
     ctx: &Context,
-    served: &ManagedNetworkList,
+    served: &TenantOrNatNetworks,
     stats: &'a StatsReport,
     attachments: &[(MetricLabels, &ListedAttachment)],
 ) -> Result<Vec<(MetricLabels, TenantMetrics<'a>)>> {
     let (limits, too_fast) = (
         lookup::read_managed_networks(ctx)?,
-        rate::read_drops_by_uplink().unwrap_or_default(),
+        connection_rate_limit::read_drops_by_uplink().unwrap_or_default(),
     );
     let mut targets: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
     for (_, ListedAttachment { record, .. }) in attachments {
@@ -126,7 +129,7 @@ fn collect_tenant_metrics<'a>(
     }
     let all = served.tenants().into_iter().map(|name| {
         let router = open_router_netns(ctx, name).ok().flatten();
-        let is_due = router.is_some() || needs_router(ctx, name).unwrap_or(true);
+        let is_due = router.is_some() || host_needs_tenant_router(ctx, name).unwrap_or(true);
         let has_router = is_due.then_some(router.is_some());
         let uplink = served.tenant_uplink_name(name).and_then(|uplink| {
             let mut all = stats.host.as_ref()?.interfaces.iter();
@@ -141,7 +144,7 @@ fn collect_tenant_metrics<'a>(
             containers: targets.get(name).map_or(0, BTreeSet::len),
             has_router,
             uplink,
-            counts: router.as_ref().and_then(RouterConnCounts::read),
+            counts: router.as_ref().and_then(RouterConntrackCounters::read),
             max_connections: limits.max_connections(name),
         };
         (
@@ -152,9 +155,9 @@ fn collect_tenant_metrics<'a>(
     Ok(all.collect())
 }
 
-fn append_published_port_metrics(
+fn append_published_ports_gauge(
     attachments: &[(MetricLabels, &ListedAttachment)],
-    text: &mut MetricsText,
+    text: &mut MetricsTextBuilder,
 ) {
     let all = attachments.iter().flat_map(|(labels, one)| {
         one.record.publish.iter().map(move |port| {

@@ -9,19 +9,19 @@ use serde::Serialize;
 use crate::list::{self, KernelLinkState};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::records::question::HostQueryKind;
+use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_registry::host;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceId, ServiceWithBackends};
 use netpipe_spec::{
-    NetworkName, PortMapping, Protocol, ServiceName, TenantName, escape_truncated,
+    NetworkName, PortMapping, PortProtocol, ServiceName, TenantName, escape_truncated,
     find_similar_name,
 };
 use netpipe_tenants::connections::{
     self, BackendConnections, HostConnectionReport, query_or_close_connections,
 };
 use netpipe_tenants::mesh::services::MeshBackend;
-use netpipe_tenants::mesh::{self, unreachable};
+use netpipe_tenants::mesh::{self, unreachable_hosts};
 
 #[derive(Debug, Default)]
 pub struct ServiceOverview {
@@ -42,16 +42,16 @@ pub struct ServiceView {
     pub network: Option<NetworkName>,
     /// The ports that any of its backends publishes.
     pub ports: Vec<PortMapping>,
-    pub conflicts: Vec<ServicePortConflict>,
+    pub conflicts: Vec<ServicePortTakenOnHost>,
     /// By host and name.
     pub backends: Vec<BackendView>,
 }
 
 /// A port on every host that something else holds on one of them.
 #[derive(Debug, Clone, Serialize)]
-pub struct ServicePortConflict {
+pub struct ServicePortTakenOnHost {
     pub host: String,
-    pub protocol: Protocol,
+    pub protocol: PortProtocol,
     pub port: u16,
     pub holder: String,
 }
@@ -74,7 +74,7 @@ impl ServiceOverview {
     /// Reads the records, and asks no other host. A store without services costs one small read.
     pub fn read(ctx: &Context) -> Result<Self> {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
-        let unreachable = unreachable::read(&ctx.state_dir);
+        let unreachable = unreachable_hosts::read(&ctx.state_dir);
         let backends = catalog.services.values().flat_map(|it| &it.backends);
         let (mut states, mut own) = (BTreeMap::new(), Vec::new());
         for record in backends {
@@ -209,7 +209,7 @@ impl ServiceOverview {
             let mut all = self.all.iter_mut();
             let its = all.find(|it| it.tenant == conflict.tenant && it.name == conflict.service);
             if let Some(service) = its {
-                service.conflicts.push(ServicePortConflict {
+                service.conflicts.push(ServicePortTakenOnHost {
                     host: host.to_owned(),
                     protocol: conflict.protocol,
                     port: conflict.port,

@@ -7,11 +7,11 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::ImageUsage;
-use crate::saved;
+use super::ImageSizeAndContainers;
+use crate::cache_file;
 use netpipe_base::Result;
-use netpipe_containers::listed::{ListedContainer, ListedImage};
-use netpipe_containers::{EngineClient, awake, endpoint};
+use netpipe_containers::list::{ListedContainer, ListedImage};
+use netpipe_containers::{EngineClient, engine_socket, engine_status};
 use netpipe_context::Context;
 use netpipe_sys::signal::Interrupt;
 
@@ -41,7 +41,7 @@ impl EngineInventory {
         let mut api = EngineClient::from_url(Some(&engine))?;
         let question = BuildHasherDefault::<DefaultHasher>::new().hash_one((&engine, with_images));
         let path = directory.join(format!("stats.list-{question:x}"));
-        if let Some((asked, bookmark, told)) = saved::read::<(SystemTime, _, _)>(&path) {
+        if let Some((asked, bookmark, told)) = cache_file::read::<(SystemTime, _, _)>(&path) {
             let is_fresh = asked.elapsed().is_ok_and(|age| age < CACHE_MAX_AGE);
             if is_fresh && api.is_unchanged_since(bookmark, stop) {
                 return Ok(told);
@@ -60,13 +60,13 @@ impl EngineInventory {
             images,
         };
         if is_kept && let Some(bookmark) = api.find_event_bookmark(asked, stop) {
-            saved::write(&path, &(asked, bookmark, &told));
+            cache_file::write(&path, &(asked, bookmark, &told));
         }
         Ok(told)
     }
 
     /// The images, each with the names of the containers that use it.
-    pub fn image_usage(&self) -> Vec<ImageUsage> {
+    pub fn images_with_containers(&self) -> Vec<ImageSizeAndContainers> {
         let used = |image: &ListedImage| {
             let of_it = self
                 .containers
@@ -74,7 +74,7 @@ impl EngineInventory {
                 .filter(|one| one.image_id == image.id);
             of_it.map(|one| one.name.clone()).collect()
         };
-        let all = self.images.iter().map(|image| ImageUsage {
+        let all = self.images.iter().map(|image| ImageSizeAndContainers {
             engine: self.engine.clone(),
             id: image.id.clone(),
             names: image.names.clone(),
@@ -105,13 +105,13 @@ pub(super) fn start_queries<'scope>(
 
 /// The sockets of all engines. An idle socket-activated engine is not woken: it runs no containers.
 fn list_engine_sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
-    let mut all = endpoint::sockets_to_watch(ctx.engine.as_deref())?;
+    let mut all = engine_socket::sockets_to_watch(ctx.engine.as_deref())?;
     if ctx.engine.is_none() {
-        all.extend(endpoint::find_non_default_socket());
-        all.retain(|socket| socket.exists() && !awake::is_only_systemd_listening(socket));
+        all.extend(engine_socket::find_non_default_socket());
+        all.retain(|socket| socket.exists() && !engine_status::is_only_systemd_listening(socket));
         // Podman offers its socket under Docker's name too.
         all.sort_by_key(|socket| socket.canonicalize().ok());
-        all.dedup_by(|one, other| endpoint::is_same_socket(one, other));
+        all.dedup_by(|one, other| engine_socket::is_same_socket(one, other));
     }
     Ok(all)
 }

@@ -134,14 +134,14 @@ impl HostStats {
             },
             interfaces: match purpose {
                 SamplingMode::Stats => read_interface_stats(ctx, now, before, seconds)?,
-                _ => interfaces_without_rates(now),
+                _ => interface_totals_without_rates(now),
             },
         })
     }
 }
 
 /// Interfaces with counters only, which needs no link dump.
-fn interfaces_without_rates(now: &HostSample) -> Vec<InterfaceStats> {
+fn interface_totals_without_rates(now: &HostSample) -> Vec<InterfaceStats> {
     let own = now
         .counters
         .iter()

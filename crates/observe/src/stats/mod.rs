@@ -3,10 +3,10 @@
 //! A rate needs two samples of a counter. If the previous command saved one, the second is taken
 //! while the engines are queried. Otherwise this command takes both.
 
+mod counter_sources;
 mod engines;
 mod host;
-mod last;
-mod spots;
+mod last_sample;
 
 pub use host::{FilesystemStats, HostMemoryStats, HostStats};
 
@@ -19,16 +19,18 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::list::attach_point_name;
+use counter_sources::{
+    AttachmentsByTarget, ContainerSample, CounterSnapshot, CounterSource, CounterSources,
+};
 use engines::EngineInventory;
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
 use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_spec::Target;
+use netpipe_sys::cgroup_stats::{CgroupControllerMounts, CgroupUsage};
 use netpipe_sys::counters::{InterfaceCounters, TrafficCounters};
-use netpipe_sys::monitor::LinkMonitor;
+use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::procfile::OpenFileCache;
-use netpipe_sys::usage::{CgroupControllerMounts, CgroupUsage};
-use spots::{AttachmentsByTarget, ContainerSample, CounterSnapshot, CounterSource, CounterSources};
 
 /// The shortest interval for a rate: a busy processor accounts its time in steps of about 10 ms.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,12 +44,12 @@ pub struct StatsReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<HostStats>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub images: Vec<ImageUsage>,
+    pub images: Vec<ImageSizeAndContainers>,
     pub containers: Vec<ContainerStats>,
 }
 
 #[derive(Debug, Serialize)]
-pub struct ImageUsage {
+pub struct ImageSizeAndContainers {
     pub engine: String,
     pub id: String,
     pub names: Vec<String>,
@@ -273,7 +275,7 @@ impl<'a> StatsSampler<'a> {
         }
         let stats = self.build_report(&known, self.before.as_ref().unwrap_or(&look), &look);
         if self.purpose == SamplingMode::Stats {
-            last::write(self.ctx, &look);
+            last_sample::write(self.ctx, &look);
         }
         self.before = Some(look);
         if let Some(keeps) = &mut self.keeps {
@@ -335,7 +337,7 @@ impl<'a> StatsSampler<'a> {
         std::thread::scope(|scope| {
             let asked = engines::start_queries(self.ctx, scope, self.should_list_images())?;
             let wiring = AttachmentsByTarget::read(self.ctx);
-            let spots = spots::find_all(self.ctx, &self.files, &wiring)?;
+            let spots = counter_sources::find_all(self.ctx, &self.files, &wiring)?;
             let groups = spots
                 .values()
                 .filter_map(|spot| spot.group.as_ref()?.file_name());
@@ -354,7 +356,8 @@ impl<'a> StatsSampler<'a> {
             let passed = self.before.as_ref().map(|before| before.at.elapsed());
             if self.before.is_none() && self.purpose != SamplingMode::Metrics {
                 let now = look();
-                match last::read(self.ctx).filter(|saved| now.can_compute_rates_from(saved)) {
+                match last_sample::read(self.ctx).filter(|saved| now.can_compute_rates_from(saved))
+                {
                     Some(saved) => (self.before, self.early) = (Some(saved), Some(now)),
                     None => self.before = Some(now),
                 }
@@ -417,7 +420,7 @@ impl<'a> StatsSampler<'a> {
             images: known
                 .told
                 .iter()
-                .flat_map(EngineInventory::image_usage)
+                .flat_map(EngineInventory::images_with_containers)
                 .collect(),
             containers,
         })

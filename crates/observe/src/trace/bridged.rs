@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::end::{EgressRoute, TraceEndpoint};
-use super::wiring::{TracedBridgePort, TracedSegment};
+use super::endpoint::{EgressRoute, TraceEndpoint};
+use super::host_topology::{TracedBridgePort, TracedSegment};
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;
 use netpipe_spec::BridgeFlag;
@@ -243,7 +243,7 @@ impl PathWalker<'_> {
 /// Docker enables br_netfilter, which passes bridged frames to FORWARD, and sets its policy to
 /// drop.
 fn check_bridge_forward_rule(walk: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
-    let missing = firewall::missing_bridge_rules(&bridge.name, bridge.nf_call)?;
+    let missing = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
     let is_v4 = walk.address.is_ipv4();
     let mut missing = missing
         .iter()

@@ -3,34 +3,35 @@
 //! The trace first follows the kernel's configuration: interfaces, ports, VLANs, routes and routers.
 //! Then it sends probes, and counters show which rule dropped them.
 
+mod access_lists;
 mod bridged;
-mod end;
-mod exit;
-mod far;
-mod filtered;
-mod lists;
-mod measured;
-mod named;
+mod dns_client;
+mod endpoint;
+mod endpoint_lookup;
+mod firewall_check;
+mod host_routing;
+mod host_topology;
+mod isolation;
+mod name_lookup;
 mod port_security;
-mod published;
-mod resolver;
-mod routed;
-mod routes;
+mod probing;
+mod published_port;
+mod route_lookup;
 mod service;
-mod tenant;
+mod tenant_exit;
+mod tenant_router;
 mod tunnels;
-mod walls;
-mod wiring;
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use serde::Serialize;
 
-use crate::tunnels::compare::is_likely_same_network;
-use crate::tunnels::probe::TunnelPath;
-use end::{EgressRoute, TraceEndpoint};
-use lists::AccessListChecks;
+use crate::tunnels::compare::attachments_likely_share_network;
+use crate::tunnels::probe::TunnelToRemote;
+use access_lists::AccessListChecks;
+use endpoint::{EgressRoute, TraceEndpoint};
+use host_topology::HostTopology;
 use netpipe_attach::check;
 use netpipe_attach::inspect::drift::Drift;
 use netpipe_base::{Error, Result};
@@ -39,9 +40,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, TargetArg};
 use netpipe_sys::firewall::{FlowProtocol, SimulatedFlow};
 use netpipe_sys::link::Link;
-use wiring::HostTopology;
 
-pub use lists::MissingAccessEntry;
+pub use access_lists::MissingAccessEntry;
 
 /// The source or destination of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,7 +173,7 @@ struct PathWalker<'a> {
     /// The likely reason, should nobody answer for the next hop.
     if_unanswered: Option<Blockage>,
     /// The tunnels that the path may take.
-    crossings: Vec<TunnelPath<'a>>,
+    crossings: Vec<TunnelToRemote<'a>>,
     /// The last router of a tenant on the path.
     router: Option<TraceEndpoint>,
     /// Whether that router answers for all the source's neighbours, so that ARP tells nothing.
@@ -188,7 +188,7 @@ impl<'a> PathWalker<'a> {
     fn new(
         wiring: &'a HostTopology<'a>,
         from: &'a TraceEndpoint,
-        found: &'a far::TraceDestination,
+        found: &'a endpoint_lookup::TraceDestination,
         is_any: bool,
     ) -> Self {
         Self {
@@ -213,7 +213,7 @@ impl<'a> PathWalker<'a> {
 
     fn into_trace(
         self,
-        to: &far::TraceDestination,
+        to: &endpoint_lookup::TraceDestination,
         source: Option<IpAddr>,
         stop: Option<Blockage>,
     ) -> TraceResult {
@@ -267,7 +267,7 @@ pub fn trace_path(
     port: Option<u16>,
 ) -> Result<TraceResult> {
     let wiring = HostTopology::read(ctx)?;
-    let from = far::resolve_source(&wiring, from)?;
+    let from = endpoint_lookup::resolve_source(&wiring, from)?;
     let tracer = Tracer {
         wiring: &wiring,
         from: &from,
@@ -286,7 +286,7 @@ pub fn trace_path(
     let first = all.next();
     let mut first = first.ok_or_else(|| Error::not_found("the destination has no address"))?;
     if let (TraceEndpointArg::Target(target), true) = (to, first.reached) {
-        first.stop = named::check_source_can_resolve(&wiring, target, &from)?;
+        first.stop = name_lookup::check_source_can_resolve(&wiring, target, &from)?;
         first.reached = first.stop.is_none();
     }
     Ok(TraceResult {
@@ -307,7 +307,10 @@ impl Tracer<'_> {
     /// The traces to a destination that is no service's name or address.
     fn trace_each_address(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
         let Self { wiring, from, port } = *self;
-        let (mut all, found) = (Vec::new(), far::resolve_destinations(wiring, to, from));
+        let (mut all, found) = (
+            Vec::new(),
+            endpoint_lookup::resolve_destinations(wiring, to, from),
+        );
         for mut found in
             found.map_err(|error| service::add_other_tenant_hint(wiring, from, to, error))?
         {
@@ -319,8 +322,10 @@ impl Tracer<'_> {
             if let Some(outer) = outer
                 && let Some(member) = wiring.find_host_behind_gateway(from, outer)?
             {
-                let mut trace = self
-                    .trace_destination(to, far::destination_for_address(wiring, member, from)?)?;
+                let mut trace = self.trace_destination(
+                    to,
+                    endpoint_lookup::destination_for_address(wiring, member, from)?,
+                )?;
                 let note = format!("the router leads {outer} to this host's address {member}");
                 trace.notes.push(note);
                 all.push(trace);
@@ -339,7 +344,7 @@ impl Tracer<'_> {
     fn trace_destination(
         &self,
         to: &TraceEndpointArg,
-        mut found: far::TraceDestination,
+        mut found: endpoint_lookup::TraceDestination,
     ) -> Result<TraceResult> {
         let Self { wiring, from, port } = *self;
         let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
@@ -418,9 +423,9 @@ impl PathWalker<'_> {
             (_, Some(denial), _) if has_left => self.probe_intended_blockage(denial, port)?,
             (Some(stop), ..) if !self.may_ping => self.probe_intended_blockage(stop, port)?,
             (None, _, Some(port)) if !self.may_ping => {
-                measured::probe_tcp_port(self, Some(leaving), port)?
+                probing::probe_tcp_port(self, Some(leaving), port)?
             }
-            (expected, ..) => measured::probe_and_diagnose(self, leaving, expected, port)?,
+            (expected, ..) => probing::probe_and_diagnose(self, leaving, expected, port)?,
         };
         if stop.is_none() && !self.has_destination_hop() {
             self.add_destination_hop();
@@ -461,12 +466,13 @@ impl PathWalker<'_> {
             }
             (None, Some(far)) if !self.is_any => {
                 let mut own = self.wiring.attachments_of(self.from);
-                let is_apart =
-                    own.all(|own| own.network != far.network || !is_likely_same_network(own, far));
+                let is_apart = own.all(|own| {
+                    own.network != far.network || !attachments_likely_share_network(own, far)
+                });
                 let theirs = format!("`{}` of host `{}`", far.link, far.owner.host);
                 (far.owner.target.to_string(), is_apart.then_some(theirs))
             }
-            _ => return port.map_or(Ok(None), |port| measured::probe_tcp_port(self, None, port)),
+            _ => return port.map_or(Ok(None), |port| probing::probe_tcp_port(self, None, port)),
         };
         let (why, hint) = match ours.zip(theirs) {
             Some((ours, theirs)) => (

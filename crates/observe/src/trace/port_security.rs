@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::end::{EgressRoute, TraceEndpoint};
+use super::endpoint::{EgressRoute, TraceEndpoint};
 use super::{Blockage, PathWalker};
 use netpipe_plan::port_security::SecuredPort;
 use netpipe_sys::link::Link;

@@ -6,18 +6,18 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use super::end::TraceEndpoint;
-use super::far::{self, TraceDestination};
-use super::published::find_dnat_address;
-use super::wiring::HostTopology;
-use super::{Blockage, PathWalker, TraceEndpointArg, TraceResult, Tracer, named};
+use super::endpoint::TraceEndpoint;
+use super::endpoint_lookup::{self, TraceDestination};
+use super::host_topology::HostTopology;
+use super::published_port::find_dnat_address;
+use super::{Blockage, PathWalker, TraceEndpointArg, TraceResult, Tracer, name_lookup};
 use crate::service::{BackendView, ServiceView, no_healthy_backend_message};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Protocol, Target, join_with_commas};
-use netpipe_sys::reach::{self, TcpProbeResult};
-use netpipe_tenants::ports::every_host;
-use netpipe_tenants::services::wanted::Frontend;
+use netpipe_spec::{PortProtocol, Target, join_with_commas};
+use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_tenants::ports::fabric_ports;
+use netpipe_tenants::services::desired::Frontend;
 use netpipe_tenants::{mesh, services};
 
 impl Tracer<'_> {
@@ -30,7 +30,7 @@ impl Tracer<'_> {
         let addresses = match to {
             TraceEndpointArg::Address(ip) => vec![*ip],
             TraceEndpointArg::Target(Target::Container(name)) => {
-                named::resolve_tenant_addresses(wiring, name.as_str(), from)?
+                name_lookup::resolve_tenant_addresses(wiring, name.as_str(), from)?
             }
             _ => Vec::new(),
         };
@@ -59,7 +59,7 @@ impl Tracer<'_> {
             .filter_map(|it| Some((it, of_family(it)?)))
         {
             wiring.ctx.interrupt.fail_if_interrupted()?;
-            let mut found = far::destination_for_address(wiring, own, from)?;
+            let mut found = endpoint_lookup::destination_for_address(wiring, own, from)?;
             found.name.clone_from(&backend.target);
             all.push(self.trace_destination(&TraceEndpointArg::Address(own), found)?);
         }
@@ -111,7 +111,10 @@ pub(super) fn trace_published_service_port(
     };
     // A port that is not on every host leads only to the backends of its own host.
     let publishes = |one: &&BackendView| {
-        let mut ports = one.ports.iter().filter(|it| it.protocol == Protocol::Tcp);
+        let mut ports = one
+            .ports
+            .iter()
+            .filter(|it| it.protocol == PortProtocol::Tcp);
         let is_there =
             ports.any(|it| it.host_ports().contains(&port) && (it.fabric || one.host == host));
         is_there && backend_dnat_address(one, outer).is_some()
@@ -256,14 +259,14 @@ impl TracedFrontend<'_> {
             let is_answered = self
                 .from
                 .netns
-                .run_inside(|| reach::probe_echo(address, 8))?;
+                .run_inside(|| ping::probe_echo(address, 8))?;
             return Ok(is_answered
                 .then_some(())
                 .ok_or("the pings were not answered"));
         };
         let to = SocketAddr::new(address, port);
         Ok(
-            match self.from.netns.run_inside(|| reach::probe_tcp_port(to))? {
+            match self.from.netns.run_inside(|| ping::probe_tcp_port(to))? {
                 TcpProbeResult::Accepted => Ok(()),
                 TcpProbeResult::Refused => Err("the connection was refused"),
                 TcpProbeResult::Silence => Err("the connection got no answer"),
@@ -290,9 +293,9 @@ impl TracedFrontend<'_> {
     /// The stop at a port on every host that this host has left to another holder.
     fn check_host_port_conflict(&self, port: u16) -> Option<Blockage> {
         let ctx = self.wiring.ctx;
-        let mut all = every_host::find_conflicts(ctx).ok()?.into_iter();
+        let mut all = fabric_ports::find_conflicts(ctx).ok()?.into_iter();
         let found =
-            all.find(|one| one.protocol == Protocol::Tcp && one.port == port && !one.is_open)?;
+            all.find(|one| one.protocol == PortProtocol::Tcp && one.port == port && !one.is_open)?;
         let (name, holder) = (&self.service.name, found.holder);
         let why =
             format!("port {port} does not lead to service `{name}` here: it is taken by {holder}");
@@ -335,7 +338,7 @@ impl TracedFrontend<'_> {
                 continue;
             };
             if matches!(
-                router.netns.run_inside(|| reach::probe_tcp_port(inner)),
+                router.netns.run_inside(|| ping::probe_tcp_port(inner)),
                 Ok(TcpProbeResult::Refused)
             ) {
                 let why = format!("nothing listens on port {} of {}", inner.port(), inner.ip());

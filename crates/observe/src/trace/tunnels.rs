@@ -1,20 +1,20 @@
 //! Follows a path from a bridge through its tunnels to another host.
 
-use super::end::EgressRoute;
-use super::filtered::obstacle_to_blockage;
-use super::walls::attachment_has_address;
-use super::wiring::TracedBridgePort;
+use super::endpoint::EgressRoute;
+use super::firewall_check::firewall_blocker_to_blockage;
+use super::host_topology::TracedBridgePort;
+use super::isolation::attachment_has_address;
 use super::{Blockage, PathWalker};
 use crate::tunnels::compare::{
-    TunnelFault, describe_network, is_likely_same_network, missing_peer_fault,
+    TunnelFault, attachments_likely_share_network, describe_attachment_network, missing_peer_fault,
     missing_remote_end_fault, missing_remote_end_hint,
 };
-use crate::tunnels::probe::{TunnelPath, describe_outer_protocol};
-use crate::tunnels::site::{DEFAULT_VLAN, TunnelEnd, attachment_host_vlan};
-use crate::tunnels::{check_stp_blocks_vlan, probe_for_loop};
+use crate::tunnels::probe::{TunnelToRemote, describe_outer_protocol};
+use crate::tunnels::topology::{DEFAULT_VLAN, TunnelEnd, attachment_host_bridge_vlan};
+use crate::tunnels::{find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::Result;
-use netpipe_host::bridge::loops::LiveBridge;
-use netpipe_host::firewall::FirewallCheck;
+use netpipe_host::bridge::loop_detection::LiveBridge;
+use netpipe_host::firewall_check::FirewallCheck;
 use netpipe_host::tunnel;
 use netpipe_spec::{BridgeFlag, IfName, LinkKind, VlanId};
 
@@ -26,13 +26,13 @@ impl PathWalker<'_> {
     ) -> Result<Option<Blockage>> {
         let (ctx, seen) = (self.ctx, self.wiring.tunnels());
         let vlan = near.segment.pvid().map_or(DEFAULT_VLAN, VlanId::get);
-        let mut all = seen.local_tunnel_paths(ctx);
+        let mut all = seen.local_tunnels_per_remote(ctx);
         let bridge = near.bridge.name.parse::<IfName>().ok();
         all.retain(|it| bridge.is_some() && it.ours.record.bridge == bridge);
         let is_far = |end: &TunnelEnd| self.far.is_some_and(|it| it.owner.host == end.record.host);
-        let is_direct = |it: &TunnelPath<'_>| seen.site.ends_at_address(it.remote).any(is_far);
+        let is_direct = |it: &TunnelToRemote<'_>| seen.site.ends_at_address(it.remote).any(is_far);
         // Without a tunnel to the destination's host, any may lead to a hub.
-        let rank = |it: &TunnelPath<'_>| (it.ours.carries_vlan(vlan), is_direct(it));
+        let rank = |it: &TunnelToRemote<'_>| (it.ours.carries_vlan(vlan), is_direct(it));
         let best = all.iter().map(rank).max();
         all.retain(|it| Some(rank(it)) == best);
         let drift = all.iter().find_map(|it| {
@@ -50,13 +50,15 @@ impl PathWalker<'_> {
         let (Some(first), None, Some((true, _))) = (all.first(), &stop, best) else {
             return Ok(stop);
         };
-        let reached = seen.site.simulate_broadcast(first.ours.host_vlan(vlan));
+        let reached = seen
+            .site
+            .simulate_broadcast(first.ours.host_bridge_vlan(vlan));
         if !self
             .far
-            .is_some_and(|far| reached.contains(&attachment_host_vlan(far)))
+            .is_some_and(|far| reached.contains(&attachment_host_bridge_vlan(far)))
         {
             let compare =
-                |it: &TunnelPath<'_>| seen.site.find_config_mismatches(it.ours, it.remote);
+                |it: &TunnelToRemote<'_>| seen.site.find_config_mismatches(it.ours, it.remote);
             let mut faults = Vec::from_iter(all.iter().flat_map(compare));
             faults.retain(|it| it.vlan.is_none_or(|id| id == vlan));
             // A risk explains only why a known destination is not reached.
@@ -100,15 +102,15 @@ impl PathWalker<'_> {
     /// The tunnel of the destination's bridge, preferably one with its VLAN.
     fn destination_tunnel_end(&self) -> Option<&TunnelEnd> {
         let (there, all) = (
-            attachment_host_vlan(self.far?),
+            attachment_host_bridge_vlan(self.far?),
             self.wiring.tunnels().site.ends.iter(),
         );
-        let all =
-            all.filter(|it| [there, (there.0, None, there.2)].contains(&it.host_vlan(there.2)));
+        let all = all
+            .filter(|it| [there, (there.0, None, there.2)].contains(&it.host_bridge_vlan(there.2)));
         all.max_by_key(|it| (it.record.bridge.is_some(), it.carries_vlan(there.2)))
     }
 
-    fn no_answer_fault(&self, way: &TunnelPath<'_>) -> TunnelFault {
+    fn no_answer_fault(&self, way: &TunnelToRemote<'_>) -> TunnelFault {
         let record = &way.ours.record;
         let what = format!(
             "nobody answers for {}, here or behind tunnel `{}`",
@@ -138,14 +140,16 @@ impl PathWalker<'_> {
     pub(super) fn find_dead_tunnel(&self) -> Option<Blockage> {
         Some(
             self.tunnel_fault_to_blockage(
-                self.crossings.iter().find_map(TunnelPath::probe_delivery)?,
+                self.crossings
+                    .iter()
+                    .find_map(TunnelToRemote::probe_delivery)?,
             ),
         )
     }
 
     /// The same after only large packets were lost.
     pub(super) fn find_tunnel_mtu_fault(&self) -> Option<Blockage> {
-        let fault = |it: &TunnelPath<'_>| {
+        let fault = |it: &TunnelToRemote<'_>| {
             it.probe_mtu()
                 .or_else(|| it.site.check_mtu_mismatch(it.ours, it.theirs?))
         };
@@ -160,31 +164,34 @@ impl PathWalker<'_> {
         let leaving = leaving.filter(|it| it.gateway.is_none())?;
         let own = self.wiring.attachment_of_link(self.from, &leaving.link)?;
         let site = &self.wiring.tunnels().site;
-        let reached = site.simulate_broadcast(attachment_host_vlan(own));
+        let reached = site.simulate_broadcast(attachment_host_bridge_vlan(own));
         // The tunnels lead to the source's own network on that host, or to another holder of the address.
         let mut met = reached.iter().flat_map(|it| site.attachments_in_vlan(*it));
         let has_own = met.any(|it| {
             attachment_has_address(it, ip)
-                || it.owner.host == far.owner.host && is_likely_same_network(own, it)
+                || it.owner.host == far.owner.host && attachments_likely_share_network(own, it)
         });
         let is_apart = has_own
-            && !is_likely_same_network(own, far)
-            && !reached.contains(&attachment_host_vlan(far))
+            && !attachments_likely_share_network(own, far)
+            && !reached.contains(&attachment_host_bridge_vlan(far))
             && site.attachments.contains(far);
-        let (own, far) = (describe_network(own), describe_network(far));
+        let (own, far) = (
+            describe_attachment_network(own),
+            describe_attachment_network(far),
+        );
         let why = format!("`{from}` and `{name}` are in separate networks: {own}, and {far}");
         let hint = "nothing is broken; if they are meant to meet, attach both to one more network";
         is_apart.then(|| Blockage::new(from, why, hint).without_drift_repair_hint())
     }
 
     /// What this host's firewall does to a tunnel's own packets.
-    fn check_underlay_firewall(&self, way: &TunnelPath<'_>) -> Result<Option<Blockage>> {
+    fn check_underlay_firewall(&self, way: &TunnelToRemote<'_>) -> Result<Option<Blockage>> {
         let (mut survey, mut encap) =
             (FirewallCheck::new(self.ctx)?, way.ours.record.encap.clone());
         encap.remote = Some(way.remote);
         survey.check_tunnel(way.ours.record.name.as_str(), &encap, &[])?;
         Ok(survey.found.into_iter().next().map(|found| {
-            let stop = obstacle_to_blockage(&self.ctx.host, found);
+            let stop = firewall_blocker_to_blockage(&self.ctx.host, found);
             Blockage {
                 why: format!(
                     "{} is blocked: {}",
@@ -201,7 +208,7 @@ impl PathWalker<'_> {
     fn check_bridge_uplinks(
         &self,
         near: &TracedBridgePort,
-        likely: Option<&TunnelPath<'_>>,
+        likely: Option<&TunnelToRemote<'_>>,
     ) -> Option<Blockage> {
         let (name, vlan) = (&near.bridge.name, near.segment.pvid());
         let live = LiveBridge::read(self.ctx, name)?;
@@ -223,7 +230,7 @@ impl PathWalker<'_> {
                 format!("no tunnel or uplink of `{name}` carries {lost}: `{port}` has {own}");
             (what, hint)
         } else if live.uplinks_forwarding_vlan(vlan).next().is_none() {
-            let blocked = vlan.and_then(|id| check_stp_blocks_vlan(&live, id.get()));
+            let blocked = vlan.and_then(|id| find_vlan_cut_off_by_stp(&live, id.get()));
             let port = TracedBridgePort {
                 end: uplink.link.clone()?,
                 ..near.clone()

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::site::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
+use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{Encap, IfName, LinkKind, NetworkName, TunnelKind, VlanId};
+use netpipe_spec::{EncapParams, IfName, LinkKind, NetworkName, TunnelKind, VlanId};
 
 #[derive(Debug, Default, PartialEq)]
 pub struct TunnelFault {
@@ -119,7 +119,10 @@ impl TunnelTopology {
         theirs: &TunnelEnd,
         vlan: u16,
     ) -> Option<TunnelFault> {
-        let (here, there) = (ours.host_vlan(vlan), ours.arrival_vlan_at(theirs, vlan)?);
+        let (here, there) = (
+            ours.host_bridge_vlan(vlan),
+            ours.arrival_vlan_at(theirs, vlan)?,
+        );
         let (own, other) = (
             self.attachments_in_vlan(here),
             self.attachments_in_vlan(there),
@@ -127,7 +130,7 @@ impl TunnelTopology {
         let (one, two) = (*own.first()?, *other.first()?);
         if own
             .iter()
-            .any(|a| other.iter().any(|b| is_likely_same_network(a, b)))
+            .any(|a| other.iter().any(|b| attachments_likely_share_network(a, b)))
         {
             return None;
         }
@@ -135,7 +138,7 @@ impl TunnelTopology {
         let is_certain = self.attachments.iter().filter_map(|it| {
             let pairs = [(there.0, one), (here.0, two)];
             let (_, of) = pairs.into_iter().find(|pair| pair.0 == it.owner.host)?;
-            is_likely_same_network(it, of).then(|| {
+            attachments_likely_share_network(it, of).then(|| {
                 explicit_network_name(of).is_some() || of.vlan.is_some() && one.vlan != two.vlan
             })
         });
@@ -143,7 +146,10 @@ impl TunnelTopology {
         let differs = names.is_some_and(|(own, other)| own != other);
         let is_certain = is_certain.max().or(differs.then_some(false))?;
         let (name, far) = (&ours.record.name, theirs.label());
-        let (one, two) = (describe_network(one), describe_network(two));
+        let (one, two) = (
+            describe_attachment_network(one),
+            describe_attachment_network(two),
+        );
         let what =
             format!("tunnel `{name}` joins {one} with {two}, because its other end is {far}");
         let hint = "give each network its own key or VNI, the same on all hosts; compare `netpipe tunnel list` on both";
@@ -161,7 +167,7 @@ impl TunnelTopology {
         theirs: &TunnelEnd,
         vlan: u16,
     ) -> Option<TunnelFault> {
-        let (here, there) = (ours.host_vlan(vlan), theirs.host_vlan(vlan));
+        let (here, there) = (ours.host_bridge_vlan(vlan), theirs.host_bridge_vlan(vlan));
         let has = |end: &TunnelEnd| end.vlan_ids().any(|id| id == vlan);
         let is_used = |place| !self.attachments_in_vlan(place).is_empty();
         let is_needed = is_used(here) && is_used(there);
@@ -214,7 +220,7 @@ impl TunnelTopology {
             let is_cut = |id| {
                 Some(
                     !self
-                        .simulate_broadcast(ours.host_vlan(id))
+                        .simulate_broadcast(ours.host_bridge_vlan(id))
                         .contains(&ours.arrival_vlan_at(member, id)?),
                 )
             };
@@ -249,7 +255,7 @@ fn explicit_network_name(record: &AttachmentRecord) -> Option<&NetworkName> {
 }
 
 /// Whether two attachments on different hosts look like members of one network.
-pub fn is_likely_same_network(one: &AttachmentRecord, two: &AttachmentRecord) -> bool {
+pub fn attachments_likely_share_network(one: &AttachmentRecord, two: &AttachmentRecord) -> bool {
     one.vlan == two.vlan
         && match one.network.is_some() && two.network.is_some() {
             true => one.network == two.network,
@@ -257,7 +263,7 @@ pub fn is_likely_same_network(one: &AttachmentRecord, two: &AttachmentRecord) ->
         }
 }
 
-pub fn describe_network(record: &AttachmentRecord) -> String {
+pub fn describe_attachment_network(record: &AttachmentRecord) -> String {
     let name = explicit_network_name(record).map(|it| format!("network `{it}` on "));
     let vlan = record.access_vlan().map(|id| format!(" in VLAN {id}"));
     let [name, vlan] = [name, vlan].map(Option::unwrap_or_default);
@@ -292,7 +298,7 @@ pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
 /// The command that makes the other end of a tunnel.
 pub fn missing_remote_end_hint(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
     let record = &end.record;
-    let Encap { kind, id, port, .. } = record.encap;
+    let EncapParams { kind, id, port, .. } = record.encap;
     let key = if kind.is_gre() { "--key" } else { "--vni" };
     let port = port.filter(|_| port != kind.default_udp_port());
     let bridge = bridge.or(record.bridge.as_ref());

@@ -2,22 +2,22 @@
 
 pub mod compare;
 pub mod probe;
-pub mod site;
+pub mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use compare::TunnelFault;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::loops::{LOOP_FIX_HINT, LiveBridge, LivePort};
+use netpipe_host::bridge::loop_detection::{LOOP_FIX_HINT, LiveBridge, LivePort};
 use netpipe_host::tunnel;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay::find_path_to_peer;
+use netpipe_resolve::underlay::resolve_for_tunnel_peer;
 use netpipe_spec::{IfName, LinkKind, TunnelKind, VlanId};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{fdb, link};
-use probe::TunnelPath;
-use site::{TunnelEnd, TunnelTopology};
+use probe::TunnelToRemote;
+use topology::{TunnelEnd, TunnelTopology};
 
 #[derive(Default)]
 pub struct TunnelSnapshot {
@@ -42,7 +42,7 @@ impl TunnelSnapshot {
             record.bridge = record.bridge.take().or_else(|| master?.name.parse().ok());
             // UDP is fragmented without being asked, if --mtu is too large for the host's own link.
             let remote = record.remotes().next();
-            let path = remote.and_then(|ip| find_path_to_peer(&mut netlink, record, ip).ok());
+            let path = remote.and_then(|ip| resolve_for_tunnel_peer(&mut netlink, record, ip).ok());
             let below = path.and_then(|it| link::find(&mut netlink, &it.link).ok()?);
             record.fragments |= !record.encap.kind.is_gre()
                 && below.is_some_and(|it| record.mtu > record.encap.mtu_over_underlay(it.mtu));
@@ -78,11 +78,11 @@ impl TunnelSnapshot {
         Some(bridge).zip(bridge.uplinks().find(|it| it.name == link.name.as_str()))
     }
 
-    pub fn local_tunnel_paths<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelPath<'a>> {
+    pub fn local_tunnels_per_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelToRemote<'a>> {
         let (site, mut all) = (&self.site, Vec::new());
         for ours in site.ends.iter().filter(|it| it.record.host == ctx.host) {
             for link in ours.record.per_link_records() {
-                all.extend(link.remotes().map(|remote| TunnelPath {
+                all.extend(link.remotes().map(|remote| TunnelToRemote {
                     site,
                     ours,
                     remote,
@@ -106,7 +106,7 @@ pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<Tunn
 }
 
 /// Detects a port that the spanning tree blocks, although no other one carries the VLAN: the tree knows no VLANs.
-pub fn check_stp_blocks_vlan(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
+pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
     /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
     const BR_STATE_BLOCKING: u8 = 4;
     let is_blocked = |port: &LivePort| {

@@ -4,11 +4,11 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::compare::{TunnelFault, mtu_change_hint};
-use super::site::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
-use netpipe_host::bridge::loops::{LiveBridge, LivePort};
-use netpipe_spec::{Encap, TunnelKind, VlanId};
-use netpipe_sys::reach::{self, IcmpRejection};
-use netpipe_sys::segment_probe::{ProbeEgressPort, probe_for_arp_reply};
+use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
+use netpipe_host::bridge::loop_detection::{LiveBridge, LivePort};
+use netpipe_spec::{EncapParams, TunnelKind, VlanId};
+use netpipe_sys::ping::{self, IcmpRejection};
+use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};
 use netpipe_sys::signal::Interrupt;
 
 /// The most containers that are asked in one VLAN.
@@ -19,7 +19,7 @@ const MIN_IPV4_PACKET_BYTES: u32 = 576;
 
 /// A tunnel of this host, towards one of its remotes.
 #[derive(Clone, Copy)]
-pub struct TunnelPath<'a> {
+pub struct TunnelToRemote<'a> {
     pub site: &'a TunnelTopology,
     pub ours: &'a TunnelEnd,
     pub remote: IpAddr,
@@ -28,7 +28,7 @@ pub struct TunnelPath<'a> {
     pub interrupt: &'a Interrupt,
 }
 
-impl TunnelPath<'_> {
+impl TunnelToRemote<'_> {
     /// The gravest fault that the records or the probes show.
     pub fn find_fault(&self) -> Option<TunnelFault> {
         let Self { site, ours, .. } = *self;
@@ -67,7 +67,7 @@ impl TunnelPath<'_> {
         for vlan in self.site.used_vlans(theirs) {
             let all = self
                 .site
-                .attachments_in_vlan(theirs.host_vlan(vlan))
+                .attachments_in_vlan(theirs.host_bridge_vlan(vlan))
                 .into_iter();
             let all = all.filter_map(|it| {
                 it.static_and_leased_addresses()
@@ -92,7 +92,7 @@ impl TunnelPath<'_> {
             .remote_container_addresses()
             .into_iter()
             .filter(|it| is_asked(it.0));
-        let mut asked: Vec<(ProbeEgressPort<'_>, _)> =
+        let mut asked: Vec<(ProbeLinkAndVlanTag<'_>, _)> =
             attachments.map(|(id, ip)| (outlet(id), ip)).collect();
         let host = self.remote_host_probe_address().filter(|_| only.is_none());
         asked.extend(host.map(|ip| (outlet(DEFAULT_VLAN), ip)));
@@ -112,7 +112,7 @@ impl TunnelPath<'_> {
         let is_userspace = bridge.is_some_and(|it| it.kind.as_deref() == Some("tun"));
         let tries = if answers.is_some() { 6 } else { 2 };
         let rejection = (!is_userspace)
-            .then(|| reach::probe_tunnel_for_icmp_error(&record.encap, remote, tries));
+            .then(|| ping::probe_tunnel_for_icmp_error(&record.encap, remote, tries));
         let mut hint = format!("on {remote}: netpipe tunnel list; netpipe doctor");
         let mut is_risk = false;
         let silent = self.theirs.filter(|_| !matches!(rejection, Some(Some(_))));
@@ -134,7 +134,7 @@ impl TunnelPath<'_> {
             {
                 return None;
             }
-            None if reach::measure_unfragmented_rtt(remote, MIN_IPV4_PACKET_BYTES).is_none() => {
+            None if ping::measure_unfragmented_rtt(remote, MIN_IPV4_PACKET_BYTES).is_none() => {
                 is_risk = self.remote_host_probe_address().is_none();
                 hint = format!("see whether it runs, and lets {carrier} in: ping {remote}");
                 format!("the other end of tunnel `{name}`, {remote}, does not answer")
@@ -170,7 +170,7 @@ impl TunnelPath<'_> {
             - record.encap.mtu_over_underlay(MIN_IPV4_PACKET_BYTES)
             + 4 * u32::from(has_tags);
         let (name, needed) = (&record.name, mtu + overhead);
-        let passes = |size| reach::measure_unfragmented_rtt(remote, size).is_some();
+        let passes = |size| ping::measure_unfragmented_rtt(remote, size).is_some();
         if record.fragments
             || remote.is_multicast()
             || !passes(MIN_IPV4_PACKET_BYTES)
@@ -178,7 +178,7 @@ impl TunnelPath<'_> {
         {
             return None;
         }
-        let widest = reach::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed, passes);
+        let widest = ping::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed, passes);
         let what = format!(
             "tunnel `{name}` with the MTU {mtu} sends packets of {needed} bytes, but the path to {remote} carries only {widest}"
         );
@@ -204,7 +204,7 @@ fn as_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
 }
 
 /// What a firewall sees of a tunnel.
-pub fn describe_outer_protocol(encap: &Encap) -> String {
+pub fn describe_outer_protocol(encap: &EncapParams) -> String {
     let udp = |port| format!("UDP port {port}");
     encap
         .port

@@ -1,16 +1,16 @@
 //! The names, addresses and parts of routers, which the steps and the tenants share.
 
-pub mod choose;
-mod forward;
-mod item;
+pub mod allocation;
 pub mod names;
+mod netns_config_object;
 pub mod overlay;
 pub mod port;
+mod port_forward;
 pub mod renumber;
 pub mod stale;
-pub mod uplinks;
+pub mod tenant_snat_range;
 
-pub use forward::{DnatPortMap, PortForward};
-pub use item::NetnsObject;
-pub use overlay::{LocalOverlayConfig, OverlayTunnel};
+pub use netns_config_object::NetnsConfigObject;
+pub use overlay::{DesiredOverlayLink, LocalOverlayConfig};
 pub use port::desired_port_objects;
+pub use port_forward::{DnatPortMap, PortForward};

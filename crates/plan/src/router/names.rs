@@ -8,7 +8,7 @@ use md5::{Digest, Md5};
 use netpipe_spec::{IfName, Mac, NetworkName, OWNER_MARK_PREFIX, StoreId, TenantName};
 
 /// The highest number of a tenant: each has a /31 of [`uplink_supernet`].
-pub const MAX_TENANTS: u16 = netpipe_registry::numbers::MAX_TENANT_NUMBER;
+pub const MAX_TENANTS: u16 = netpipe_registry::tenant_numbers::MAX_TENANT_NUMBER;
 
 /// All uplinks on the host, as a pattern of rules.
 pub const UPLINK_IFNAME_PATTERN: &str = "npr*";
@@ -203,7 +203,7 @@ pub fn host_inner_tunnel_ip(host: u16) -> IpAddr {
 }
 
 /// The second address of a host behind NAT inside WireGuard. No relay carries it, so it tests the direct way.
-pub fn direct_path_probe_ip(host: u16) -> IpAddr {
+pub fn unrelayed_path_probe_ip(host: u16) -> IpAddr {
     let [high, low] = host.to_be_bytes();
     Ipv4Addr::new(100, 65, high, low).into()
 }

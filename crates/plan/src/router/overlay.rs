@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use super::{NetnsObject, names};
+use super::{NetnsConfigObject, names};
 use netpipe_registry::fabric::{FabricHosts, NodeRecord, VtepRecord};
-use netpipe_spec::{Encap, IPV6_MIN_MTU, IfName, Mac, StoreId, Transport, TunnelKind};
+use netpipe_spec::{EncapParams, FabricTransport, IPV6_MIN_MTU, IfName, Mac, StoreId, TunnelKind};
 use netpipe_sys::static_route::StaticRoute;
 
 /// That of the outer packets. An inherited one would end multicast at the first router.
@@ -18,7 +18,7 @@ const LAYER2_VXLAN_MTU: u32 = 9000;
 /// This host's end of a fabric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalOverlayConfig {
-    pub transport: Transport,
+    pub transport: FabricTransport,
     /// This host's UDP port, and that of the hosts that state none. They differ only with WireGuard.
     pub port: Option<u16>,
     pub fabric_port: Option<u16>,
@@ -31,10 +31,10 @@ pub struct LocalOverlayConfig {
 
 /// A link in one of netpipe's namespaces whose packets leave from another namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OverlayTunnel {
+pub struct DesiredOverlayLink {
     pub name: IfName,
     /// None for WireGuard.
-    pub encap: Option<Encap>,
+    pub encap: Option<EncapParams>,
     pub mac: Option<Mac>,
     pub mtu: u32,
     /// That other namespace; none for the host's.
@@ -56,7 +56,7 @@ impl LocalOverlayConfig {
     /// The MTU of a network's containers. Where IPv6 needs more than the path has, the tunnel's packets are split.
     pub fn network_mtu(&self, has_ipv6: bool) -> u32 {
         // The kernel does not split the packets of a tunnel over IPv6. Inside a carrier, VXLAN is over IPv4.
-        let splits = self.transport != Transport::Vxlan || self.local.is_ipv4();
+        let splits = self.transport != FabricTransport::Vxlan || self.local.is_ipv4();
         if has_ipv6 && splits {
             self.routed_vxlan_mtu()
         } else {
@@ -89,17 +89,25 @@ impl LocalOverlayConfig {
     /// The address between which VXLAN runs: the host's, or its address inside the carrier.
     fn vtep_address(&self, number: u16, address: IpAddr) -> IpAddr {
         match self.transport {
-            Transport::Vxlan => address,
-            Transport::Gre | Transport::Wireguard => names::host_inner_tunnel_ip(number),
+            FabricTransport::Vxlan => address,
+            FabricTransport::Gre | FabricTransport::Wireguard => {
+                names::host_inner_tunnel_ip(number)
+            }
         }
     }
 
-    pub fn desired_vxlan(&self, name: IfName, vni: u32, mac: Mac, store: StoreId) -> OverlayTunnel {
-        let is_carried = self.transport != Transport::Vxlan;
+    pub fn desired_vxlan(
+        &self,
+        name: IfName,
+        vni: u32,
+        mac: Mac,
+        store: StoreId,
+    ) -> DesiredOverlayLink {
+        let is_carried = self.transport != FabricTransport::Vxlan;
         let is_routed = name == names::routed_vxlan_ifname() || name == names::hub_probe_ifname();
         let port = self.port.filter(|_| !is_carried);
-        OverlayTunnel {
-            encap: Some(Encap {
+        DesiredOverlayLink {
+            encap: Some(EncapParams {
                 kind: TunnelKind::Vxlan,
                 local: Some(self.vtep_address(self.number, self.local)),
                 remote: None,
@@ -125,7 +133,7 @@ impl LocalOverlayConfig {
         &self,
         tenant: u16,
         store: StoreId,
-    ) -> (OverlayTunnel, [NetnsObject; 2]) {
+    ) -> (DesiredOverlayLink, [NetnsConfigObject; 2]) {
         let name = if tenant == 0 {
             names::hub_probe_ifname()
         } else {
@@ -138,8 +146,8 @@ impl LocalOverlayConfig {
             names::NEXT_HOP_PREFIX_LEN,
         );
         let items = [
-            NetnsObject::Up(name.clone()),
-            NetnsObject::Address(name.clone(), own),
+            NetnsConfigObject::Up(name.clone()),
+            NetnsConfigObject::Address(name.clone(), own),
         ];
         (
             self.desired_vxlan(name, names::tenant_segment_to_vni(tenant, 0), mac, store),
@@ -153,24 +161,28 @@ impl LocalOverlayConfig {
         link: &IfName,
         hosts: &FabricHosts,
         has_ipv6: bool,
-    ) -> Vec<NetnsObject> {
+    ) -> Vec<NetnsConfigObject> {
         let mut items = Vec::new();
         for (node, vtep) in self.peer_hosts(hosts) {
             let mac = names::host_overlay_mac(node.number);
             let to = self.vtep_address(node.number, vtep.address);
-            items.push(NetnsObject::Fdb(link.clone(), mac, to));
+            items.push(NetnsConfigObject::Fdb(link.clone(), mac, to));
             let families = [false].into_iter().chain(has_ipv6.then_some(true));
             let hops = families.map(|ipv6| names::host_next_hop_ip(node.number, ipv6));
-            items.extend(hops.map(|ip| NetnsObject::Neighbour(link.clone(), ip, mac)));
+            items.extend(hops.map(|ip| NetnsConfigObject::Neighbour(link.clone(), ip, mac)));
         }
         items
     }
 
     /// The entries by which a link of layer 2 sends to all other hosts the frames for unknown MACs.
-    pub fn desired_flood_entries(&self, link: &IfName, hosts: &FabricHosts) -> Vec<NetnsObject> {
+    pub fn desired_flood_entries(
+        &self,
+        link: &IfName,
+        hosts: &FabricHosts,
+    ) -> Vec<NetnsConfigObject> {
         let ends = self.peer_hosts(hosts);
         let ends = ends.map(|(node, vtep)| self.vtep_address(node.number, vtep.address));
-        ends.map(|to| NetnsObject::Fdb(link.clone(), NetnsObject::FLOOD_MAC, to))
+        ends.map(|to| NetnsConfigObject::Fdb(link.clone(), NetnsConfigObject::FLOOD_MAC, to))
             .collect()
     }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::NetnsObject;
+use super::NetnsConfigObject;
 use netpipe_spec::IfName;
 use netpipe_sys::static_route::StaticRoute;
 
@@ -20,18 +20,18 @@ pub fn desired_port_objects(
     addresses: &[IpNetwork],
     gateways: &[IpAddr],
     bridge: Option<&IfName>,
-) -> BTreeSet<NetnsObject> {
+) -> BTreeSet<NetnsConfigObject> {
     if let Some(bridge) = bridge {
         return desired_bridge_port_objects(port, bridge).into();
     }
     let mut items = BTreeSet::from([
-        NetnsObject::Up(port.clone()),
-        NetnsObject::new_link_sysctl("ipv4/conf", port, "proxy_arp", "1"),
-        NetnsObject::new_link_sysctl("ipv4/neigh", port, "proxy_delay", "0"),
+        NetnsConfigObject::Up(port.clone()),
+        NetnsConfigObject::new_link_sysctl("ipv4/conf", port, "proxy_arp", "1"),
+        NetnsConfigObject::new_link_sysctl("ipv4/neigh", port, "proxy_delay", "0"),
     ]);
     let is_used = |ip: &&IpAddr| addresses.iter().any(|own| own.contains(**ip));
     let used = gateways.iter().filter(is_used);
-    items.extend(used.map(|ip| NetnsObject::Address(port.clone(), (*ip).into())));
+    items.extend(used.map(|ip| NetnsConfigObject::Address(port.clone(), (*ip).into())));
     // A container may still have IPv6 after its network has lost it, and the router has turned it off.
     items.extend(
         addresses
@@ -42,10 +42,10 @@ pub fn desired_port_objects(
     items
 }
 
-pub fn desired_bridge_port_objects(port: &IfName, bridge: &IfName) -> [NetnsObject; 2] {
+pub fn desired_bridge_port_objects(port: &IfName, bridge: &IfName) -> [NetnsConfigObject; 2] {
     [
-        NetnsObject::Master(port.clone(), bridge.clone()),
-        NetnsObject::Up(port.clone()),
+        NetnsConfigObject::Master(port.clone(), bridge.clone()),
+        NetnsConfigObject::Up(port.clone()),
     ]
 }
 
@@ -53,7 +53,7 @@ pub fn build_route_object(
     to: IpNetwork,
     link: Option<&IfName>,
     via: Option<IpAddr>,
-) -> NetnsObject {
+) -> NetnsConfigObject {
     let (link, mtu) = (link.cloned(), None);
-    NetnsObject::Route(StaticRoute { via, to, link, mtu })
+    NetnsConfigObject::Route(StaticRoute { via, to, link, mtu })
 }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{choose, names};
+use super::{allocation, names};
 use netpipe_base::Result;
 use netpipe_registry::keys;
-use netpipe_registry::numbers::UsedTenantNumbers;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
+use netpipe_registry::tenant_numbers::UsedTenantNumbers;
 use netpipe_spec::{LinkKind, NetworkName};
 
 /// Gives a network numbers that clash with none of `all`. It keeps its own if it can.
@@ -24,18 +24,18 @@ pub fn network_with_free_numbers(
         others.partition(|other| other.spec.tenant.as_ref() == Some(tenant));
     let is_free = |number| strangers.iter().all(|other| other.router != Some(number));
     if !siblings.is_empty() || !record.router.is_some_and(is_free) {
-        record.router = Some(choose::choose_tenant_number(tenant, all, numbers)?);
+        record.router = Some(allocation::choose_tenant_number(tenant, all, numbers)?);
     }
     let segments = BTreeSet::from_iter(siblings.iter().filter_map(|other| other.segment));
     if record.segment.is_none_or(|own| segments.contains(&own)) {
-        record.segment = choose::choose_segment_number(name, &record.spec, all);
+        record.segment = allocation::choose_segment_number(name, &record.spec, all);
     }
     Ok(record)
 }
 
 /// Updates the name of the tenant's uplink in a routed attachment or in its index entry. `numbers` has the new number
 /// of each tenant by its old one.
-pub fn entry_with_renumbered_uplink(
+pub fn store_entry_with_new_uplink_name(
     key: &[u8],
     value: &[u8],
     numbers: &BTreeMap<u16, u16>,
@@ -50,7 +50,7 @@ pub fn entry_with_renumbered_uplink(
     if let Some(owner) = keys::parse_link_user(key)
         && let Some((_, after)) = changed
             .clone()
-            .find(|(link, _)| keys::is_link_user_key(key, link))
+            .find(|(link, _)| keys::is_user_key_of_link(key, link))
     {
         return Ok((keys::link_user_key(&owner, &after), value.into()));
     }

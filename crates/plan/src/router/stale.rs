@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, NftSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StaleFirewallState {
-    Holders(Box<AddressOwnerChanges>),
+pub enum StaleFlowsAndSetElements {
+    Holders(Box<VacatedAndTakenAddresses>),
     Flows(StaleServiceFlows),
 }
 
 /// The addresses that change their holders in the access lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AddressOwnerChanges {
+pub struct VacatedAndTakenAddresses {
     /// The vacated addresses of this host, and the sets in which they have learnt addresses.
     pub ended: BTreeSet<IpAddr>,
     pub learnt: Vec<NftSet>,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::{DrainRecord, FabricPort, FabricPortsRecord, ServiceId, ServiceRecord};
+use super::{FabricPort, FabricPortsRecord, HostDrainRecord, ServiceId, ServiceRecord};
 use crate::keys;
 use crate::lifecycle::LifecyclePhase;
 use crate::query::AttachmentFilter;
@@ -80,7 +80,7 @@ pub struct ServiceWithBackends {
 pub struct ServiceCatalog {
     pub services: BTreeMap<ServiceId, ServiceWithBackends>,
     pub ports: Vec<FabricPort>,
-    pub drained: BTreeMap<String, DrainRecord>,
+    pub drained: BTreeMap<String, HostDrainRecord>,
 }
 
 impl ServiceCatalog {
@@ -106,7 +106,7 @@ impl ServiceCatalog {
                 if let Ok(record) = decode(key, value) {
                     all.services.entry(name).or_default().record = Some(record);
                 }
-            } else if let Some(host) = keys::parse_drain(key) {
+            } else if let Some(host) = keys::parse_drained_host(key) {
                 all.drained.extend(decode(key, value).map(|it| (host, it)));
             } else if key == keys::fabric_ports_key() {
                 all.ports = decode::<FabricPortsRecord>(key, value)

@@ -1,12 +1,12 @@
 //! The records of services. docs/design/records.md has the reasons.
 
 mod catalog;
-mod claims;
+mod port_claims;
 mod store;
 
-pub use crate::query::may_be_backend;
+pub use crate::query::may_be_service_backend;
 pub use catalog::{BackendState, ServiceCatalog, ServiceWithBackends};
-pub use claims::FabricPortClaims;
+pub use port_claims::FabricPortClaims;
 pub use store::{BackendsByService, ServiceId};
 
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use crate::record::AttachmentRecord;
-use netpipe_spec::{BackendHealth, NetworkName, Protocol, ServiceName, TenantName};
+use netpipe_spec::{BackendHealth, NetworkName, PortProtocol, ServiceName, TenantName};
 
 /// A service of a tenant. Its addresses are reserved in that network, and stay while it has no backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct ServiceRecord {
 /// A service as its backends record it. They have a copy of the [`ServiceRecord`], so a change of one backend needs
 /// no other record, and a host can give the service back to a restored store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackendService {
+pub struct ServiceOfBackend {
     pub name: ServiceName,
     /// Empty in a draft, until the service is claimed.
     #[serde(default)]
@@ -40,14 +40,14 @@ pub struct BackendService {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRecord {
     /// Not empty. The attachment's published ports belong to the first.
-    pub services: Vec<BackendService>,
+    pub services: Vec<ServiceOfBackend>,
     pub health: BackendHealth,
 }
 
 impl BackendRecord {
     /// A healthy backend of services that have yet to be claimed; none without services.
     pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
-        let draft = |name: &ServiceName| BackendService {
+        let draft = |name: &ServiceName| ServiceOfBackend {
             name: name.clone(),
             addresses: Vec::new(),
         };
@@ -60,7 +60,7 @@ impl BackendRecord {
 
 impl AttachmentRecord {
     /// The services that it is a backend of.
-    pub fn services(&self) -> impl Iterator<Item = &BackendService> {
+    pub fn services(&self) -> impl Iterator<Item = &ServiceOfBackend> {
         self.backend.iter().flat_map(|backend| &backend.services)
     }
 
@@ -114,7 +114,7 @@ impl AttachmentRecord {
 pub struct FabricPort {
     pub tenant: TenantName,
     pub service: ServiceName,
-    pub protocol: Protocol,
+    pub protocol: PortProtocol,
     pub ports: RangeInclusive<u16>,
 }
 
@@ -127,7 +127,7 @@ pub struct FabricPortsRecord {
 
 /// A host whose backends get no new connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DrainRecord {
+pub struct HostDrainRecord {
     pub version: u32,
     /// Seconds since 1970.
     pub since: u64,

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{DrainRecord, ServiceRecord};
-use crate::as_read::DiskSync;
-use crate::note::ReservationNote;
-use crate::query::may_be_backend;
+use super::{HostDrainRecord, ServiceRecord};
+use crate::guarded_write::DiskSync;
+use crate::host_republish::LocalRecordSnapshot;
+use crate::query::may_be_service_backend;
 use crate::record::{
     AddressRecord, AttachmentId, AttachmentRecord, RECORD_VERSION, decode, encode,
 };
-use crate::restore::LocalRecordSnapshot;
+use crate::reservation_note::ReservationNote;
 use crate::segment::NamedNetworkSpecs;
-use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys, unchanged_since_guard};
+use crate::{
+    MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys, prefix_unchanged_since_guard,
+};
 use netpipe_base::Result;
 use netpipe_spec::{NetworkName, ServiceName, TenantName};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -120,8 +122,9 @@ impl Registry<'_> {
     }
 
     /// The drained hosts.
-    pub fn drained_hosts(&self) -> Result<BTreeMap<String, DrainRecord>> {
-        let all = self.list_readable_records(&keys::drains_prefix(), keys::parse_drain)?;
+    pub fn drained_hosts(&self) -> Result<BTreeMap<String, HostDrainRecord>> {
+        let all =
+            self.list_readable_records(&keys::drained_hosts_prefix(), keys::parse_drained_host)?;
         Ok(all.into_iter().collect())
     }
 
@@ -131,7 +134,11 @@ impl Registry<'_> {
             .kv
             .range(&RangeRequest::for_prefix(keys::all_attachments_prefix()))?;
         let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for pair in read.kvs.iter().filter(|pair| may_be_backend(&pair.value)) {
+        for pair in read
+            .kvs
+            .iter()
+            .filter(|pair| may_be_service_backend(&pair.value))
+        {
             let Ok(record) = decode::<AttachmentRecord>(&pair.key, &pair.value) else {
                 continue;
             };
@@ -196,7 +203,7 @@ impl Registry<'_> {
             });
             for part in all.chunks(MAX_SERVICES_PER_TXN) {
                 let no_new =
-                    unchanged_since_guard(keys::all_attachments_prefix(), backends.revision);
+                    prefix_unchanged_since_guard(keys::all_attachments_prefix(), backends.revision);
                 if !self.delete_services(part, Txn::when([no_new]))? {
                     continue 'again;
                 }
@@ -255,7 +262,8 @@ impl Registry<'_> {
             }
             let seen = self.read_versioned_address(&keys::address_key(&network, ip))?;
             if let Some(seen) = seen.filter(|seen| seen.held == held) {
-                let no_new = unchanged_since_guard(keys::service_data_prefix(), read.revision);
+                let no_new =
+                    prefix_unchanged_since_guard(keys::service_data_prefix(), read.revision);
                 let txn = Txn::when([no_new, seen.unchanged_guard()])
                     .then([seen.into_end_reservation_op()?]);
                 freed.extend(
@@ -309,9 +317,9 @@ impl Registry<'_> {
 
     /// Gives back this host's drain or its end, and the drains of the hosts that cannot speak for themselves yet.
     fn republish_drains(&self, known: &LocalRecordSnapshot<'_>) -> Result<usize> {
-        let (own, mut ops) = (keys::drain_key(known.host), Vec::new());
+        let (own, mut ops) = (keys::drained_host_key(known.host), Vec::new());
         for (key, value) in known.pairs {
-            if let Some(host) = keys::parse_drain(key)
+            if let Some(host) = keys::parse_drained_host(key)
                 && (*key == own
                     || self.kv.get(&keys::agent_key(&host))?.is_none()
                         && self.kv.get(&keys::node_key(&host))?.is_some())
@@ -420,7 +428,7 @@ mod tests {
         let stored = registry.stored_services().unwrap();
         let revision = registry.backends_by_service().unwrap().revision;
         assert!(registry.reserve_attachments(&[&backend]).unwrap());
-        let no_new = Txn::when([unchanged_since_guard(
+        let no_new = Txn::when([prefix_unchanged_since_guard(
             keys::all_attachments_prefix(),
             revision,
         )]);

@@ -7,7 +7,7 @@ use super::{
     InboundSource, OutboundDestination, OutboundEntry, OutboundList, OutboundPeer, PortRange,
     TrafficKind,
 };
-use crate::Protocol;
+use crate::PortProtocol;
 
 /// Stands for pings in a list `in`. Any entry allows them, and one without ports would open all ports.
 pub const PING_PLACEHOLDER_PORT: u16 = 7;
@@ -29,7 +29,7 @@ const WIDENING_LEVELS: [(usize, bool); 8] = [
 
 /// How closely an extended list follows the traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExtensionPrecision {
+pub enum ListExtensionOutcome {
     Exact,
     /// Exact entries would pass the limits, so it allows more than was seen.
     Widened,
@@ -45,7 +45,7 @@ impl InboundList {
     pub fn extended_to_allow(
         &self,
         seen: &[(&InboundClient, TrafficKind)],
-    ) -> (Self, ExtensionPrecision) {
+    ) -> (Self, ListExtensionOutcome) {
         let is_public = |client: &InboundClient| client.known_as.contains(&InboundSource::Internet);
         let mut public: BTreeMap<TrafficKind, BTreeSet<InboundSource>> = BTreeMap::new();
         for (client, traffic) in seen.iter().filter(|(client, _)| is_public(client)) {
@@ -69,17 +69,18 @@ impl InboundList {
             )
         };
         let seen = Vec::from_iter(seen.iter().map(words));
-        let (mut list, fit) = extended_within_limits(self, &seen, TrafficKind::Ping, |needs| {
-            let mut by_ports: BTreeMap<Vec<PortRange>, Vec<InboundSource>> = BTreeMap::new();
-            for (who, ports) in needs {
-                let echo = || vec![PortRange::single(Protocol::Tcp, PING_PLACEHOLDER_PORT)];
-                let ports = ports.unwrap_or_else(echo);
-                by_ports.entry(ports).or_default().push(who);
-            }
-            let all = by_ports.into_iter();
-            all.map(|(ports, from)| InboundEntry { ports, from })
-                .collect()
-        });
+        let (mut list, fit) =
+            build_narrowest_extended_list(self, &seen, TrafficKind::Ping, |needs| {
+                let mut by_ports: BTreeMap<Vec<PortRange>, Vec<InboundSource>> = BTreeMap::new();
+                for (who, ports) in needs {
+                    let echo = || vec![PortRange::single(PortProtocol::Tcp, PING_PLACEHOLDER_PORT)];
+                    let ports = ports.unwrap_or_else(echo);
+                    by_ports.entry(ports).or_default().push(who);
+                }
+                let all = by_ports.into_iter();
+                all.map(|(ports, from)| InboundEntry { ports, from })
+                    .collect()
+            });
         // Behind an entry with ports, one without any reads as if it had the same.
         list.entries.sort_by_key(|entry| !entry.ports.is_empty());
         (list, fit)
@@ -91,7 +92,7 @@ impl OutboundList {
     pub fn extended_to_allow(
         &self,
         seen: &[(&OutboundPeer, TrafficKind)],
-    ) -> (Self, ExtensionPrecision) {
+    ) -> (Self, ListExtensionOutcome) {
         let mut all = Vec::new();
         for (to, traffic) in seen {
             for own in to.preferred_destinations() {
@@ -105,7 +106,7 @@ impl OutboundList {
                 all.push(([own, wider, widest, to.lan_or_internet()], *traffic));
             }
         }
-        extended_within_limits(self, &all, TrafficKind::Lookup, |needs| {
+        build_narrowest_extended_list(self, &all, TrafficKind::Lookup, |needs| {
             let mut entries = Vec::new();
             for (to, ports) in needs {
                 let ports = ports.unwrap_or_default();
@@ -133,12 +134,12 @@ fn parent_domain_wildcard(domain: &DomainPattern) -> Option<OutboundDestination>
 
 /// Takes the first attempt that gives a valid list. `write` gets the ports that each word needs: an empty list for
 /// all ports, and none if there was only the `incidental` traffic that any entry allows.
-fn extended_within_limits<W: Ord + Clone, E: AccessEntry>(
+fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntry>(
     list: &AccessList<E>,
     seen: &[ObservedTraffic<W>],
     incidental: TrafficKind,
     write: impl Fn(Vec<(W, Option<Vec<PortRange>>)>) -> Vec<E>,
-) -> (AccessList<E>, ExtensionPrecision) {
+) -> (AccessList<E>, ListExtensionOutcome) {
     let with = |more: Vec<E>| AccessList::from_entries([list.entries.clone(), more].concat());
     for (width, as_ranges) in WIDENING_LEVELS {
         let mut all: BTreeMap<&W, BTreeSet<TrafficKind>> = BTreeMap::new();
@@ -155,14 +156,14 @@ fn extended_within_limits<W: Ord + Clone, E: AccessEntry>(
             return (
                 longer,
                 if is_exact {
-                    ExtensionPrecision::Exact
+                    ListExtensionOutcome::Exact
                 } else {
-                    ExtensionPrecision::Widened
+                    ListExtensionOutcome::Widened
                 },
             );
         }
     }
-    (with(Vec::new()), ExtensionPrecision::Full)
+    (with(Vec::new()), ListExtensionOutcome::Full)
 }
 
 /// Joins neighbouring ports, or all of each protocol. The result is empty if some of the traffic has no port.
@@ -182,13 +183,13 @@ fn traffic_to_port_ranges(traffic: &BTreeSet<TrafficKind>, as_ranges: bool) -> V
 
 #[cfg(test)]
 mod tests {
-    use super::super::judge::tests::{sample_client, sample_destination, tcp_traffic};
+    use super::super::matching::tests::{sample_client, sample_destination, tcp_traffic};
     use super::*;
 
     fn extended_inbound_text(
         list: &str,
         seen: &[(InboundClient, TrafficKind)],
-    ) -> (String, ExtensionPrecision) {
+    ) -> (String, ListExtensionOutcome) {
         let seen = Vec::from_iter(seen.iter().map(|(from, traffic)| (from, *traffic)));
         let (list, fit) = list
             .parse::<InboundList>()
@@ -198,7 +199,7 @@ mod tests {
             list.find_allowing_entry(from, *traffic).is_some()
         };
         assert!(
-            fit == ExtensionPrecision::Full || seen.iter().all(is_allowed),
+            fit == ListExtensionOutcome::Full || seen.iter().all(is_allowed),
             "{list}"
         );
         (list.to_string(), fit)
@@ -207,7 +208,7 @@ mod tests {
     fn extended_outbound_text(
         list: &str,
         seen: &[(OutboundPeer, TrafficKind)],
-    ) -> (String, ExtensionPrecision) {
+    ) -> (String, ListExtensionOutcome) {
         let seen = Vec::from_iter(seen.iter().map(|(to, traffic)| (to, *traffic)));
         let (list, fit) = list
             .parse::<OutboundList>()
@@ -223,11 +224,11 @@ mod tests {
     fn a_watched_list_without_traffic_becomes_none() {
         assert_eq!(
             extended_inbound_text("watch", &[]),
-            ("none".into(), ExtensionPrecision::Exact)
+            ("none".into(), ListExtensionOutcome::Exact)
         );
         assert_eq!(
             extended_outbound_text("lan, watch", &[]),
-            ("lan".into(), ExtensionPrecision::Exact)
+            ("lan".into(), ListExtensionOutcome::Exact)
         );
     }
 
@@ -270,7 +271,7 @@ mod tests {
         let expected = "22 from 203.0.113.9, 443 from lan internet";
         assert_eq!(
             extended_inbound_text("watch", &seen),
-            (expected.into(), ExtensionPrecision::Exact)
+            (expected.into(), ListExtensionOutcome::Exact)
         );
     }
 
@@ -298,7 +299,7 @@ mod tests {
         let expected = "[2001:db8::1]:25, api.example.com:443, new.example.com";
         assert_eq!(
             extended_outbound_text("watch", &seen),
-            (expected.into(), ExtensionPrecision::Exact)
+            (expected.into(), ListExtensionOutcome::Exact)
         );
     }
 
@@ -323,10 +324,10 @@ mod tests {
             (extended_outbound_text("watch", &names), "*.example.com:443"),
             (extended_outbound_text("watch", &addresses), "internet:443"),
         ] {
-            assert_eq!(found, (expected.into(), ExtensionPrecision::Widened));
+            assert_eq!(found, (expected.into(), ListExtensionOutcome::Widened));
         }
         let full = Vec::from_iter((0..64).map(|nth| format!("d{nth}"))).join(" ");
         let found = extended_inbound_text(&full, &clients);
-        assert_eq!(found, (full, ExtensionPrecision::Full));
+        assert_eq!(found, (full, ListExtensionOutcome::Full));
     }
 }

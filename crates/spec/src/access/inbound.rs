@@ -5,10 +5,10 @@ use std::fmt;
 use ipnetwork::IpNetwork;
 
 use super::{
-    AccessEntry, AccessList, PortRange, correct, doubts, format_subnet, looks_like_address,
-    parse_subnet,
+    AccessEntry, AccessList, PortRange, format_subnet, lint, looks_like_address, parse_subnet,
+    suggest,
 };
-use crate::{Alias, NetworkName, invalid_value_error};
+use crate::{DnsAlias, NetworkName, invalid_value_error};
 use netpipe_base::Result;
 
 const SOURCE_SYNTAX_HINT: &str =
@@ -37,7 +37,7 @@ pub enum InboundSource {
     /// All members of one of the tenant's networks.
     Network(NetworkName),
     /// The tenant's containers with this name, alias or Compose service, in lower case.
-    Name(Alias),
+    Name(DnsAlias),
 }
 
 impl InboundSource {
@@ -58,7 +58,7 @@ impl InboundSource {
                 return Err(invalid_value_error(word, "a client", hint));
             }
             _ => match word.parse() {
-                Ok(name) if word != "from" && correct::intended_keyword(word).is_none() => {
+                Ok(name) if word != "from" && suggest::intended_keyword(word).is_none() => {
                     Self::Name(name)
                 }
                 _ => return Err(invalid_value_error(written, "a client", SOURCE_SYNTAX_HINT)),
@@ -98,19 +98,19 @@ impl AccessEntry for InboundEntry {
     }
 
     fn suggest_correction(list: &str) -> Option<String> {
-        correct::corrected_inbound_list(&Self::split_entries(list))
+        suggest::corrected_inbound_list(&Self::split_entries(list))
     }
 
     fn reject_misleading(&self) -> Result<()> {
-        doubts::reject_negation(self)
+        lint::reject_negation(self)
     }
 
     fn lint_warnings(entries: &[Self]) -> Vec<String> {
-        doubts::inbound_warnings(entries)
+        lint::inbound_warnings(entries)
     }
 
     fn intersection(&self, other: &Self) -> Vec<Self> {
-        super::narrow::inbound_intersection(self, other)
+        super::intersect::intersect_inbound_entries(self, other)
     }
 }
 

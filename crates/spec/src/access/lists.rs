@@ -8,7 +8,7 @@ use super::{
     AccessList, InboundList, MAX_ENTRIES, OutboundDestination, OutboundEntry, OutboundList,
     PortRange,
 };
-use crate::{LinkConfig, NetworkName, NetworkSpec, Protocol, Target};
+use crate::{LinkConfig, NetworkName, NetworkSpec, PortProtocol, Target};
 use netpipe_base::{Error, Result};
 
 /// An attachment's own lists, or a network's defaults.
@@ -57,7 +57,7 @@ impl AccessLists {
             for OutboundEntry { to, ports } in all.iter().flat_map(|list| list.entries.clone()) {
                 let queries = (
                     OutboundDestination::Any,
-                    Some(PortRange::single(Protocol::Udp, 53)),
+                    Some(PortRange::single(PortProtocol::Udp, 53)),
                 );
                 let wider = match to {
                     OutboundDestination::Subnet(_) => vec![(to, ports)],

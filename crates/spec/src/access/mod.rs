@@ -2,21 +2,21 @@
 //!
 //! A list only allows, and its entries have no order. docs/access.md describes the grammar.
 
-mod correct;
-mod doubts;
 mod extend;
 mod inbound;
-mod judge;
+mod intersect;
+mod lint;
 mod lists;
-mod narrow;
+mod matching;
 mod outbound;
 mod ports;
+mod suggest;
 
-pub use extend::{ExtensionPrecision, PING_PLACEHOLDER_PORT};
+pub use extend::{ListExtensionOutcome, PING_PLACEHOLDER_PORT};
 pub use inbound::{InboundEntry, InboundList, InboundSource};
-pub use judge::{InboundClient, OutboundPeer, TrafficKind};
+pub use intersect::record_serde;
 pub use lists::AccessLists;
-pub use narrow::recorded;
+pub use matching::{InboundClient, OutboundPeer, TrafficKind};
 pub use outbound::{DomainPattern, OutboundDestination, OutboundEntry, OutboundList};
 pub use ports::PortRange;
 

@@ -5,10 +5,10 @@ use std::fmt;
 use ipnetwork::IpNetwork;
 
 use super::{
-    AccessEntry, AccessList, PortRange, correct, doubts, format_subnet, looks_like_address,
-    parse_subnet,
+    AccessEntry, AccessList, PortRange, format_subnet, lint, looks_like_address, parse_subnet,
+    suggest,
 };
-use crate::{Alias, invalid_value_error};
+use crate::{DnsAlias, invalid_value_error};
 use netpipe_base::{Error, Result};
 
 const DESTINATION_SYNTAX_HINT: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
@@ -43,7 +43,7 @@ pub enum OutboundDestination {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DomainPattern {
     /// In lower case, without a final dot.
-    pub name: Alias,
+    pub name: DnsAlias,
     /// Whether it is written `*.NAME`.
     pub is_wildcard: bool,
 }
@@ -67,10 +67,10 @@ impl OutboundDestination {
             "lan" => return Ok(Self::Lan),
             "internet" => return Ok(Self::Internet),
             _ if looks_like_address(word) => return parse_subnet(word).map(Self::Subnet),
-            _ if PortRange::looks_like_ports(word) || correct::intended_keyword(word).is_some() => {
+            _ if PortRange::looks_like_ports(word) || suggest::intended_keyword(word).is_some() => {
                 return refuse(DESTINATION_SYNTAX_HINT);
             }
-            _ if doubts::is_negation(word) => {
+            _ if lint::is_negation(word) => {
                 return refuse(
                     "list only the destinations to allow, or write `none`; all others are denied",
                 );
@@ -79,7 +79,7 @@ impl OutboundDestination {
         }
         let name = word.strip_suffix('.').unwrap_or(word);
         let below = name.strip_prefix("*.");
-        match below.unwrap_or(name).parse::<Alias>() {
+        match below.unwrap_or(name).parse::<DnsAlias>() {
             Ok(name) if below.is_none() && !name.as_str().contains('.') => {
                 refuse(INSIDE_TENANT_HINT)
             }
@@ -138,13 +138,13 @@ impl AccessEntry for OutboundEntry {
     }
 
     fn suggest_correction(list: &str) -> Option<String> {
-        correct::corrected_outbound_list(&Self::split_entries(list))
+        suggest::corrected_outbound_list(&Self::split_entries(list))
     }
 
     fn reject_misleading(&self) -> Result<()> {
         match &self.to {
             OutboundDestination::Domain(DomainPattern { name, .. })
-                if doubts::looks_like_address_range(name.as_str()) =>
+                if lint::looks_like_address_range(name.as_str()) =>
             {
                 Err(Error::usage(format!(
                     "`{name}` allows no address: it counts as a DNS name"
@@ -156,7 +156,7 @@ impl AccessEntry for OutboundEntry {
     }
 
     fn intersection(&self, other: &Self) -> Vec<Self> {
-        Vec::from_iter(super::narrow::outbound_intersection(self, other))
+        Vec::from_iter(super::intersect::intersect_outbound_entries(self, other))
     }
 }
 

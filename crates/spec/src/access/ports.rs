@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{Protocol, invalid_value_error, parse_digits};
+use crate::{PortProtocol, invalid_value_error, parse_digits};
 use netpipe_base::{Error, Result};
 
 /// `80`, `53/udp` or `8000-8099`. Without a protocol, they are TCP's.
@@ -11,11 +11,11 @@ use netpipe_base::{Error, Result};
 pub struct PortRange {
     pub first: u16,
     pub last: u16,
-    pub protocol: Protocol,
+    pub protocol: PortProtocol,
 }
 
 impl PortRange {
-    pub fn single(protocol: Protocol, port: u16) -> Self {
+    pub fn single(protocol: PortProtocol, port: u16) -> Self {
         Self {
             first: port,
             last: port,
@@ -23,7 +23,7 @@ impl PortRange {
         }
     }
 
-    pub fn contains(self, protocol: Protocol, port: u16) -> bool {
+    pub fn contains(self, protocol: PortProtocol, port: u16) -> bool {
         self.protocol == protocol && (self.first..=self.last).contains(&port)
     }
 
@@ -61,8 +61,8 @@ impl fmt::Display for PortRange {
             write!(f, "-{}", self.last)?;
         }
         match self.protocol {
-            Protocol::Tcp => Ok(()),
-            Protocol::Udp => f.write_str("/udp"),
+            PortProtocol::Tcp => Ok(()),
+            PortProtocol::Udp => f.write_str("/udp"),
         }
     }
 }

@@ -2,7 +2,7 @@ use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
 use super::*;
-use crate::Protocol;
+use crate::PortProtocol;
 use netpipe_base::ErrorKind;
 use netpipe_fuzz::{ValueGenerator, assert_error_printable};
 
@@ -211,7 +211,7 @@ fn arbitrary_port_range(draw: &mut ValueGenerator<'_>) -> PortRange {
         } else {
             one.min(other)
         },
-        protocol: draw.pick_one(&Protocol::ALL),
+        protocol: draw.pick_one(&PortProtocol::ALL),
     }
 }
 

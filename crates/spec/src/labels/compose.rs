@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::table::{
+use super::definitions::{
     COMPOSE_HASH_LABEL, COMPOSE_ONE_OFF_LABEL, COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL,
     SERVICE_LABEL,
 };
-use crate::{Alias, ComposeName, ServiceLabel};
+use crate::{ComposeName, DnsAlias, ServiceLabel};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComposeIdentity {
@@ -16,7 +16,7 @@ pub struct ComposeIdentity {
     pub service: ComposeName,
     /// For a one-off job, the names by which access lists know its Compose service. DNS does not answer them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub job_of: Vec<Alias>,
+    pub job_of: Vec<DnsAlias>,
     /// Whether it can write to a volume, so that a copy on another host has other data.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub has_volume: bool,
@@ -58,7 +58,7 @@ pub fn is_one_off(all: &BTreeMap<String, String>) -> bool {
 }
 
 /// The Compose service whose DNS name a container has. A one-off job has none.
-pub fn compose_dns_alias(all: &BTreeMap<String, String>) -> Option<Alias> {
+pub fn compose_dns_alias(all: &BTreeMap<String, String>) -> Option<DnsAlias> {
     all.get(COMPOSE_HASH_LABEL).filter(|_| !is_one_off(all))?;
     all.get(COMPOSE_SERVICE_LABEL)?.parse().ok()
 }

@@ -1,7 +1,7 @@
 //! Parses a container's labels.
 
 mod compose;
-mod table;
+mod definitions;
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::{
 use netpipe_base::{Error, Result};
 
 pub use compose::{ComposeIdentity, compose_dns_alias, compose_project_and_service, is_one_off};
-pub use table::*;
+pub use definitions::*;
 
 /// The start of the names under which [`strip_image_labels`] keeps an image's lists.
 const IMAGE_LABEL_PREFIX: &str = "image:";
@@ -117,7 +117,7 @@ pub fn is_distrusted_from_image(name: &str) -> bool {
 }
 
 /// Refuses an unknown label, and a switch that is neither true nor false. Other values fail when they are parsed.
-pub fn check_label(name: &str, value: &str) -> Result<()> {
+pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
     let is_switch =
         LabelDefinition::find(name).is_some_and(|it| it.grammar == LabelValueKind::Switch);
     if is_switch && !value.trim().is_empty() && parse_bool_label(value).is_none() {
@@ -132,7 +132,7 @@ pub fn check_label(name: &str, value: &str) -> Result<()> {
 
 /// Keeps the labels that count at a plugin's entry point, and warns of netpipe's others. Only a mistake in an access
 /// list or in a backend's labels stays, and so fails the start.
-pub fn remove_unsupported(
+pub fn remove_unsupported_and_warn(
     all: &mut BTreeMap<String, String>,
     entry: AttachEntryPoint,
     warn: &dyn Fn(&str),
@@ -144,8 +144,8 @@ pub fn remove_unsupported(
             _ if is_access_list_label(name) => return true,
             Some(LabelValueKind::Services) => return is_backend,
             Some(LabelValueKind::Ports) if is_job => return false,
-            Some(LabelValueKind::Ports) if !is_backend => parse_ports(value).err(),
-            _ => check_label(name, value).err(),
+            Some(LabelValueKind::Ports) if !is_backend => parse_publish_label(value).err(),
+            _ => check_known_name_and_bool_value(name, value).err(),
         };
         let why = mistake
             .map(|it| it.to_string())
@@ -167,7 +167,7 @@ pub fn requests_discovery(all: &BTreeMap<String, String>) -> bool {
 }
 
 /// Whether discovery shows a label. The others tell of networks, ports and clients that an asker may not know.
-pub fn is_visible_in_discovery(name: &str) -> bool {
+pub fn is_label_shown_in_discovery(name: &str) -> bool {
     let grammar = LabelDefinition::find(name).map(|it| it.grammar);
     !matches!(
         grammar,
@@ -196,7 +196,7 @@ pub fn strip_image_labels(
     }
 }
 
-pub fn has_image_prefix(name: &str) -> bool {
+pub fn is_marked_as_image_label(name: &str) -> bool {
     name.starts_with(IMAGE_LABEL_PREFIX)
 }
 
@@ -232,9 +232,12 @@ pub fn prefix_error_with_label(label: &str, error: Error) -> Error {
 
 /// A mistyped label is an error, because it would leave the container open.
 fn parse_access_lists(all: &BTreeMap<String, String>) -> Result<AccessLists> {
-    for (name, value) in all.iter().filter(|(name, _)| !has_image_prefix(name)) {
+    for (name, value) in all
+        .iter()
+        .filter(|(name, _)| !is_marked_as_image_label(name))
+    {
         if let Some(label) = intended_access_label(name).filter(|label| *label != name) {
-            return Err(mistyped_label_error(name, value, label));
+            return Err(mistyped_access_label_error(name, value, label));
         }
     }
     Ok(AccessLists {
@@ -268,18 +271,18 @@ fn parse_services_and_ports(all: &BTreeMap<String, String>) -> Result<ServicesAn
     if !services.is_empty() && is_one_off(all) {
         return Ok(ServicesAndPorts::default());
     }
-    let ports = parse_ports(all.get(PUBLISH_LABEL).map_or("", String::as_str))?;
+    let ports = parse_publish_label(all.get(PUBLISH_LABEL).map_or("", String::as_str))?;
     Ok(ServicesAndPorts { services, ports })
 }
 
-fn parse_ports(text: &str) -> Result<Vec<PortMapping>> {
+fn parse_publish_label(text: &str) -> Result<Vec<PortMapping>> {
     let words = text.split(',').flat_map(str::split_whitespace);
     let ports: Result<Vec<PortMapping>> = words.map(str::parse).collect();
     let ports = ports.and_then(|all| PortMapping::validate_list(&all).map(|()| all));
     ports.map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))
 }
 
-fn mistyped_label_error(name: &str, value: &str, label: &str) -> Error {
+fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
     let corrected = parse_access_lists(&BTreeMap::from([(label.to_owned(), value.to_owned())]));
     let AccessLists { inbound, outbound } = corrected
         .and_then(AccessLists::reject_misleading)
@@ -407,7 +410,7 @@ mod tests {
             ),
         ] {
             let (mut all, count) = (labels_from_text(text), std::cell::Cell::new(0));
-            remove_unsupported(&mut all, AttachEntryPoint::Cni, &|_| {
+            remove_unsupported_and_warn(&mut all, AttachEntryPoint::Cni, &|_| {
                 count.set(count.get() + 1);
             });
             assert_eq!(

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use super::super::ip::is_ipv6_link_local;
 use super::super::{
-    RouteSpec, StaticAddress, check_host_address, escape_truncated, invalid_value_error,
+    RouteSpec, StaticAddress, check_assignable_address, escape_truncated, invalid_value_error,
 };
 use super::PipeworkIpFamily;
 use super::dhcp::DhcpClientArgs;
@@ -42,7 +42,7 @@ impl PipeworkAddress {
             return Ok((Self::Dhcp(dhcp), warnings));
         }
         let mut parts = word.split('@');
-        let ip = parse_static_address(parts.next().unwrap_or_default())?;
+        let ip = parse_ip_with_prefix(parts.next().unwrap_or_default())?;
         // The script takes what stands between the first two `@`.
         let given = parts.next().filter(|text| !text.is_empty());
         let gateway = given.map(|text| parse_gateway(text, ip)).transpose()?;
@@ -65,7 +65,7 @@ impl PipeworkAddress {
 }
 
 /// The address in front of `@`. `ip address` takes 0/0 too, and the kernel then adds none.
-fn parse_static_address(text: &str) -> Result<Option<IpNetwork>> {
+fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
     if matches!(text, "0/0" | "0.0.0.0/0" | "::/0") {
         return Ok(None);
     }
@@ -86,7 +86,7 @@ fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     let gateway: IpAddr = text
         .parse()
         .map_err(|_| invalid_value_error(text, what, hint))?;
-    check_host_address(IpNetwork::from(gateway))
+    check_assignable_address(IpNetwork::from(gateway))
         .map_err(|error| error.with_prefix("bad gateway"))?;
     match address {
         Some(ip) if ip.is_ipv4() != gateway.is_ipv4() => Err(Error::usage(format!(

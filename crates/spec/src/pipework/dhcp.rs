@@ -264,10 +264,10 @@ impl DhcpArgParser<'_> {
             DhcpOptionEffect::ClientId => self.words.options.client_id = Some(needed()?.parse()?),
             DhcpOptionEffect::Timeout => self.words.options.timeout = Some(needed()?.parse()?),
             DhcpOptionEffect::Tries => {
-                self.tries.0 = Some(parse_numeric_option(option, needed()?)?);
+                self.tries.0 = Some(parse_flag_value_as_number(option, needed()?)?);
             }
             DhcpOptionEffect::Pause => {
-                self.tries.1 = Some(parse_numeric_option(option, needed()?)?);
+                self.tries.1 = Some(parse_flag_value_as_number(option, needed()?)?);
             }
             DhcpOptionEffect::Any => self.apply_udhcpc_x_option(needed()?)?,
             DhcpOptionEffect::Unknown => self.add_unsupported_warning(option),
@@ -303,7 +303,7 @@ impl DhcpArgParser<'_> {
     }
 }
 
-fn parse_numeric_option(option: &str, text: &str) -> Result<u32> {
+fn parse_flag_value_as_number(option: &str, text: &str) -> Result<u32> {
     parse_digits(text).ok_or_else(|| {
         Error::usage(format!(
             "{option} takes a number, not `{}`",

@@ -1,14 +1,14 @@
 //! The command line of pipework, the shell script: its words, read once, as what they ask for.
 
 mod address;
+mod attach;
 mod dhcp;
-mod plug;
 
 use std::ffi::OsString;
 
 pub use address::PipeworkAddress;
+pub use attach::{ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, PipeworkAttachRequest};
 pub use dhcp::DhcpClientArgs;
-pub use plug::{ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, PipeworkAttachRequest};
 
 use crate::{IfName, Target, escape_truncated, invalid_value_error};
 use netpipe_base::{Error, Result};

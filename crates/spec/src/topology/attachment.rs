@@ -2,14 +2,14 @@
 
 use std::sync::LazyLock;
 
-use super::declared::OptionKeys;
-use super::problem::{FilePosition, FileProblems};
-use super::reader::{
-    AllowedKeys, MappingFields, join_key_path, keys_from_names, parse_mapping, parse_one_or_many,
-    parse_scalar, parse_u32, parse_wait_seconds, parse_yaml_bool,
+use super::field_reader::{
+    AllowedYamlKeys, MappingFields, allowed_keys_from_names, join_key_path, parse_mapping,
+    parse_one_or_many, parse_scalar, parse_u32, parse_wait_seconds, parse_yaml_bool,
 };
-use super::tree::{YamlMapEntry, YamlNode, YamlValue};
-use super::write::MappingBuilder;
+use super::option_keys::OptionKeys;
+use super::problem::{FilePosition, FileProblems};
+use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
+use super::yaml_writer::MappingBuilder;
 use crate::{
     AddressSpec, AttachRequest, IfName, LinkArg, LinkConfig, LinkKind, LinkSpec, Sysctl, Target,
     TargetArg, TrafficShape, VethPeerSpec,
@@ -26,10 +26,10 @@ static ATTACH_OPTIONS: LazyLock<OptionKeys<LinkConfig>> = LazyLock::new(OptionKe
 static SHAPE_OPTIONS: LazyLock<OptionKeys<TrafficShape>> = LazyLock::new(OptionKeys::new);
 
 /// The keys of an attachment.
-pub(super) static ATTACHMENT_KEYS: AllowedKeys = AllowedKeys::new(|| {
-    let others = keys_from_names("wait shape peer-shape target");
+pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
+    let others = allowed_keys_from_names("wait shape peer-shape target");
     [
-        keys_from_names("link address/addresses"),
+        allowed_keys_from_names("link address/addresses"),
         ATTACH_OPTIONS.list_keys(),
         others,
     ]
@@ -216,7 +216,7 @@ fn parse_link_config(found: &MappingFields<'_>, problems: &mut FileProblems) -> 
 }
 
 /// Adds the options that are set to an attachment's other keys, and sorts all keys.
-pub fn add_link_config_keys(out: &mut MappingBuilder, config: &LinkConfig) {
+pub fn add_link_config_to_yaml(out: &mut MappingBuilder, config: &LinkConfig) {
     out.add_options(config);
     out.sort_keys(EXPORT_KEY_ORDER);
 }
@@ -266,18 +266,18 @@ fn parse_shape(
 
 #[cfg(test)]
 mod tests {
-    use super::{MappingBuilder, add_link_config_keys};
+    use super::{MappingBuilder, add_link_config_to_yaml};
     use crate::topology::OutputNode;
-    use crate::{Topology, join_with_commas, samples};
+    use crate::{Topology, join_with_commas, option_samples};
 
     #[test]
     fn every_option_is_written_and_read_back() {
-        for [needed, option, ..] in samples::sample_rows() {
-            let args = samples::parse_attach_args(&format!("{needed} {option}"));
+        for [needed, option, ..] in option_samples::sample_rows() {
+            let args = option_samples::parse_attach_args(&format!("{needed} {option}"));
             let mut out = MappingBuilder::new();
             out.add_value("link", needed.split(' ').next().unwrap());
             out.add_value("address", join_with_commas(&args.addresses));
-            add_link_config_keys(&mut out, &args.options);
+            add_link_config_to_yaml(&mut out, &args.options);
             let item = serde_json::to_string(&OutputNode::from(out)).unwrap();
             let file = format!("version: 1\nattachments: {{web: {item}}}");
             let read = Topology::parse(&file).unwrap();

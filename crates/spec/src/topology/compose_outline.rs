@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use super::FileProblems;
-use super::tree::{self, YamlNode, YamlValue};
+use super::yaml_tree::{self, YamlNode, YamlValue};
 use crate::{ComposeName, Mac};
 
 /// The services that a project has at least, each with the number of `post_start` hooks that it has at least.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ComposeOutline(pub BTreeMap<ComposeName, usize>);
+pub struct ServiceHookCounts(pub BTreeMap<ComposeName, usize>);
 
 fn find_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n YamlNode> {
     let YamlValue::Map(entries) = &node.value else {
@@ -24,7 +24,7 @@ fn find_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n YamlNode> {
 /// a service with `network_mode`.
 pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
     files.iter().rev().find_map(|text| {
-        let root = tree::parse(text, &mut FileProblems::default())?;
+        let root = yaml_tree::parse(text, &mut FileProblems::default())?;
         let service = find_value(find_value(&root, "services")?, service.as_str())?;
         match &find_value(service, "mac_address")?.value {
             YamlValue::Text(text) => text.parse().ok(),
@@ -33,12 +33,12 @@ pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> 
     })
 }
 
-impl ComposeOutline {
+impl ServiceHookCounts {
     /// Merges a project's files. None if one has a tag such as `!reset`, which may take something away.
     pub fn parse(files: &[String]) -> Option<Self> {
         let mut outline = Self::default();
         for text in files {
-            let root = tree::parse(text, &mut FileProblems::default())?;
+            let root = yaml_tree::parse(text, &mut FileProblems::default())?;
             let Some(YamlValue::Map(services)) =
                 find_value(&root, "services").map(|node| &node.value)
             else {
@@ -60,11 +60,11 @@ impl ComposeOutline {
 
 #[cfg(test)]
 mod tests {
-    use super::ComposeOutline;
+    use super::ServiceHookCounts;
 
-    fn outline_as_text(files: &[&str]) -> Option<String> {
+    fn hook_counts_as_text(files: &[&str]) -> Option<String> {
         let outline =
-            ComposeOutline::parse(&Vec::from_iter(files.iter().map(ToString::to_string)))?;
+            ServiceHookCounts::parse(&Vec::from_iter(files.iter().map(ToString::to_string)))?;
         Some(
             outline
                 .0
@@ -78,15 +78,15 @@ mod tests {
     fn an_outline_never_has_more_than_the_project() {
         let base = "x-net: &net {post_start: [{command: a}, {command: $B}]}\nservices: {web: {profiles: [x]}, net: {<<: *net}}";
 
-        assert_eq!(outline_as_text(&[base]).unwrap(), "net=2 web=0 ");
+        assert_eq!(hook_counts_as_text(&[base]).unwrap(), "net=2 web=0 ");
         assert_eq!(
-            outline_as_text(&[base, "services: {db: }", "networks: {}"]).unwrap(),
+            hook_counts_as_text(&[base, "services: {db: }", "networks: {}"]).unwrap(),
             "db=0 net=2 web=0 "
         );
         assert_eq!(
-            outline_as_text(&[base, "services: {net: {post_start: !reset []}}"]),
+            hook_counts_as_text(&[base, "services: {net: {post_start: !reset []}}"]),
             None
         );
-        assert_eq!(outline_as_text(&[base, "services: ["]), None);
+        assert_eq!(hook_counts_as_text(&[base, "services: ["]), None);
     }
 }

@@ -1,31 +1,31 @@
 //! Topology files: the whole of a host's wiring in one YAML file.
 
-mod agree;
 mod attachment;
 mod compose_outline;
-mod declared;
+mod consistency;
+mod field_reader;
+mod option_keys;
 mod problem;
-mod reader;
 mod sections;
-mod tree;
-mod write;
+mod yaml_tree;
+mod yaml_writer;
 
-pub use attachment::{AttachmentItem, add_link_config_keys};
-pub use compose_outline::{ComposeOutline, find_mac_address};
+pub use attachment::{AttachmentItem, add_link_config_to_yaml};
+pub use compose_outline::{ServiceHookCounts, find_mac_address};
 pub use problem::{FilePosition, FileProblem, FileProblems};
 pub use sections::{BridgeItem, BridgePortItem, NetworkItem, PortVlanItem, TunnelItem};
-pub use write::{MappingBuilder, OutputNode};
+pub use yaml_writer::{MappingBuilder, OutputNode};
 
 use crate::{is_valid_name, validated_string_type};
+use field_reader::{AllowedYamlKeys, parse_mapping};
 use netpipe_base::Error;
-use reader::{AllowedKeys, parse_mapping};
 
 /// The version of the format.
 const FORMAT_VERSION: &str = "1";
 
 /// The keys of a file.
-static TOP_LEVEL_KEYS: AllowedKeys = AllowedKeys::new(|| {
-    reader::keys_from_names(
+static TOP_LEVEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
+    field_reader::allowed_keys_from_names(
         "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments vlan/vlans",
     )
 });
@@ -53,7 +53,7 @@ pub struct Topology {
 impl Topology {
     pub fn parse(text: &str) -> Result<Self, FileProblems> {
         let mut problems = FileProblems::default();
-        let root = tree::parse(text, &mut problems);
+        let root = yaml_tree::parse(text, &mut problems);
         let topology = root.and_then(|root| Self::from_yaml_node(&root, &mut problems));
         match topology {
             Some(topology) if problems.is_empty() => Ok(topology),
@@ -65,8 +65,8 @@ impl Topology {
         }
     }
 
-    fn from_yaml_node(root: &tree::YamlNode, problems: &mut FileProblems) -> Option<Self> {
-        if matches!(root.value, tree::YamlValue::Empty) {
+    fn from_yaml_node(root: &yaml_tree::YamlNode, problems: &mut FileProblems) -> Option<Self> {
+        if matches!(root.value, yaml_tree::YamlValue::Empty) {
             problems.add(root.spot, "", empty_file_error());
             return None;
         }
@@ -96,7 +96,7 @@ impl Topology {
                 spec.vlans = spec.vlans.merged_with(&item.edits);
             }
         }
-        agree::check_topology(&topology, problems);
+        consistency::check_topology(&topology, problems);
         Some(topology)
     }
 }

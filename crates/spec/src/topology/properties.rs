@@ -1,6 +1,6 @@
 //! What holds for every file, and for everything that `export` can write.
 
-use super::tree::{self, YamlNode, YamlValue};
+use super::yaml_tree::{self, YamlNode, YamlValue};
 use super::{FileProblems, MappingBuilder, OutputNode, Topology};
 use crate::{DhcpClientId, IfName, LinkArg, Sysctl, Target};
 use netpipe_fuzz::{ValueGenerator, assert_error_printable};
@@ -36,7 +36,7 @@ const YAML_SPECIAL_CHARS: &str =
 
 /// A file is read, or each of its problems is told with a line that the file has.
 #[test]
-fn files() {
+fn files_parse_or_report_located_problems() {
     let samples = [
         FULL_SAMPLE_FILE,
         include_str!("../../../../examples/topology.yaml"),
@@ -93,17 +93,19 @@ fn arbitrary_mapping(draw: &mut ValueGenerator<'_>, depth: usize) -> OutputNode 
     OutputNode::Map(entries)
 }
 
-fn node_to_output(node: &YamlNode) -> OutputNode {
+fn parsed_node_to_output_node(node: &YamlNode) -> OutputNode {
     match &node.value {
         YamlValue::Empty => panic!("nothing at {}", node.spot),
         YamlValue::Text(text) => OutputNode::Text(text.clone()),
-        YamlValue::List(list) => {
-            OutputNode::List(list.iter().map(|item| node_to_output(item)).collect())
-        }
+        YamlValue::List(list) => OutputNode::List(
+            list.iter()
+                .map(|item| parsed_node_to_output_node(item))
+                .collect(),
+        ),
         YamlValue::Map(entries) => {
             let each = entries.iter();
             OutputNode::Map(
-                each.map(|it| (it.key.clone(), node_to_output(&it.node)))
+                each.map(|it| (it.key.clone(), parsed_node_to_output_node(&it.node)))
                     .collect(),
             )
         }
@@ -111,12 +113,13 @@ fn node_to_output(node: &YamlNode) -> OutputNode {
 }
 
 #[test]
-fn written_trees() {
+fn written_yaml_trees_parse_back() {
     netpipe_fuzz::fuzz_generated(300, &|draw| {
         let written = arbitrary_mapping(draw, 3);
         for text in [written.to_yaml(), serde_json::to_string(&written).unwrap()] {
             let mut problems = FileProblems::default();
-            let read = tree::parse(&text, &mut problems).map(|root| node_to_output(&root));
+            let read = yaml_tree::parse(&text, &mut problems)
+                .map(|root| parsed_node_to_output_node(&root));
             assert_eq!(read.as_ref(), Some(&written), "{text}\n{problems:?}");
         }
     });
@@ -124,7 +127,7 @@ fn written_trees() {
 
 /// Each value that its grammar takes comes back, as a key and as a value.
 #[test]
-fn written_values() {
+fn written_option_values_parse_back() {
     netpipe_fuzz::fuzz_generated(300, &|draw| {
         let name = arbitrary_scalar(draw)
             .parse()

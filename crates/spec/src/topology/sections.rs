@@ -2,54 +2,57 @@
 
 use std::sync::LazyLock;
 
-use super::declared::OptionKeys;
-use super::problem::{FilePosition, FileProblems};
-use super::reader::{
-    AllowedKeys, MappingFields, join_key_path, keys_from_names, parse_mapping, parse_one_or_many,
-    parse_scalar, parse_wait_seconds,
+use super::field_reader::{
+    AllowedYamlKeys, MappingFields, allowed_keys_from_names, join_key_path, parse_mapping,
+    parse_one_or_many, parse_scalar, parse_wait_seconds,
 };
-use super::tree::{YamlMapEntry, YamlNode, YamlValue};
+use super::option_keys::OptionKeys;
+use super::problem::{FilePosition, FileProblems};
+use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
 use crate::{
-    BridgeOptions, Datapath, IfName, LinkSpec, MacSpec, Mtu, NetworkAddOptions, NetworkName,
-    NetworkRequest, PortVlans, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec, VlanEdits,
-    VlanProtocol, parse_ip,
+    BridgeOptions, IfName, LinkSpec, LiteralOrHashedMac, Mtu, NetworkAddOptions, NetworkName,
+    NetworkRequest, OvsDatapath, PortVlans, TunnelBridgeAndIpOptions, TunnelEncapOptions,
+    TunnelKind, TunnelSpec, VlanEdits, VlanProtocol, parse_ip,
 };
 use netpipe_base::Error;
 
 static NETWORK_OPTIONS: LazyLock<OptionKeys<NetworkAddOptions>> = LazyLock::new(OptionKeys::new);
 static BRIDGE_OPTIONS: LazyLock<OptionKeys<BridgeOptions>> = LazyLock::new(OptionKeys::new);
-static TUNNEL_ENCAP_OPTIONS: LazyLock<OptionKeys<TunnelOptions>> = LazyLock::new(OptionKeys::new);
-static TUNNEL_LINK_OPTIONS: LazyLock<OptionKeys<TunnelLinkOptions>> =
+static TUNNEL_ENCAP_OPTIONS: LazyLock<OptionKeys<TunnelEncapOptions>> =
+    LazyLock::new(OptionKeys::new);
+static TUNNEL_LINK_OPTIONS: LazyLock<OptionKeys<TunnelBridgeAndIpOptions>> =
     LazyLock::new(OptionKeys::new);
 
 /// The keys of a network.
-pub(super) static NETWORK_KEYS: AllowedKeys = AllowedKeys::new(|| NETWORK_OPTIONS.list_keys());
+pub(super) static NETWORK_KEYS: AllowedYamlKeys =
+    AllowedYamlKeys::new(|| NETWORK_OPTIONS.list_keys());
 
 /// The keys of a bridge.
-pub(super) static BRIDGE_KEYS: AllowedKeys = AllowedKeys::new(|| BRIDGE_OPTIONS.list_keys());
+pub(super) static BRIDGE_KEYS: AllowedYamlKeys =
+    AllowedYamlKeys::new(|| BRIDGE_OPTIONS.list_keys());
 
 /// The keys of a bridge's port that is more than a name.
-static BRIDGE_PORT_KEYS: AllowedKeys =
-    AllowedKeys::new(|| keys_from_names("name take-address confirm"));
+static BRIDGE_PORT_KEYS: AllowedYamlKeys =
+    AllowedYamlKeys::new(|| allowed_keys_from_names("name take-address confirm"));
 
 /// The keys of a tunnel.
-pub(super) static TUNNEL_KEYS: AllowedKeys = AllowedKeys::new(|| {
+pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     let declared = [
         TUNNEL_ENCAP_OPTIONS.list_keys(),
         TUNNEL_LINK_OPTIONS.list_keys(),
     ]
     .concat();
     [
-        keys_from_names("kind"),
+        allowed_keys_from_names("kind"),
         declared,
-        keys_from_names("peer/peers"),
+        allowed_keys_from_names("peer/peers"),
     ]
     .concat()
 });
 
 /// The keys of a port's VLANs.
-static VLAN_KEYS: AllowedKeys =
-    AllowedKeys::new(|| keys_from_names("bridge tagged untagged pvid no-default"));
+static VLAN_KEYS: AllowedYamlKeys =
+    AllowedYamlKeys::new(|| allowed_keys_from_names("bridge tagged untagged pvid no-default"));
 
 /// A network of a file.
 #[derive(Debug, Clone)]
@@ -66,11 +69,11 @@ pub struct BridgeItem {
     pub spot: FilePosition,
     pub name: IfName,
     pub ovs: bool,
-    pub datapath: Option<Datapath>,
+    pub datapath: Option<OvsDatapath>,
     /// Addresses of the host on it.
     pub addresses: Vec<ipnetwork::IpNetwork>,
     pub mtu: Option<Mtu>,
-    pub mac: Option<MacSpec>,
+    pub mac: Option<LiteralOrHashedMac>,
     pub stp: bool,
     /// The VLAN protocol, if VLAN filtering is to be on.
     pub vlans: Option<VlanProtocol>,

@@ -10,7 +10,7 @@ mod read;
 mod write;
 
 pub use checksum::{SnapshotChecksum, verify_checksum};
-pub use read::{BoltReader, BoltRow};
+pub use read::{BoltReader, BucketNameOrKeyValue};
 pub use write::BoltWriter;
 
 const MAGIC: u32 = 0xED0C_DAED;

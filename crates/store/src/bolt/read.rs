@@ -23,7 +23,7 @@ pub struct BoltReader {
 
 /// The rows that [`BoltReader::for_each_row`] finds, in the order of the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BoltRow<'a> {
+pub enum BucketNameOrKeyValue<'a> {
     Bucket(&'a [u8]),
     /// A key of the bucket that began last, and its value.
     Pair(&'a [u8], &'a [u8]),
@@ -59,11 +59,14 @@ impl BoltReader {
         self.pages * self.page_size as u64
     }
 
-    pub fn for_each_row(&self, visit: &mut dyn FnMut(BoltRow<'_>) -> Result<()>) -> Result<()> {
+    pub fn for_each_row(
+        &self,
+        visit: &mut dyn FnMut(BucketNameOrKeyValue<'_>) -> Result<()>,
+    ) -> Result<()> {
         self.for_each_bucket(&mut |_, name, value, left| {
-            visit(BoltRow::Bucket(name))?;
+            visit(BucketNameOrKeyValue::Bucket(name))?;
             self.for_each_pair(value, left, &mut |key, value| {
-                visit(BoltRow::Pair(key, value))
+                visit(BucketNameOrKeyValue::Pair(key, value))
             })
         })
     }
@@ -225,7 +228,7 @@ fn damaged_snapshot_error(why: &str) -> Error {
     Error::failed(format!("the snapshot is damaged: {why}"))
 }
 
-fn read_bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N]> {
+fn byte_array_at<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N]> {
     let found = bytes.get(at..).and_then(|rest| rest.first_chunk());
     found
         .copied()
@@ -233,13 +236,13 @@ fn read_bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N]> {
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Result<u16> {
-    read_bytes_at(bytes, at).map(u16::from_le_bytes)
+    byte_array_at(bytes, at).map(u16::from_le_bytes)
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Result<u32> {
-    read_bytes_at(bytes, at).map(u32::from_le_bytes)
+    byte_array_at(bytes, at).map(u32::from_le_bytes)
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> Result<u64> {
-    read_bytes_at(bytes, at).map(u64::from_le_bytes)
+    byte_array_at(bytes, at).map(u64::from_le_bytes)
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::packed::CompressedValue;
+use super::compressed_value::DeltaCompressedValue;
 use crate::state::{KvEvent, KvEventKind};
 use crate::{
     KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget,
@@ -20,7 +20,7 @@ pub struct CacheContents {
 
 #[derive(Debug)]
 pub(super) struct KvCacheEntry {
-    pub(super) value: CompressedValue,
+    pub(super) value: DeltaCompressedValue,
     create_revision: Revision,
     mod_revision: Revision,
     version: i64,
@@ -28,7 +28,7 @@ pub(super) struct KvCacheEntry {
 }
 
 impl KvCacheEntry {
-    fn new(pair: &KeyValue, value: CompressedValue) -> Self {
+    fn new(pair: &KeyValue, value: DeltaCompressedValue) -> Self {
         Self {
             value,
             create_revision: pair.create_revision,
@@ -131,7 +131,8 @@ impl CacheContents {
     pub(super) fn insert(&mut self, pair: &KeyValue) -> Option<KvCacheEntry> {
         let up_to = (Bound::Unbounded, Bound::Included(&pair.key[..]));
         let neighbour = self.entries.range::<[u8], _>(up_to).next_back();
-        let value = CompressedValue::new(&pair.value, neighbour.map(|(_, entry)| &entry.value));
+        let value =
+            DeltaCompressedValue::new(&pair.value, neighbour.map(|(_, entry)| &entry.value));
         let key = pair.key.as_slice().into();
         self.entries.insert(key, KvCacheEntry::new(pair, value))
     }

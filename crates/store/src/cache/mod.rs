@@ -1,9 +1,9 @@
 //! Ranges of a store's keys in memory: listed once, then kept current by a watch.
 
 mod catch_up;
+mod compressed_value;
 mod contents;
-mod follow;
-mod packed;
+mod watch_loop;
 
 use std::sync::{
     Arc, Condvar, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
@@ -121,7 +121,7 @@ impl KvCache {
             .name("kv-cache".into())
             .spawn(move || {
                 cache.thread.get_or_init(|| thread::current().id());
-                follow::watch_until_stopped(&cache);
+                watch_loop::watch_until_stopped(&cache);
             });
         started.or_fail_with(cannot)?;
         let _stop = Arc::new(StopThreadOnDrop(Arc::clone(&shared)));
@@ -201,7 +201,7 @@ impl KvCache {
     }
 
     /// Reads the contents in place, without waiting; the cache stands still meanwhile.
-    pub fn with_contents<T>(&self, read: impl FnOnce(&CacheContents) -> T) -> T {
+    pub fn read_contents<T>(&self, read: impl FnOnce(&CacheContents) -> T) -> T {
         read(&self.shared.contents())
     }
 

@@ -7,10 +7,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::http::HeaderValue;
 use tonic::{Code, Response, Status};
 
-use super::fault;
+use super::grpc_error;
 use super::transport::FailoverTransport;
 use crate::LeaseId;
-use crate::access::UserCredentials;
+use crate::client_config::UserCredentials;
 use crate::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use netpipe_base::{Error, Result};
 use pb::auth_client::AuthClient;
@@ -93,7 +93,7 @@ impl EtcdConnection {
             let answer = self.auth().authenticate(request.clone()).await;
             tries -= 1;
             match answer {
-                Err(status) if tries > 0 && fault::is_member_unavailable(&status) => {}
+                Err(status) if tries > 0 && grpc_error::is_member_unavailable(&status) => {}
                 answer => break answer,
             }
         };
@@ -104,11 +104,11 @@ impl EtcdConnection {
                 self.transport.set_token(Some(token));
                 Ok(())
             }
-            Err(status) if fault::is_auth_disabled(&status) => {
+            Err(status) if grpc_error::is_auth_disabled(&status) => {
                 self.transport.set_token(None);
                 Ok(())
             }
-            Err(status) => Err(fault::status_to_error(&self.transport, &status)
+            Err(status) => Err(grpc_error::status_to_user_error(&self.transport, &status)
                 .with_prefix(&format!("cannot log in to the store as `{}`", user.name))),
         }
     }
@@ -116,7 +116,7 @@ impl EtcdConnection {
     /// Gets a new token if that is what a call failed for; whether it did. Nothing was done by
     /// such a call, so it can be repeated.
     pub async fn renew_token_if_rejected(&self, status: &Status) -> Result<bool> {
-        let wanted = self.user.is_some() && fault::needs_new_token(status);
+        let wanted = self.user.is_some() && grpc_error::needs_new_token(status);
         if wanted {
             self.authenticate().await?;
         }
@@ -156,7 +156,7 @@ impl EtcdConnection {
                 async move { to.kv().range(question).await }
             });
             match answer.await {
-                Err(status) if fault::is_member_unavailable(&status) => {
+                Err(status) if grpc_error::is_member_unavailable(&status) => {
                     tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
                 }
                 _ => return,
@@ -176,7 +176,7 @@ impl EtcdConnection {
                 // A certificate's user has no token to renew, and is looked up anew for each call.
                 Err(status)
                     if self.user.is_none()
-                        && fault::is_old_auth_revision(&status)
+                        && grpc_error::is_old_auth_revision(&status)
                         && tries.next().is_some() => {}
                 Err(status) => break status,
                 done => return done,

@@ -10,9 +10,9 @@ use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
 use super::transport::FailoverTransport;
-use super::{EtcdConnection, srv, trust};
+use super::{EtcdConnection, cert_verifier, srv};
 use crate::KvUrl;
-use crate::access::KvClientConfig;
+use crate::client_config::KvClientConfig;
 use netpipe_base::{Error, Result, ResultExt as _, strip_bom};
 
 /// How often a connection in use is asked for a sign of life; etcd refuses more than one in 5 s
@@ -99,7 +99,7 @@ impl KvClientConfig {
     pub(super) fn resolve_srv_endpoints(&self) -> Result<Self> {
         let mut access = self.clone();
         access.endpoints.clear();
-        for url in &self.list_members() {
+        for url in &self.list_member_urls() {
             let Some((domain, name)) = url.srv_domain_and_name() else {
                 access.endpoints.push(url.clone());
                 continue;
@@ -113,8 +113,8 @@ impl KvClientConfig {
     }
 
     /// The given members, and behind them those that only the directory has.
-    fn list_members(&self) -> Vec<KvUrl> {
-        let current = self.directory.iter().flat_map(|it| it.list_members());
+    fn list_member_urls(&self) -> Vec<KvUrl> {
+        let current = self.directory.iter().flat_map(|it| it.list_member_urls());
         let new = current.filter(|url| !self.endpoints.contains(url));
         self.endpoints.iter().cloned().chain(new).collect()
     }
@@ -140,7 +140,7 @@ impl KvClientConfig {
             true => Some(self.load_tls_config()?),
             false => None,
         };
-        let endpoints = self.list_members().into_iter().map(|url| {
+        let endpoints = self.list_member_urls().into_iter().map(|url| {
             let text = url.format_url(secured);
             let tls = tls.clone().filter(|_| encrypts(&url));
             let endpoint = self.build_grpc_endpoint(&text, tls)?;
@@ -202,7 +202,7 @@ impl KvClientConfig {
             Some(path) => read_ca_file(path)?,
             None => read_system_ca_bundle()?,
         };
-        trust::build_server_verifier(&roots)
+        cert_verifier::build_server_verifier(&roots)
     }
 }
 

@@ -3,26 +3,28 @@
 //! [`KvClientConfig`] says where it is and who asks; a [`EtcdConnection`] has its services, and [`EtcdKv`] is
 //! the store that the rest of netpipe works with.
 
-mod calls;
+mod cert_verifier;
+mod certs_and_quota;
+mod coalescing_stream;
 mod connection;
 mod dial;
-mod fault;
-mod gather;
-mod inspect;
+mod grpc_error;
+mod kv_impl;
+mod lost_response;
 mod namespace;
-mod outcome;
 pub mod srv;
 mod store;
 mod transport;
-mod trust;
 mod watch;
 
-pub use crate::access::{ClientTlsFiles, KvClientConfig, UserCredentials};
+pub use crate::client_config::{ClientTlsFiles, KvClientConfig, UserCredentials};
+pub use cert_verifier::SelfSignedAwareVerifier;
+pub use coalescing_stream::WriteCoalescingStream;
 pub use connection::{EtcdConnection, new_request_stream};
-pub use fault::{is_member_unavailable, is_token_error, status_to_error, was_not_executed};
-pub use gather::CoalescingStream;
+pub use grpc_error::{
+    is_auth_token_error_text, is_member_unavailable, status_to_user_error, was_not_executed,
+};
 pub use namespace::KeyNamespace;
 pub use store::EtcdKv;
 pub use transport::{FailoverTransport, find_tls_hint, is_long_running_method, was_not_sent};
-pub use trust::SelfSignedAwareVerifier;
 pub use watch::request_requiring_leader;

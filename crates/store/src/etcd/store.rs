@@ -8,11 +8,11 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 
+use super::lost_response::{TxnWithCommitMarker, is_write_op};
 use super::namespace::KeyNamespace;
-use super::outcome::{TxnWithMarker, is_write_op};
-use super::{EtcdConnection, KvClientConfig, fault};
-use crate::convert::header_to_revision;
+use super::{EtcdConnection, KvClientConfig, grpc_error};
 use crate::proto::etcdserverpb as pb;
+use crate::proto_convert::header_to_revision;
 use crate::{
     Compare, KvError, KvResult, LeaseId, Op, RangeRequest, RangeResponse, Revision, Txn,
     TxnResponse,
@@ -134,7 +134,7 @@ impl EtcdKv {
     }
 
     pub(super) fn status_to_kv_error(&self, status: &Status) -> KvError {
-        fault::status_to_kv_error(self.connection.transport(), status)
+        grpc_error::status_to_kv_error(self.connection.transport(), status)
     }
 
     /// Makes a call that can be repeated, until a member answers.
@@ -148,7 +148,7 @@ impl EtcdKv {
             match self.connection.call_with_reauth(&call).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status)
-                    if fault::is_member_unavailable(&status)
+                    if grpc_error::is_member_unavailable(&status)
                         && patience.sleep_before_retry().await =>
                 {
                     tracing::debug!("asking again: {}", status.message());
@@ -190,7 +190,7 @@ impl EtcdKv {
         let mark = mark.map(|mark| self.namespace.prefixed_key(mark));
         let mut patience = self.new_backoff();
         loop {
-            let sent = TxnWithMarker::new(&txn, mark.as_deref(), floor);
+            let sent = TxnWithCommitMarker::new(&txn, mark.as_deref(), floor);
             let request = pb::TxnRequest::from(sent.txn.clone());
             let answer = self.connection.call_with_reauth(|to| {
                 let request = request.clone();
@@ -202,12 +202,12 @@ impl EtcdKv {
                     self.update_highest_revision(answer.revision);
                     return Ok(answer);
                 }
-                Err(status) if !fault::is_member_unavailable(&status) => {
+                Err(status) if !grpc_error::is_member_unavailable(&status) => {
                     return Err(self.status_to_kv_error(&status));
                 }
                 Err(status) => status,
             };
-            if !only_reads && !fault::was_not_executed(&status) {
+            if !only_reads && !grpc_error::was_not_executed(&status) {
                 tracing::debug!("looking up a change: {}", status.message());
                 match self.fence_and_recover_response(&sent).await {
                     Ok(Some(done)) => return Ok(done),
@@ -235,7 +235,7 @@ impl EtcdKv {
             async move { to.kv().txn(request).await }
         });
         let answer = tokio::time::timeout(SPACE_PROBE_TIMEOUT, answer).await;
-        matches!(answer, Ok(Err(status)) if fault::is_out_of_space(&status))
+        matches!(answer, Ok(Err(status)) if grpc_error::is_out_of_space(&status))
     }
 
     pub(super) fn unknown_outcome_error(&self, status: &Status) -> KvError {
@@ -266,8 +266,8 @@ impl EtcdKv {
         loop {
             match self.connection.call_with_reauth(&call).await {
                 Ok(answer) => return (Ok(answer.into_inner()), doubt),
-                Err(status) if fault::is_member_unavailable(&status) => {
-                    let unsent = fault::was_not_executed(&status);
+                Err(status) if grpc_error::is_member_unavailable(&status) => {
+                    let unsent = grpc_error::was_not_executed(&status);
                     if !patience.sleep_before_retry().await {
                         return (Err(status), doubt || !unsent);
                     }

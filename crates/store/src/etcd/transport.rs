@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Status};
 use tower::ServiceExt as _;
 
-use super::CoalescingStream;
+use super::WriteCoalescingStream;
 use netpipe_base::{Error, Result};
 
 /// The metadata in which a token is sent (etcd: `rpctypes.TokenFieldNameGRPC`).
@@ -259,7 +259,7 @@ impl TransportInner {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.dial_timeout));
         let gathered =
-            |stream: TokioIo<_>| TokioIo::new(CoalescingStream::new(stream.into_inner()));
+            |stream: TokioIo<_>| TokioIo::new(WriteCoalescingStream::new(stream.into_inner()));
         let connector = tcp.map_response(gathered);
         endpoint.connect_with_connector(connector).await
     }
@@ -294,7 +294,7 @@ impl TransportInner {
         };
         let failure = match answer {
             Ok(Ok(response)) => {
-                if is_unavailable(&response) {
+                if has_unavailable_status(&response) {
                     self.switch_to_next_member(number).await;
                 }
                 return Ok(response);
@@ -334,7 +334,7 @@ fn root_cause_text(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// Whether a member says that it cannot serve now; the error of a unary call comes in the head.
-fn is_unavailable(response: &Response<Body>) -> bool {
+fn has_unavailable_status(response: &Response<Body>) -> bool {
     let status = response.headers().get("grpc-status");
     let unavailable = (Code::Unavailable as i32).to_string();
     status.is_some_and(|status| status.as_bytes() == unavailable.as_bytes())

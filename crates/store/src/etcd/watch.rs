@@ -8,11 +8,11 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use super::{EtcdConnection, EtcdKv, fault, new_request_stream};
-use crate::convert::header_to_revision;
+use super::{EtcdConnection, EtcdKv, grpc_error, new_request_stream};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::event::EventType;
+use crate::proto_convert::header_to_revision;
 use crate::state::KvEvent;
 use crate::watch::{KvWatch, WatchBatch, WatchWaker, WatchableKv};
 use crate::{KeyRange, KeyValue, KvError, KvResult, Revision};
@@ -86,7 +86,7 @@ impl EtcdKv {
                 .await
             {
                 Ok(stream) => return Ok(stream),
-                Err(status) if tries > 0 && fault::is_member_unavailable(&status) => {}
+                Err(status) if tries > 0 && grpc_error::is_member_unavailable(&status) => {}
                 Err(status) => return Err(self.status_to_kv_error(&status)),
             }
         }
@@ -109,7 +109,7 @@ async fn create_watch(
             .watch(request_requiring_leader(requests))
             .await?
             .into_inner();
-        receive_watch_response(&to, &mut answers).await?;
+        receive_response_or_fail_over(&to, &mut answers).await?;
         Ok((sender, answers))
     };
     let Ok(created) = timeout(limit, created).await else {
@@ -121,7 +121,7 @@ async fn create_watch(
 }
 
 /// The next answer of a stream. A cancelled watch is an error, with etcd's text.
-async fn receive_watch_response(
+async fn receive_response_or_fail_over(
     to: &EtcdConnection,
     answers: &mut Streaming<pb::WatchResponse>,
 ) -> KvResult<pb::WatchResponse, Status> {
@@ -157,7 +157,7 @@ impl KvWatch for EtcdWatch {
             let mut byte = [0];
             loop {
                 let answer = tokio::select! {
-                    answer = receive_watch_response(&kv.connection, answers) => answer,
+                    answer = receive_response_or_fail_over(&kv.connection, answers) => answer,
                     // Not between the fragments of a revision.
                     _ = woken.recv(&mut byte), if batch.events.is_empty() => {
                         while woken.try_recv(&mut [0]).is_ok() {}

@@ -14,12 +14,12 @@
 use std::io;
 use std::sync::Arc;
 
+use super::checkpoint_db::{self, REDB_HEADER_BYTES};
 use super::disk::StorageFile;
-use super::head::{self, CHECKPOINT_DB_OFFSET, FORMAT_VERSION, StoreFileHeader};
-use super::image::{self, REDB_HEADER_BYTES};
+use super::file_header::{self, CHECKPOINT_DB_OFFSET, FORMAT_VERSION, StoreFileHeader};
 use super::journal::JournalCursor;
 use crate::state::{
-    MvccReader, MvccTables, MvccWriter, SnapshotRow, UnixMillis, compact_old_revisions,
+    MvccReader, MvccTables, MvccWriter, SnapshotRow, UnixMillis, mark_old_revisions_compacted,
 };
 use crate::{KvError, KvResult, Revision};
 use netpipe_base::Error;
@@ -75,8 +75,8 @@ impl<D: StorageFile> StorageEngine<D> {
         let found = validate_file_header(&**disk)?;
         let (stamp, read) = match found {
             Some(true) => {
-                let stamp = image::read_redb_header(&**disk)?;
-                match image::begin_read_txn(disk)? {
+                let stamp = checkpoint_db::read_redb_header_bytes(&**disk)?;
+                match checkpoint_db::begin_read_txn(disk)? {
                     Some(read) => (Some(stamp), Some(Arc::new(read))),
                     None => return Ok(None),
                 }
@@ -107,10 +107,11 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(false);
         }
         let same = match self.image {
-            Some(stamp) => image::read_redb_header(&*self.disk)? == stamp,
+            Some(stamp) => checkpoint_db::read_redb_header_bytes(&*self.disk)? == stamp,
             None => {
                 self.made
-                    && head::read(&*self.disk)? == StoreFileHeader::Store(FORMAT_VERSION, false)
+                    && file_header::read(&*self.disk)?
+                        == StoreFileHeader::Store(FORMAT_VERSION, false)
             }
         };
         let same = same && self.journal.matches_disk(&*self.disk)?;
@@ -154,10 +155,10 @@ impl<D: StorageFile> StorageEngine<D> {
                 bytes += row.key.len() + row.row.len();
                 tables.replay_change(row.table, &row.key, Some(&row.row));
             }
-            image::write_checkpoint(&disk, &mut tables, generation)?;
+            checkpoint_db::write_checkpoint(&disk, &mut tables, generation)?;
             generation += 1;
         }
-        head::write(&*disk, true)?;
+        file_header::write(&*disk, true)?;
         Ok(disk.sync()?)
     }
 
@@ -215,7 +216,7 @@ impl<D: StorageFile> StorageEngine<D> {
         if self.generation == 1 && self.journal.is_empty() {
             // The process that wrote the image may have died before its mark was synced. Later
             // checkpoints need no such care: redb syncs last.
-            head::write(&*self.disk, true)?;
+            file_header::write(&*self.disk, true)?;
             self.disk.sync()?;
         }
         if self.journal.append(&*self.disk, &self.tables, sync)? {
@@ -227,10 +228,10 @@ impl<D: StorageFile> StorageEngine<D> {
             // The existing data was left by a process that died here, before it counted.
             self.disk.set_len(CHECKPOINT_DB_OFFSET)?;
         }
-        compact_old_revisions(&mut self.tables, RETAINED_REVISIONS)?;
-        image::write_checkpoint(&self.disk, &mut self.tables, self.generation + 1)?;
+        mark_old_revisions_compacted(&mut self.tables, RETAINED_REVISIONS)?;
+        checkpoint_db::write_checkpoint(&self.disk, &mut self.tables, self.generation + 1)?;
         if first {
-            head::write(&*self.disk, true)?;
+            file_header::write(&*self.disk, true)?;
             self.disk.sync()?;
         }
         match Self::load_or_repair(&self.disk) {
@@ -246,7 +247,7 @@ impl<D: StorageFile> StorageEngine<D> {
         if let Some(engine) = Self::load(disk)? {
             return Ok(engine);
         }
-        let repaired = image::repair(disk);
+        let repaired = checkpoint_db::recover_after_crash(disk);
         let lost = || {
             repaired
                 .err()
@@ -261,7 +262,7 @@ fn init_empty_store(disk: &impl StorageFile) -> KvResult<()> {
     disk.set_len(0)?;
     disk.set_len(CHECKPOINT_DB_OFFSET)?;
     disk.sync()?;
-    head::write(disk, false)?;
+    file_header::write(disk, false)?;
     Ok(disk.sync()?)
 }
 
@@ -272,14 +273,14 @@ fn validate_file_header(disk: &impl StorageFile) -> KvResult<Option<bool>> {
     if len == 0 {
         return Ok(None);
     }
-    if len < head::JOURNAL_OFFSET {
+    if len < file_header::JOURNAL_OFFSET {
         return Err(damaged_store_error("the file was cut off"));
     }
-    match head::read(disk)? {
+    match file_header::read(disk)? {
         StoreFileHeader::Blank => Ok(None),
         StoreFileHeader::Foreign => Err(not_a_store_error()),
         StoreFileHeader::Store(format, _) if format != FORMAT_VERSION => {
-            Err(format_mismatch_error(format))
+            Err(wrong_file_version_error(format))
         }
         StoreFileHeader::Store(..) if len < CHECKPOINT_DB_OFFSET => {
             Err(damaged_store_error("the file was cut off"))
@@ -309,7 +310,7 @@ fn not_a_store_error() -> KvError {
     )
 }
 
-fn format_mismatch_error(format: u32) -> KvError {
+fn wrong_file_version_error(format: u32) -> KvError {
     let error = Error::failed(format!(
         "the key-value store's file has format {format}, this netpipe knows format {FORMAT_VERSION}"
     ));

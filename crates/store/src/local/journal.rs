@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::disk::StorageFile;
 use super::engine::damaged_store_error;
-use super::head::{JOURNAL_BYTES, JOURNAL_OFFSET};
+use super::file_header::{JOURNAL_BYTES, JOURNAL_OFFSET};
 use crate::KvResult;
 use crate::state::MvccTables;
 
@@ -175,8 +175,8 @@ fn parse_entry_body_len(bytes: &[u8]) -> Option<usize> {
 /// Makes the change that a body begins with, and takes it off.
 fn replay_row_change(body: &mut &[u8], tables: &mut MvccTables) -> Option<()> {
     let (&table, rest) = body.split_first()?;
-    let (key_len, rest) = split_u32(rest)?;
-    let (row_len, rest) = split_u32(rest)?;
+    let (key_len, rest) = split_leading_u32(rest)?;
+    let (row_len, rest) = split_leading_u32(rest)?;
     let (key, rest) = rest.split_at_checked(usize::try_from(key_len).ok()?)?;
     let (row, rest) = match row_len {
         REMOVED_ROW_MARKER => (None, rest),
@@ -189,7 +189,7 @@ fn replay_row_change(body: &mut &[u8], tables: &mut MvccTables) -> Option<()> {
     tables.replay_change(table, key, row).then_some(())
 }
 
-fn split_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
+fn split_leading_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
     let (head, rest) = bytes.split_first_chunk()?;
     Some((u32::from_be_bytes(*head), rest))
 }

@@ -121,7 +121,7 @@ fn lock_with_timeout(
     wait: Duration,
 ) -> io::Result<Option<StoreFileLock>> {
     if try_flock(&file, share)? {
-        return Ok(Some(wrap_locked_file(file)));
+        return Ok(Some(locked_file_to_guard(file)));
     }
     let (sender, receiver) = mpsc::channel();
     thread::Builder::new()
@@ -134,7 +134,7 @@ fn lock_with_timeout(
                 };
                 match result {
                     Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                    result => break result.map(|()| wrap_locked_file(file)),
+                    result => break result.map(|()| locked_file_to_guard(file)),
                 }
             };
             let _ = sender.send(result);
@@ -158,7 +158,7 @@ fn try_flock(file: &File, share: FlockMode) -> io::Result<bool> {
 }
 
 /// A lock on a file that is not looked at yet.
-fn wrap_locked_file(file: File) -> StoreFileLock {
+fn locked_file_to_guard(file: File) -> StoreFileLock {
     StoreFileLock {
         file: Arc::new(file),
         inode: DeviceAndInode::default(),

@@ -1,13 +1,13 @@
 //! The embedded store: one file, no server, any number of netpipe processes at once.
 
+mod checkpoint_db;
 pub mod disk;
 pub mod engine;
-mod head;
-mod image;
+mod file_header;
+mod file_or_memory;
 mod journal;
 mod lock;
-mod source;
-pub mod taken;
+pub mod takeover;
 mod watch;
 
 use std::fs::File;
@@ -19,19 +19,21 @@ use std::time::Duration;
 use netpipe_base::file::{AtomicFile, Durability, FileMode};
 use netpipe_base::{Error, create_private_dir, lock_ignoring_poison, since_epoch};
 
-use super::state::{MvccReader, MvccTables, MvccWriter, SnapshotRow, UnixMillis, check_limits};
+use super::state::{
+    MvccReader, MvccTables, MvccWriter, SnapshotRow, UnixMillis, check_txn_size_limits,
+};
 use super::{
     Kv, KvError, KvResult, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision,
     Txn, TxnResponse,
 };
 use engine::StorageEngine;
+use file_or_memory::FileOrMemory;
 use lock::{DeviceAndInode, FlockMode, StoreFileLock};
-use source::FileOrMemory;
 
 pub const STORE_FILE_NAME: &str = "kv.redb";
 
 /// The version of the file's layout: a file with a higher one is refused.
-pub const FILE_FORMAT_VERSION: u32 = head::FORMAT_VERSION;
+pub const FILE_FORMAT_VERSION: u32 = file_header::FORMAT_VERSION;
 
 /// How long to wait for other processes, unless [`LocalKv::with_lock_timeout`] says otherwise.
 pub const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -271,12 +273,12 @@ impl Kv for LocalKv {
     }
 
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        check_limits(txn)?;
+        check_txn_size_limits(txn)?;
         self.with_writer(|writer| writer.txn(txn))
     }
 
     fn txn_unsynced(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        check_limits(txn)?;
+        check_txn_size_limits(txn)?;
         self.with_exclusive_engine(|engine| {
             engine.write_unsynced(unix_millis_now(), |writer| writer.txn(txn))
         })

@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 
 use super::LocalKv;
-use crate::state::EventsRequest;
+use crate::state::EventHistoryRequest;
 use crate::watch::{
     KvWatch, WatchBatch, WatchWaker, WatchableKv, drain_wakeups, wait_until_readable,
 };
@@ -31,7 +31,7 @@ const MAX_CHANGES_PER_READ: usize = 1000;
 
 struct LocalWatch {
     kv: Arc<LocalKv>,
-    request: EventsRequest,
+    request: EventHistoryRequest,
     inotify: Inotify,
     /// The store's file, if there was one when the watch began.
     file: Option<WatchDescriptor>,
@@ -53,7 +53,7 @@ impl WatchableKv for LocalKv {
         let mut watch = LocalWatch {
             inotify: inotify.map_err(|cause| cannot_watch_error(&self.path, cause))?,
             kv: self,
-            request: EventsRequest {
+            request: EventHistoryRequest {
                 key: range.key.clone(),
                 range_end: range.end.clone(),
                 from,

@@ -7,24 +7,24 @@ use redb::{ReadTransaction, ReadableTable as _, TableError, WriteTransaction};
 
 use crate::{KvResult, Revision};
 
-use super::codec::{encode_change_key, encode_history_key};
+use super::codec::{encode_change_log_key, encode_history_key};
 use super::events::ChangeLogRow;
-use super::rows::{self, ChangeLayer, table_definition};
+use super::layered_table::{self, ChangeLayer, table_definition};
 use super::tables::{
     CHANGES_TABLE, HISTORY_TABLE, META_TABLE, REVISIONS_ROW_KEY, StoreRevisions, TABLE_NAMES,
 };
 
 /// The changes up to a moment: see [`super::MvccTables::freeze_changes`].
-pub struct FrozenChanges(pub(super) [(&'static str, Arc<ChangeLayer>); TABLE_NAMES.len()]);
+pub struct ChangesToCheckpoint(pub(super) [(&'static str, Arc<ChangeLayer>); TABLE_NAMES.len()]);
 
-impl FrozenChanges {
+impl ChangesToCheckpoint {
     /// Writes the changes into the database; returns by how many bytes its rows are more than
     /// before, or less.
     pub fn write_checkpoint(&self, txn: &WriteTransaction) -> KvResult<i64> {
         let grown = self
             .0
             .iter()
-            .map(|(name, layer)| rows::write_layer(name, layer, txn));
+            .map(|(name, layer)| layered_table::write_layer_to_redb(name, layer, txn));
         grown.sum()
     }
 
@@ -43,7 +43,7 @@ pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i
         Some(row) => StoreRevisions::decode(row.value())?.compacted,
         None => return Ok((0, false)),
     };
-    let end = encode_change_key(compacted, 0);
+    let end = encode_change_log_key(compacted, 0);
     let bounds = (Bound::Unbounded, Bound::Excluded(end.as_slice()));
     let mut changes = txn.open_table(table_definition(CHANGES_TABLE))?;
     let mut history = txn.open_table(table_definition(HISTORY_TABLE))?;
@@ -51,11 +51,11 @@ pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i
     let ended = changes.extract_from_if::<&[u8], _>(bounds, |_, _| true)?;
     for entry in ended.take(limit) {
         let (place, row) = entry?;
-        less += rows::stored_row_bytes(place.value(), row.value());
+        less += layered_table::stored_row_size(place.value(), row.value());
         let change = ChangeLogRow::decode(row.value())?;
         let version = encode_history_key(change.key, change.previous_mod_revision()?);
         if let Some(row) = history.remove(version.as_slice())? {
-            less += rows::stored_row_bytes(&version, row.value());
+            less += layered_table::stored_row_size(&version, row.value());
         }
     }
     let more = changes.range::<&[u8]>(bounds)?.next().is_some();
@@ -80,7 +80,7 @@ pub fn put_meta_row(txn: &WriteTransaction, key: &[u8], row: &[u8]) -> KvResult<
 }
 
 /// Reads a revision of the database itself: the last, and the last compacted.
-pub fn read_revisions(txn: &ReadTransaction) -> KvResult<(Revision, Revision)> {
+pub fn read_store_revisions(txn: &ReadTransaction) -> KvResult<(Revision, Revision)> {
     let meta = match read_meta_row(txn, REVISIONS_ROW_KEY)? {
         Some(row) => StoreRevisions::decode(&row)?,
         None => StoreRevisions::EMPTY,

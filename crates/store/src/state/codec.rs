@@ -9,14 +9,14 @@ pub(super) fn damaged_store_error(what: &str) -> KvError {
     KvError::from_storage_error(crate::damaged_store_error(what))
 }
 
-pub(super) fn split_i64(bytes: &[u8]) -> KvResult<(i64, &[u8])> {
+pub(super) fn split_leading_i64(bytes: &[u8]) -> KvResult<(i64, &[u8])> {
     let (head, rest) = bytes
         .split_first_chunk()
         .ok_or_else(|| damaged_store_error("a row is too short"))?;
     Ok((i64::from_be_bytes(*head), rest))
 }
 
-pub(super) fn split_unix_millis(bytes: &[u8]) -> KvResult<(UnixMillis, &[u8])> {
+pub(super) fn split_leading_unix_millis(bytes: &[u8]) -> KvResult<(UnixMillis, &[u8])> {
     let (head, rest) = bytes
         .split_first_chunk()
         .ok_or_else(|| damaged_store_error("a row is too short"))?;
@@ -47,10 +47,10 @@ pub(super) fn record_value(record: &[u8]) -> &[u8] {
 
 /// Reads [`encode_record`]'s row back; the value is copied only if it is wanted.
 pub(super) fn decode_record(key: &[u8], row: &[u8], with_value: bool) -> KvResult<KeyValue> {
-    let (create_revision, row) = split_i64(row)?;
-    let (mod_revision, row) = split_i64(row)?;
-    let (version, row) = split_i64(row)?;
-    let (lease, row) = split_i64(row)?;
+    let (create_revision, row) = split_leading_i64(row)?;
+    let (mod_revision, row) = split_leading_i64(row)?;
+    let (version, row) = split_leading_i64(row)?;
+    let (lease, row) = split_leading_i64(row)?;
     let value = if with_value { row.to_vec() } else { Vec::new() };
     Ok(KeyValue {
         key: key.to_vec(),
@@ -64,7 +64,7 @@ pub(super) fn decode_record(key: &[u8], row: &[u8], with_value: bool) -> KvResul
 
 /// Writes a key of any bytes so that it can be followed by more and still sorts as it did: 0 is
 /// written `00 ff`, the end `00 01`.
-pub(super) fn escape_key(key: &[u8]) -> Vec<u8> {
+pub(super) fn escape_key_preserving_order(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 10);
     for &byte in key {
         out.push(byte);
@@ -78,7 +78,7 @@ pub(super) fn escape_key(key: &[u8]) -> Vec<u8> {
 
 /// A key of `history`: all versions of a key lie together, oldest first.
 pub(super) fn encode_history_key(key: &[u8], revision: Revision) -> Vec<u8> {
-    let mut out = escape_key(key);
+    let mut out = escape_key_preserving_order(key);
     out.extend_from_slice(&revision.to_be_bytes());
     out
 }
@@ -93,7 +93,7 @@ pub(super) fn decode_history_key(row: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
                 key.push(0);
                 rest = tail;
             }
-            [0, 1, tail @ ..] => return Ok((key, split_i64(tail)?.0)),
+            [0, 1, tail @ ..] => return Ok((key, split_leading_i64(tail)?.0)),
             [byte, tail @ ..] if *byte != 0 => {
                 key.push(*byte);
                 rest = tail;
@@ -104,7 +104,7 @@ pub(super) fn decode_history_key(row: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
 }
 
 /// A key of `changes`: by revision, then by the order within it.
-pub(super) fn encode_change_key(revision: Revision, sub: u32) -> [u8; 12] {
+pub(super) fn encode_change_log_key(revision: Revision, sub: u32) -> [u8; 12] {
     let mut out = [0; 12];
     let (head, tail) = out.split_at_mut(8);
     head.copy_from_slice(&revision.to_be_bytes());
@@ -123,7 +123,7 @@ pub(super) fn encode_lease_index_key(id: LeaseId, key: &[u8]) -> Vec<u8> {
 }
 
 /// The row that sorts a lease by its deadline in `leases`.
-pub(super) fn encode_deadline_key(deadline: UnixMillis, id: LeaseId) -> Vec<u8> {
+pub(super) fn encode_lease_deadline_key(deadline: UnixMillis, id: LeaseId) -> Vec<u8> {
     [&b"d"[..], &deadline.to_be_bytes(), &id.to_be_bytes()].concat()
 }
 

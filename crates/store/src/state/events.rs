@@ -5,11 +5,12 @@ use std::ops::Bound;
 use crate::{KeyValue, KvError, KvResult, Revision};
 
 use super::codec::{
-    damaged_store_error, decode_record, encode_change_key, encode_history_key, split_i64,
+    damaged_store_error, decode_record, encode_change_log_key, encode_history_key,
+    split_leading_i64,
 };
+use super::key_span::KeySpan;
+use super::range_scan::ROW_LOOKUP_COST_BYTES;
 use super::read::MvccReader;
-use super::span::KeySpan;
-use super::walk::ROW_LOOKUP_COST_BYTES;
 use super::write::{CHANGE_KIND_DELETE, CHANGE_KIND_PUT};
 
 /// The type of an event (etcd: `mvccpb.Event.EventType`).
@@ -61,7 +62,7 @@ impl KvEvent {
 
 /// Which events are asked for.
 #[derive(Debug, Clone)]
-pub struct EventsRequest {
+pub struct EventHistoryRequest {
     pub key: Vec<u8>,
     pub range_end: Vec<u8>,
     pub from: Revision,
@@ -73,9 +74,9 @@ pub struct EventsRequest {
     pub limit: usize,
 }
 
-/// The answer to an [`EventsRequest`].
+/// The answer to an [`EventHistoryRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EventsResponse {
+pub struct EventHistoryResponse {
     /// The events, in the order in which they happened.
     pub events: Vec<KvEvent>,
     /// From where to ask on: the first revision that was not looked at.
@@ -89,14 +90,14 @@ impl MvccReader<'_> {
     ///
     /// # Errors
     /// [`KvError::Compacted`] below [`MvccReader::compacted_revision`]; or a storage failure.
-    pub fn read_events(&self, request: &EventsRequest) -> KvResult<EventsResponse> {
+    pub fn read_events(&self, request: &EventHistoryRequest) -> KvResult<EventHistoryResponse> {
         if request.from < self.compacted_revision() {
             return Err(KvError::Compacted);
         }
         let span = KeySpan::new(&request.key, &request.range_end);
-        let start = encode_change_key(request.from.max(0), 0);
+        let start = encode_change_log_key(request.from.max(0), 0);
         let bounds = (Bound::Included(start.as_slice()), Bound::Unbounded);
-        let mut found = EventsResponse {
+        let mut found = EventHistoryResponse {
             events: Vec::new(),
             next: request.from.max(self.revision() + 1),
             revision: self.revision(),
@@ -104,7 +105,7 @@ impl MvccReader<'_> {
         let (mut last, mut seen) = (0, 0);
         for entry in self.tables().changes.range(bounds)? {
             let (place, row) = entry?;
-            let (revision, _) = split_i64(place.value())?;
+            let (revision, _) = split_leading_i64(place.value())?;
             if seen >= request.limit && revision != last {
                 found.next = revision;
                 break;
@@ -207,7 +208,7 @@ impl<'a> ChangeLogRow<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::EventsRequest;
+    use super::EventHistoryRequest;
     use crate::state::{MvccReader, MvccTables, MvccWriter};
     use crate::{Op, Txn};
 
@@ -221,7 +222,7 @@ mod tests {
         }
         writer.finish();
         let reader = MvccReader::begin(&tables, 0).unwrap();
-        let mut request = EventsRequest {
+        let mut request = EventHistoryRequest {
             key: b"other".to_vec(),
             range_end: Vec::new(),
             from: 1,

@@ -6,11 +6,12 @@ use std::ops::Bound;
 use crate::{KvResult, Revision};
 
 use super::codec::{
-    damaged_store_error, decode_history_key, decode_record, encode_change_key, split_i64,
+    damaged_store_error, decode_history_key, decode_record, encode_change_log_key,
+    split_leading_i64,
 };
 use super::events::{ChangeLogRow, KvEvent};
+use super::layered_table;
 use super::read::MvccReader;
-use super::rows;
 
 /// How many bytes of memory the sorting of old versions takes at most.
 const MAX_SORT_MEMORY_BYTES: usize = 64 << 20;
@@ -29,14 +30,14 @@ impl MvccReader<'_> {
         visit: &mut dyn FnMut(u32, KvEvent) -> KvResult<()>,
     ) -> KvResult<()> {
         self.visit_pre_compaction_versions(MAX_SORT_MEMORY_BYTES, visit)?;
-        let start = encode_change_key(self.compacted_revision(), 0);
+        let start = encode_change_log_key(self.compacted_revision(), 0);
         for entry in self
             .tables()
             .changes
-            .range(rows::bounds_starting_at(&start))?
+            .range(layered_table::open_ended_bounds_from(&start))?
         {
             let (place, row) = entry?;
-            let (revision, sub) = split_i64(place.value())?;
+            let (revision, sub) = split_leading_i64(place.value())?;
             let sub = sub
                 .first_chunk()
                 .ok_or_else(|| damaged_store_error("a row is too short"))?;
@@ -103,7 +104,7 @@ impl MvccReader<'_> {
         for entry in self.tables().history.range(all)? {
             let (key, row) = entry?;
             let (key, begun) = decode_history_key(key.value())?;
-            if split_i64(row.value())?.0 > self.compacted_revision() {
+            if split_leading_i64(row.value())?.0 > self.compacted_revision() {
                 note((begun, key));
             }
         }

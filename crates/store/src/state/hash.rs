@@ -6,10 +6,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{KvResult, RangeRequest, Revision};
 
-use super::codec::{decode_record, split_i64};
+use super::codec::{decode_record, split_leading_i64};
 use super::events::ChangeLogRow;
+use super::key_span::KeyBounds;
 use super::read::{self, MvccReader};
-use super::span::KeyBounds;
 use super::tables::{CHANGES_TABLE, CURRENT_TABLE, LEASES_TABLE, SYSTEM_TABLE, TABLE_NAMES};
 use super::write::CHANGE_KIND_DELETE;
 
@@ -48,7 +48,7 @@ impl HashAccumulator {
                 self.add_tagged_hash(b'v', key, row);
             }
             CHANGES_TABLE => {
-                let (revision, _) = split_i64(key)?;
+                let (revision, _) = split_leading_i64(key)?;
                 let change = ChangeLogRow::decode(row)?;
                 if revision <= self.compacted {
                     return Ok(());

@@ -5,12 +5,12 @@ use redb::{ReadableTable as _, Table, WriteTransaction};
 use crate::{KeyValue, KvResult, LeaseId, Revision};
 
 use super::codec::{
-    damaged_store_error, decode_record, encode_change_key, encode_deadline_key, encode_history_key,
-    encode_lease_index_key, encode_lease_key, encode_record,
+    damaged_store_error, decode_record, encode_change_log_key, encode_history_key,
+    encode_lease_deadline_key, encode_lease_index_key, encode_lease_key, encode_record,
 };
 use super::events::{ChangeLogRow, KvEvent, KvEventKind};
+use super::layered_table::{self, RedbByteSlice, table_definition};
 use super::lease::LeaseRow;
-use super::rows::{self, RedbBytes, table_definition};
 use super::tables::{
     CHANGES_TABLE, CURRENT_TABLE, HISTORY_TABLE, LEASES_TABLE, META_TABLE, REVISIONS_ROW_KEY,
     SYSTEM_TABLE, StoreRevisions,
@@ -19,12 +19,12 @@ use super::write::{CHANGE_KIND_DELETE, CHANGE_KIND_PUT};
 
 /// An empty database that is being filled with what [`super::MvccReader::for_each_change`] tells.
 pub struct HistoryImporter<'t> {
-    current: Table<'t, RedbBytes, RedbBytes>,
-    history: Table<'t, RedbBytes, RedbBytes>,
-    changes: Table<'t, RedbBytes, RedbBytes>,
-    leases: Table<'t, RedbBytes, RedbBytes>,
-    meta: Table<'t, RedbBytes, RedbBytes>,
-    system: Table<'t, RedbBytes, RedbBytes>,
+    current: Table<'t, RedbByteSlice, RedbByteSlice>,
+    history: Table<'t, RedbByteSlice, RedbByteSlice>,
+    changes: Table<'t, RedbByteSlice, RedbByteSlice>,
+    leases: Table<'t, RedbByteSlice, RedbByteSlice>,
+    meta: Table<'t, RedbByteSlice, RedbByteSlice>,
+    system: Table<'t, RedbByteSlice, RedbByteSlice>,
     compacted: Revision,
     /// The last change.
     last: (Revision, u32),
@@ -61,7 +61,7 @@ impl<'t> HistoryImporter<'t> {
             KvEventKind::Put => (CHANGE_KIND_PUT, Some(encode_record(kv, &kv.value))),
             KvEventKind::Delete => (CHANGE_KIND_DELETE, None),
         };
-        self.live += rows::put_or_delete_row(&mut self.current, key, row.as_deref())?;
+        self.live += layered_table::put_or_delete_row(&mut self.current, key, row.as_deref())?;
         let old = match &before {
             Some(record) => decode_record(&[], record, false)?,
             None => KeyValue::default(),
@@ -69,37 +69,38 @@ impl<'t> HistoryImporter<'t> {
         for (lease, row) in [(old.lease, None), (kv.lease, Some(&[][..]))] {
             if lease != 0 {
                 let place = encode_lease_index_key(lease, key);
-                self.live += rows::put_or_delete_row(&mut self.leases, &place, row)?;
+                self.live += layered_table::put_or_delete_row(&mut self.leases, &place, row)?;
             }
         }
         if revision < self.compacted {
             return Ok(());
         }
-        let place = encode_change_key(revision, sub);
+        let place = encode_change_log_key(revision, sub);
         let record = before.as_deref().unwrap_or_default();
         let change = ChangeLogRow { kind, key, record }.encode();
-        self.live += rows::put_or_delete_row(&mut self.changes, &place, Some(&change))?;
+        self.live += layered_table::put_or_delete_row(&mut self.changes, &place, Some(&change))?;
         if old.mod_revision > 0 {
             let version = encode_history_key(key, old.mod_revision);
-            self.live += rows::put_or_delete_row(&mut self.history, &version, Some(&place))?;
+            self.live +=
+                layered_table::put_or_delete_row(&mut self.history, &version, Some(&place))?;
         }
         Ok(())
     }
 
     pub fn add_lease(&mut self, id: LeaseId, ttl: i64) -> KvResult<()> {
         let lease = LeaseRow::starting_at(ttl, 0);
-        let place = encode_deadline_key(lease.deadline, id);
-        self.live += rows::put_or_delete_row(
+        let place = encode_lease_deadline_key(lease.deadline, id);
+        self.live += layered_table::put_or_delete_row(
             &mut self.leases,
             &encode_lease_key(id),
             Some(&lease.encode()),
         )?;
-        self.live += rows::put_or_delete_row(&mut self.leases, &place, Some(&[]))?;
+        self.live += layered_table::put_or_delete_row(&mut self.leases, &place, Some(&[]))?;
         Ok(())
     }
 
     pub fn add_system_row(&mut self, key: &[u8], row: &[u8]) -> KvResult<()> {
-        self.live += rows::put_or_delete_row(&mut self.system, key, Some(row))?;
+        self.live += layered_table::put_or_delete_row(&mut self.system, key, Some(row))?;
         Ok(())
     }
 
@@ -110,8 +111,11 @@ impl<'t> HistoryImporter<'t> {
             revision: revision.max(self.last.0).max(self.compacted).max(1),
             compacted: self.compacted,
         };
-        self.live +=
-            rows::put_or_delete_row(&mut self.meta, REVISIONS_ROW_KEY, Some(&meta.encode()))?;
+        self.live += layered_table::put_or_delete_row(
+            &mut self.meta,
+            REVISIONS_ROW_KEY,
+            Some(&meta.encode()),
+        )?;
         Ok((meta.revision, u64::try_from(self.live).unwrap_or(0)))
     }
 }
@@ -123,7 +127,7 @@ mod tests {
     use redb::{Database, ReadableDatabase as _, backends::InMemoryBackend};
 
     use super::HistoryImporter;
-    use crate::state::{EventsRequest, MvccReader, MvccTables, MvccWriter};
+    use crate::state::{EventHistoryRequest, MvccReader, MvccTables, MvccWriter};
     use crate::{Op, Txn};
 
     /// A revision may put a key and delete it again, and be the one of the last compaction.
@@ -155,7 +159,7 @@ mod tests {
         txn.commit().unwrap();
 
         let copy = MvccTables::new(Some(&Arc::new(db.begin_read().unwrap())));
-        let request = EventsRequest {
+        let request = EventHistoryRequest {
             key: b"k".to_vec(),
             range_end: Vec::new(),
             from: at,

@@ -6,10 +6,10 @@ use crate::{KvResult, LeaseId};
 
 use super::UnixMillis;
 use super::codec::{
-    LEASE_INDEX_PREFIX_BYTES, encode_deadline_key, encode_lease_index_key, encode_lease_key,
-    split_i64, split_unix_millis,
+    LEASE_INDEX_PREFIX_BYTES, encode_lease_deadline_key, encode_lease_index_key, encode_lease_key,
+    split_leading_i64, split_leading_unix_millis,
 };
-use super::rows::{self, LayeredTable};
+use super::layered_table::{self, LayeredTable};
 use super::tables::MvccTables;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,8 +39,8 @@ pub(super) fn find(leases: &LayeredTable, id: LeaseId) -> KvResult<Option<LeaseR
     let Some(row) = leases.get(&encode_lease_key(id))? else {
         return Ok(None);
     };
-    let (ttl, rest) = split_i64(row.value())?;
-    let (deadline, _) = split_unix_millis(rest)?;
+    let (ttl, rest) = split_leading_i64(row.value())?;
+    let (deadline, _) = split_leading_unix_millis(rest)?;
     Ok(Some(LeaseRow { ttl, deadline }))
 }
 
@@ -53,8 +53,8 @@ pub(super) fn list_expired(
         // A replicated store, whose leader tells what has expired.
         return Ok(Vec::new());
     }
-    let start = encode_deadline_key(0, 0);
-    let end = encode_deadline_key(now.saturating_add(1), 0);
+    let start = encode_lease_deadline_key(0, 0);
+    let end = encode_lease_deadline_key(now.saturating_add(1), 0);
     let bounds = (
         Bound::Included(start.as_slice()),
         Bound::Excluded(end.as_slice()),
@@ -62,8 +62,8 @@ pub(super) fn list_expired(
     let mut found = Vec::new();
     for entry in leases.range(bounds)? {
         let (key, _) = entry?;
-        let (deadline, rest) = split_unix_millis(key.value().get(1..).unwrap_or_default())?;
-        found.push((deadline, split_i64(rest)?.0));
+        let (deadline, rest) = split_leading_unix_millis(key.value().get(1..).unwrap_or_default())?;
+        found.push((deadline, split_leading_i64(rest)?.0));
     }
     Ok(found)
 }
@@ -72,7 +72,7 @@ pub(super) fn list_expired(
 pub(super) fn list_attached_keys(leases: &LayeredTable, id: LeaseId) -> KvResult<Vec<Vec<u8>>> {
     let start = encode_lease_index_key(id, &[]);
     let mut found = Vec::new();
-    for entry in leases.range(rows::bounds_starting_at(&start))? {
+    for entry in leases.range(layered_table::open_ended_bounds_from(&start))? {
         let entry = entry?;
         match entry.0.value().strip_prefix(start.as_slice()) {
             Some(key) => found.push(key.to_vec()),
@@ -96,8 +96,8 @@ pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult
     let mut found = Vec::new();
     for entry in leases.range((Bound::Included(prefix), Bound::Excluded(&b"m"[..])))? {
         let (key, row) = entry?;
-        let (id, _) = split_i64(key.value().get(1..).unwrap_or_default())?;
-        let (deadline, _) = split_unix_millis(row.value().get(8..).unwrap_or_default())?;
+        let (id, _) = split_leading_i64(key.value().get(1..).unwrap_or_default())?;
+        let (deadline, _) = split_leading_unix_millis(row.value().get(8..).unwrap_or_default())?;
         if deadline > now {
             found.push(id);
         }
@@ -111,7 +111,7 @@ impl MvccTables {
     pub(super) fn put_lease(&mut self, id: LeaseId, lease: LeaseRow) -> KvResult<()> {
         self.delete_lease(id)?;
         self.leases.insert(&encode_lease_key(id), lease.encode());
-        let place = encode_deadline_key(lease.deadline, id);
+        let place = encode_lease_deadline_key(lease.deadline, id);
         self.leases.insert(&place, Vec::new());
         Ok(())
     }
@@ -120,7 +120,8 @@ impl MvccTables {
     pub(super) fn delete_lease(&mut self, id: LeaseId) -> KvResult<()> {
         if let Some(lease) = find(&self.leases, id)? {
             self.leases.remove(&encode_lease_key(id));
-            self.leases.remove(&encode_deadline_key(lease.deadline, id));
+            self.leases
+                .remove(&encode_lease_deadline_key(lease.deadline, id));
         }
         Ok(())
     }

@@ -6,40 +6,41 @@
 //! operation depends on the rows that it touches and on the length of its answer, never on the size
 //! of the store; see `tables` for the layout.
 
-mod check;
 mod checkpoint;
 mod codec;
-mod copy;
+mod compaction_and_leases;
 mod events;
 mod export;
 mod hash;
 mod import;
+mod key_span;
+mod layered_table;
 mod lease;
-mod look;
-mod paths;
+mod range_scan;
 mod read;
-mod rows;
-mod span;
+mod read_only_txn;
+mod snapshot_rows;
 mod tables;
-mod upkeep;
-mod walk;
+mod txn_compare;
+mod txn_validation;
 mod write;
 
-pub use check::{check_limits, check_txn};
 pub use checkpoint::{
-    FrozenChanges, purge_compacted_rows, put_meta_row, read_meta_row, read_revisions,
+    ChangesToCheckpoint, purge_compacted_rows, put_meta_row, read_meta_row, read_store_revisions,
 };
-pub use copy::{
-    SnapshotCursor, SnapshotRow, encode_next_rows, import_rows, iter_rows, iter_uncompacted_rows,
-};
-pub use events::{EventsRequest, EventsResponse, KvEvent, KvEventKind};
+pub use compaction_and_leases::mark_old_revisions_compacted;
+pub use events::{EventHistoryRequest, EventHistoryResponse, KvEvent, KvEventKind};
 pub use hash::StoreHash;
 pub use import::HistoryImporter;
+pub(crate) use key_span::KeySpan;
+pub use range_scan::RangeScan;
 pub use read::MvccReader;
-pub(crate) use span::KeySpan;
+pub use snapshot_rows::{
+    SnapshotCursor, SnapshotRow, encode_next_rows, import_rows, iter_rows_of_all_tables,
+    iter_uncompacted_rows,
+};
 pub use tables::MvccTables;
-pub use upkeep::compact_old_revisions;
-pub use walk::RangeScan;
+pub use txn_validation::{check_txn, check_txn_size_limits};
 pub use write::MvccWriter;
 
 /// The most compares, or operations in one branch, that a transaction may have (etcd's

@@ -9,8 +9,8 @@ use crate::{
 };
 
 use super::codec::decode_record;
+use super::range_scan::RangeScan;
 use super::tables::{MvccTables, StoreRevisions};
-use super::walk::RangeScan;
 use super::{UnixMillis, lease};
 
 /// The answers to reads, from one state of the tables at one time.

@@ -25,9 +25,9 @@ use redb::{ReadTransaction, WriteTransaction};
 use crate::{KvError, KvResult, Revision};
 use netpipe_base::Error;
 
-use super::checkpoint::FrozenChanges;
-use super::codec::{damaged_store_error, split_i64};
-use super::rows::{self, LayeredTable, RowBytes};
+use super::checkpoint::ChangesToCheckpoint;
+use super::codec::{damaged_store_error, split_leading_i64};
+use super::layered_table::{self, LayeredTable, RowBytes};
 
 /// The version of the tables' layout; a store with a higher one is refused. The files' own formats
 /// tell of lower ones.
@@ -149,7 +149,10 @@ impl MvccTables {
     /// Returns the rows of `system` whose keys begin like this, without that begin.
     pub fn list_system_rows(&self, prefix: &[u8]) -> KvResult<Vec<(Vec<u8>, Vec<u8>)>> {
         let mut found = Vec::new();
-        for entry in self.system.range(rows::bounds_starting_at(prefix))? {
+        for entry in self
+            .system
+            .range(layered_table::open_ended_bounds_from(prefix))?
+        {
             let (key, row) = entry?;
             match key.value().strip_prefix(prefix) {
                 Some(key) => found.push((key.to_vec(), row.value().to_vec())),
@@ -196,13 +199,13 @@ impl MvccTables {
             .sum()
     }
 
-    /// Puts aside what changed so far, for [`FrozenChanges::write_checkpoint`] to write into the database, and
+    /// Puts aside what changed so far, for [`ChangesToCheckpoint::write_checkpoint`] to write into the database, and
     /// goes on with it below. [`MvccTables::rebase_on_checkpoint`] must follow before the next.
-    pub fn freeze_changes(&mut self) -> FrozenChanges {
-        FrozenChanges(self.all_tables_mut().map(LayeredTable::freeze_changes))
+    pub fn freeze_changes(&mut self) -> ChangesToCheckpoint {
+        ChangesToCheckpoint(self.all_tables_mut().map(LayeredTable::freeze_changes))
     }
 
-    /// Goes on upon the database as it is after [`FrozenChanges::write_checkpoint`]. The returned value takes a
+    /// Goes on upon the database as it is after [`ChangesToCheckpoint::write_checkpoint`]. The returned value takes a
     /// while to drop, which can happen where nobody waits.
     pub fn rebase_on_checkpoint(
         &mut self,
@@ -255,12 +258,12 @@ impl StoreRevisions {
     }
 
     pub(super) fn decode(row: &[u8]) -> KvResult<Self> {
-        let (format, rest) = split_i64(row)?;
+        let (format, rest) = split_leading_i64(row)?;
         if format > FORMAT_VERSION {
             return Err(newer_format_error(format));
         }
-        let (revision, rest) = split_i64(rest)?;
-        let (compacted, _) = split_i64(rest)?;
+        let (revision, rest) = split_leading_i64(rest)?;
+        let (compacted, _) = split_leading_i64(rest)?;
         if revision < 1 || compacted > revision {
             return Err(damaged_store_error("its revisions contradict each other"));
         }

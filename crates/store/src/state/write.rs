@@ -8,13 +8,13 @@ use crate::{
 };
 
 use super::codec::{
-    decode_record, encode_change_key, encode_history_key, encode_record, record_value,
+    decode_record, encode_change_log_key, encode_history_key, encode_record, record_value,
 };
 use super::events::{ChangeLogRow, KvEvent};
-use super::paths::{ChosenBranches, branch_ops, choose_branches};
-use super::rows::RowBytes;
+use super::layered_table::RowBytes;
 use super::tables::{MvccTables, REVISIONS_ROW_KEY, StoreRevisions};
-use super::{UnixMillis, check, lease, read};
+use super::txn_compare::{ChosenBranches, branch_ops, choose_branches};
+use super::{UnixMillis, lease, read, txn_validation};
 
 pub(super) const CHANGE_KIND_PUT: u8 = 0;
 pub(super) const CHANGE_KIND_DELETE: u8 = 1;
@@ -89,7 +89,7 @@ impl<'t> MvccWriter<'t> {
     /// # Errors
     /// As [`crate::Kv::txn`]; nothing was changed if the error is not a storage failure.
     pub fn txn(&mut self, txn: &Txn) -> KvResult<TxnResponse> {
-        check::check_txn(txn)?;
+        txn_validation::check_txn(txn)?;
         let path = choose_branches(self.tables, self.meta, txn)?;
         self.check_branch(txn, &path)?;
         let mut response = self.execute_branch(txn, &path)?;
@@ -225,7 +225,7 @@ impl<'t> MvccWriter<'t> {
     /// Records a change of the revision under way, and where the version is that it ended; `ended`
     /// is that one's mod revision, or 0.
     fn append_to_change_log(&mut self, key: &[u8], ended: Revision, change: Vec<u8>) {
-        let place = encode_change_key(self.meta.revision + 1, self.changes);
+        let place = encode_change_log_key(self.meta.revision + 1, self.changes);
         if ended > 0 {
             let version = encode_history_key(key, ended);
             self.tables.history.insert(&version, place.to_vec());

@@ -23,70 +23,73 @@
 //! - A drop policy outside the filter tables cannot be answered by a rule in them, and
 //!   gets none. A [`FirewallSimulator`] finds it, and all else that stops netpipe's traffic.
 
-mod bridge;
-mod counted;
-mod expr;
-mod helper;
-mod legacy;
+mod accept_rule;
+mod accept_rule_codec;
+mod base_chains;
+mod bridge_name;
+mod conntrack_helper;
+mod drop_counters;
+mod foreign_rules;
+mod forward_state;
+mod iptables_legacy;
+mod kernel_features;
 mod legacy_watch;
-mod mentions;
-mod nat;
-mod nfchain;
-mod nfsock;
-mod nft;
-mod others;
-mod part;
-mod probe;
-mod query;
-mod route;
-mod rule;
+mod nat_subnet_accept;
+mod nfnetlink;
+mod nft_backend;
+mod nft_expr;
+mod route_accept;
+mod rule_scan;
 mod set;
-mod state;
+mod simulate;
 mod table;
-mod term;
+mod table_reader;
 mod uapi;
 
 use std::collections::BTreeSet;
 
-use crate::link::BridgeNfCall;
+use crate::link::BridgeNfCallFlags;
+use foreign_rules::is_own_rule_after_blockers;
 use netpipe_base::Result;
-use nft::NftBackend;
-use others::is_own_rule_after_blockers;
+use nft_backend::NftBackend;
 
-pub use bridge::RuleBridgeName;
-pub use counted::{DropRule, list_counted_drop_rules, rules_with_new_drops};
-pub use helper::ConntrackHelper;
-pub use legacy_watch::XtablesLockWatcher;
-pub use mentions::{addresses_in_foreign_rules, list_dnat_ports};
-pub use nat::NatSubnetMatch;
-pub use part::NftFeature;
-pub use probe::{
-    AllowRuleScope, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlocker, FirewallSimulator,
-    FlowProtocol, SimulatedFlow,
-};
-pub use route::{MatchDirection, RouteAcceptRule, RuleSubnet};
-pub use rule::{
+pub use accept_rule::{
     AcceptedTraffic, BridgeAcceptRule, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain,
     IptablesTable,
 };
+pub use bridge_name::RuleBridgeName;
+pub use conntrack_helper::ConntrackHelper;
+pub use drop_counters::{DropRule, list_counted_drop_rules, rules_with_new_drops};
+pub use forward_state::{
+    ChainPolicy, FilterTableState, ForwardFilterState, IpFamilyFilterState, UnreadableTableWarning,
+};
+pub use kernel_features::NftFeature;
+pub use legacy_watch::XtablesLockWatcher;
+pub use nat_subnet_accept::LinkAndSubnetMatch;
+pub use nft_expr::{
+    ConnlimitGrouping, ConntrackExpr, FwmarkExpr, L4Protocol, NftExpr, PacketSide, SetKeyField,
+};
+pub use route_accept::{MatchDirection, RouteAcceptRule, RuleSubnet};
+pub use rule_scan::{addresses_in_foreign_rules, list_dnat_ports};
 pub use set::{NftDataType, NftSet, NftValue, NftVerdict, SetElement, SetElementChanges};
-pub use state::{
-    ChainPolicy, FamilyFilterState, FilterTableState, ForwardFilterState, UnreadableTableWarning,
+pub use simulate::{
+    AllowRuleConditions, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlocker,
+    FirewallSimulator, FlowProtocol, SimulatedFlow,
 };
 pub use table::{
-    ChainsAndElements, CountedSetElement, NfHook, NftChain, NftFamily, NftRule, NftTable,
-    NftTableDiff, NftTablePatch, NftTableSnapshot, OpenNftTable, PortIngressTable,
+    CountedSetElement, DesiredChainsAndElements, NfHook, NftChain, NftFamily, NftRule, NftTable,
+    NftTableConnection, NftTableDiff, NftTablePatch, NftTableSnapshot, PortIngressTable,
     SocketOwnedTable, build_connmark_cache_rules, docker_dns,
-};
-pub use term::{
-    ConnlimitGrouping, ConntrackExpr, FwmarkExpr, L4Protocol, NftExpr, PacketSide, SetKeyField,
 };
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
 ///
 /// `own` is what the bridge itself hands to the filters. Empty where br_netfilter is off for
 /// it, which costs two reads of /proc.
-pub fn missing_bridge_rules(bridge: &str, own: BridgeNfCall) -> Result<Vec<BridgeAcceptRule>> {
+pub fn missing_bridge_accept_rules(
+    bridge: &str,
+    own: BridgeNfCallFlags,
+) -> Result<Vec<BridgeAcceptRule>> {
     let mut missing = Vec::new();
     for family in IpFamily::ALL {
         if !is_bridge_netfilter_on(family, own)? {
@@ -100,8 +103,8 @@ pub fn missing_bridge_rules(bridge: &str, own: BridgeNfCall) -> Result<Vec<Bridg
 }
 
 /// Whether br_netfilter hands this family's packets of a bridge with the setting `own` to the filters.
-pub fn is_bridge_netfilter_on(family: IpFamily, own: BridgeNfCall) -> Result<bool> {
-    Ok(state::read_bridge_nf_call_sysctl(family)?
+pub fn is_bridge_netfilter_on(family: IpFamily, own: BridgeNfCallFlags) -> Result<bool> {
+    Ok(forward_state::read_bridge_nf_call_sysctl(family)?
         .is_some_and(|all| all || family.is_bridge_nf_call_enabled(own)))
 }
 
@@ -119,7 +122,7 @@ pub fn has_third_party_tables() -> Result<bool> {
     ];
     let tables = NftBackend::open()?.query_or_default(
         "cannot list the nf_tables tables",
-        nfchain::list_foreign_tables,
+        base_chains::list_foreign_tables,
     )?;
     let is_usual = |(family, name): &(&str, String)| {
         IPTABLES_AND_ENGINE_TABLES.contains(&name.as_str())
@@ -129,12 +132,12 @@ pub fn has_third_party_tables() -> Result<bool> {
 }
 
 /// The rules that a route's subnet needs, whether it has them or not.
-pub fn required_route_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
+pub fn required_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
     plan_route_accept_rules(subnet, false)
 }
 
 /// The route's missing or misplaced rules.
-pub fn missing_route_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
+pub fn missing_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
     plan_route_accept_rules(subnet, true)
 }
 
@@ -148,10 +151,13 @@ fn plan_route_accept_rules(subnet: RuleSubnet, only_missing: bool) -> Result<Vec
 }
 
 /// The missing or misplaced rules for these flows.
-pub fn missing_nat_accept_rules(flows: &[NatSubnetMatch]) -> Result<Vec<ForwardAcceptRule>> {
-    let family = |flow: &NatSubnetMatch| IpFamily::from_ip(flow.subnet.ip());
-    let subject = |flow: &NatSubnetMatch| {
-        NatSubnetMatch::try_new(&flow.link, flow.subnet, flow.direction).map(AcceptedTraffic::Nat)
+pub fn missing_nat_subnet_accept_rules(
+    flows: &[LinkAndSubnetMatch],
+) -> Result<Vec<ForwardAcceptRule>> {
+    let family = |flow: &LinkAndSubnetMatch| IpFamily::from_ip(flow.subnet.ip());
+    let subject = |flow: &LinkAndSubnetMatch| {
+        LinkAndSubnetMatch::try_new(&flow.link, flow.subnet, flow.direction)
+            .map(AcceptedTraffic::Nat)
     };
     let mut missing = BTreeSet::new();
     for used in BTreeSet::from_iter(flows.iter().map(family)) {
@@ -176,8 +182,8 @@ fn plan_forward_accept_rules(
     if nft.is_forward_policy_drop(family)? {
         dropping.push((FirewallBackend::Nft, nft.list_forward_rules(family)?));
     }
-    let legacy =
-        legacy::read_filter_table(family)?.filter(|legacy| legacy.filter.is_forward_policy_drop());
+    let legacy = iptables_legacy::read_filter_table(family)?
+        .filter(|legacy| legacy.filter.is_forward_policy_drop());
     dropping.extend(legacy.map(|legacy| (FirewallBackend::Legacy, legacy.listed)));
     let mut rules = Vec::new();
     for (backend, listed) in dropping {
@@ -201,7 +207,7 @@ pub fn rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,
 {
-    let held = list_own_rules()?;
+    let held = list_own_accept_rules()?;
     let is_new = |rule: &&R| {
         let rule = ForwardAcceptRule::from(*rule);
         !held.iter().any(|own| own.accepts_same_traffic(&rule))
@@ -232,7 +238,7 @@ where
     if !modern.is_empty() {
         NftBackend::open()?.add_rules(&modern)?;
     }
-    legacy.into_iter().try_for_each(legacy::add_rule)
+    legacy.into_iter().try_for_each(iptables_legacy::add_rule)
 }
 
 /// Removes each rule that carries netpipe's mark, and copies of it, should a restored table
@@ -255,7 +261,7 @@ where
         outcome = NftBackend::open().and_then(|mut nft| nft.remove_rules(&modern));
     }
     for rule in legacy {
-        let removed = legacy::remove_rule(rule);
+        let removed = iptables_legacy::remove_rule(rule);
         outcome = outcome.and(removed);
     }
     outcome
@@ -269,20 +275,20 @@ fn partition_by_backend(
         .partition(|rule| rule.backend == FirewallBackend::Nft)
 }
 
-fn list_own_rules() -> Result<BTreeSet<ForwardAcceptRule>> {
+fn list_own_accept_rules() -> Result<BTreeSet<ForwardAcceptRule>> {
     let mut found = BTreeSet::new();
     let mut nft = NftBackend::open()?;
     for family in IpFamily::ALL {
         found.extend(nft.list_own_rules(family)?);
-        found.extend(legacy::list_own_rules(family)?);
+        found.extend(iptables_legacy::list_own_rules(family)?);
     }
     Ok(found)
 }
 
 /// Every rule of netpipe's for bridges in this network namespace, or those of one bridge;
 /// each once.
-pub fn list_own_bridge_rules(bridge: Option<&str>) -> Result<Vec<BridgeAcceptRule>> {
-    let rules = list_own_rules()?
+pub fn list_own_bridge_accept_rules(bridge: Option<&str>) -> Result<Vec<BridgeAcceptRule>> {
+    let rules = list_own_accept_rules()?
         .into_iter()
         .filter_map(ForwardAcceptRule::into_bridge_rule);
     let wanted = |rule: &BridgeAcceptRule| bridge.is_none_or(|name| rule.bridge.as_str() == name);
@@ -290,8 +296,8 @@ pub fn list_own_bridge_rules(bridge: Option<&str>) -> Result<Vec<BridgeAcceptRul
 }
 
 /// Every rule of netpipe's for subnets behind NAT in this network namespace; each once.
-pub fn list_own_nat_rules() -> Result<Vec<ForwardAcceptRule>> {
-    let rules = list_own_rules()?.into_iter();
+pub fn list_own_nat_subnet_accept_rules() -> Result<Vec<ForwardAcceptRule>> {
+    let rules = list_own_accept_rules()?.into_iter();
     Ok(rules
         .filter(|rule| matches!(rule.subject, AcceptedTraffic::Nat(_)))
         .collect())
@@ -299,8 +305,8 @@ pub fn list_own_nat_rules() -> Result<Vec<ForwardAcceptRule>> {
 
 /// Every rule of netpipe's for routes in this network namespace, or those of one subnet;
 /// each once.
-pub fn list_own_route_rules(subnet: Option<RuleSubnet>) -> Result<Vec<RouteAcceptRule>> {
-    let rules = list_own_rules()?
+pub fn list_own_route_accept_rules(subnet: Option<RuleSubnet>) -> Result<Vec<RouteAcceptRule>> {
+    let rules = list_own_accept_rules()?
         .into_iter()
         .filter_map(ForwardAcceptRule::into_route_rule);
     let wanted = |rule: &RouteAcceptRule| subnet.is_none_or(|wanted| rule.subnet == wanted);

@@ -14,7 +14,8 @@ use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, Link
 
 use crate::netlink::{KernelResult, NetlinkSocket, false_if_not_found};
 use netpipe_spec::{
-    BridgeFlag, IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol, creation_group_for_mark,
+    BridgeFlag, IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol,
+    link_creation_group_for_owner_mark,
 };
 
 pub(crate) use parse::{IFINFOMSG_BYTES, parse_link_message};
@@ -49,7 +50,7 @@ pub struct Link {
     pub group: u32,
     pub stp: bool,
     pub snooping: MulticastSnooping,
-    pub nf_call: BridgeNfCall,
+    pub nf_call: BridgeNfCallFlags,
     /// Whether the kernel was built with VLAN filtering for bridges.
     pub knows_vlans: bool,
     pub vlan_filtering: bool,
@@ -88,7 +89,7 @@ pub enum MulticastSnooping {
 /// count beside the settings for all (`br_nf_pre_routing` in
 /// net/bridge/br_netfilter_hooks.c).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct BridgeNfCall {
+pub struct BridgeNfCallFlags {
     pub v4: bool,
     pub v6: bool,
 }
@@ -122,7 +123,7 @@ impl Link {
     pub fn is_unmarked_in_creation_group(&self, mark: Option<&str>) -> bool {
         self.group != 0
             && self.alias.is_none()
-            && mark.is_some_and(|mark| creation_group_for_mark(mark) == self.group)
+            && mark.is_some_and(|mark| link_creation_group_for_owner_mark(mark) == self.group)
     }
 
     /// Whether it would suffer if the link with that index went: as its port, or as a
@@ -190,7 +191,7 @@ pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridgeParams<'_>) -> 
         builder = builder.stp_state(BridgeStpState::KernelStp);
     }
     if let Some(mark) = bridge.birth {
-        builder = builder.link_group(creation_group_for_mark(mark));
+        builder = builder.link_group(link_creation_group_for_owner_mark(mark));
     }
     netlink.create_object(&RouteNetlinkMessage::NewLink(builder.build()))
 }
@@ -331,7 +332,7 @@ pub fn rename_keeping_altname(
     netlink.create_object(&RouteNetlinkMessage::NewLinkProp(other(old)))
 }
 
-pub fn set_bridge_flag(
+pub fn set_hairpin_isolated_or_promisc(
     netlink: &mut NetlinkSocket,
     index: u32,
     flag: BridgeFlag,

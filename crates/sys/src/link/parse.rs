@@ -2,7 +2,7 @@
 //!
 //! netpipe needs a fifth of the attributes, and parsing all of them takes longer than the kernel takes to write them.
 
-use super::{BridgeNfCall, Link, MulticastSnooping};
+use super::{BridgeNfCallFlags, Link, MulticastSnooping};
 use crate::netlink::attribute::{
     AttributeReader, find_attribute, parse_string_lossy, parse_u32, strip_trailing_nul,
 };
@@ -154,7 +154,7 @@ fn fill_bridge_fields(link: &mut Link, data: AttributeReader<'_>) {
     } else {
         MulticastSnooping::Passive
     };
-    link.nf_call = BridgeNfCall {
+    link.nf_call = BridgeNfCallFlags {
         v4: is_set(IFLA_BR_NF_CALL_IPTABLES),
         v6: is_set(IFLA_BR_NF_CALL_IP6TABLES),
     };

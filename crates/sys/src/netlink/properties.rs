@@ -13,7 +13,7 @@ use super::{NLMSG_DONE, NLMSG_ERROR, NLMSGHDR_BYTES, NetlinkRequest, RawMessageI
 use crate::qdisc::{self, Netem, RootQdisc, ShapingQdiscs, Tbf};
 use crate::{bridge_vlan, link, tunnel};
 use netpipe_fuzz::ValueGenerator;
-use netpipe_spec::{Encap, Mac, PortVlans, TunnelKind, VlanId, VlanSet};
+use netpipe_spec::{EncapParams, Mac, PortVlans, TunnelKind, VlanId, VlanSet};
 
 fn encode_link_message(link: LinkMessage) -> Vec<u8> {
     let mut request = NetlinkRequest::from_rtnetlink(&RouteNetlinkMessage::NewLink(link), 0);
@@ -36,7 +36,7 @@ fn gen_error_message(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
 }
 
 #[test]
-fn frames() {
+fn message_framing_agrees_with_netlink_crate() {
     let samples = netpipe_fuzz::generate_samples(8, &|draw| {
         [gen_error_message(draw), gen_error_message(draw)].concat()
     });
@@ -69,9 +69,9 @@ fn frames() {
 }
 
 #[test]
-fn attributes() {
+fn attribute_reader_agrees_with_netlink_crate() {
     let samples =
-        netpipe_fuzz::generate_samples(8, &|draw| gen_and_check_vlan_link(draw).split_off(16));
+        netpipe_fuzz::generate_samples(8, &|draw| gen_and_round_trip_vlan_link(draw).split_off(16));
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|bytes| {
         let theirs = NlasIterator::new(bytes).map_while(Result::ok);
         let theirs: Vec<_> = theirs.collect();
@@ -86,7 +86,7 @@ fn attributes() {
 }
 
 /// The message of a VLAN link. This and the next ones claim that theirs is read as it was meant.
-fn gen_and_check_vlan_link(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn gen_and_round_trip_vlan_link(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let (name, alias) = (
         draw.gen_string(15, "eth0.é"),
         draw.gen_string(40, "ab :/\n"),
@@ -118,12 +118,12 @@ fn gen_and_check_vlan_link(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body
 }
 
-fn gen_and_check_tunnel(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn gen_and_round_trip_tunnel(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let kind = draw.pick_one(&TunnelKind::ALL);
     let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && draw.gen_bool();
     let mut end = || Some(draw.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
     let (local, remote) = (end(), end());
-    let encap = Encap {
+    let encap = EncapParams {
         kind,
         local: local.filter(|_| kind != TunnelKind::Geneve),
         remote,
@@ -145,7 +145,7 @@ fn gen_and_check_tunnel(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body.0
 }
 
-fn gen_and_check_port_vlans(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn gen_and_round_trip_port_vlans(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let ranges = draw.gen_vec(4, |draw| {
         let first = draw.gen_below(4096) as u16;
         first..=first + u16::from(draw.gen_byte() % 4)
@@ -172,7 +172,7 @@ fn gen_and_check_port_vlans(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body
 }
 
-fn gen_and_check_qdisc(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn gen_and_round_trip_qdisc(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let netem = Netem {
         limit: draw.gen_u32(),
         delay: u64::from(draw.gen_u32()) * 800,
@@ -215,24 +215,24 @@ fn gen_and_check_qdisc(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body.0
 }
 
-fn gen_and_check_any_message(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn gen_and_round_trip_any_message(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let all: [fn(&mut ValueGenerator<'_>) -> Vec<u8>; 4] = [
-        gen_and_check_vlan_link,
-        gen_and_check_tunnel,
-        gen_and_check_port_vlans,
-        gen_and_check_qdisc,
+        gen_and_round_trip_vlan_link,
+        gen_and_round_trip_tunnel,
+        gen_and_round_trip_port_vlans,
+        gen_and_round_trip_qdisc,
     ];
     draw.pick_one(&all)(draw)
 }
 
 #[test]
-fn written_messages() {
-    netpipe_fuzz::fuzz_generated(400, &|draw| drop(gen_and_check_any_message(draw)));
+fn generated_messages_round_trip() {
+    netpipe_fuzz::fuzz_generated(400, &|draw| drop(gen_and_round_trip_any_message(draw)));
 }
 
 #[test]
-fn damaged_messages() {
-    let mut samples = netpipe_fuzz::generate_samples(24, &gen_and_check_any_message);
+fn fuzz_rtnetlink_parsers() {
+    let mut samples = netpipe_fuzz::generate_samples(24, &gen_and_round_trip_any_message);
     for kind in ["bridge", "macvlan", "ipvlan"] {
         let mut body = AttributeWriter::with_header(&[0; 16]);
         body.put_nested(libc::IFLA_LINKINFO, |info| {

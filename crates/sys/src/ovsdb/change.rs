@@ -103,7 +103,7 @@ impl OvsPortConfig {
         if self.protected {
             row["protected"] = json!(true);
         }
-        vlan::fill_row_columns(self.vlan.as_ref(), &mut row);
+        vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut row);
         let by_name = json!([["name", "==", bridge]]);
         let insert = json!([[
             "ports",
@@ -215,7 +215,7 @@ pub fn update_port(
             for column in ["tag", "trunks", "vlan_mode"] {
                 row[column] = value::encode_set([]);
             }
-            vlan::fill_row_columns(to.vlan.as_ref(), &mut row);
+            vlan::fill_port_row_vlan_columns(to.vlan.as_ref(), &mut row);
         }
         let interface = json!({ "type": to.kind, "options": value::encode_map(&to.options) });
         [("Port", row), ("Interface", interface)].map(|(table, row)| {
@@ -259,7 +259,7 @@ pub fn delete_bridge(
     only_unused: bool,
 ) -> Result<bool> {
     client.set_interrupt(&Interrupt::default());
-    let Some((bridge, ports)) = read::find_bridge_and_port_uuids(client, name.as_str())? else {
+    let Some((bridge, ports)) = read::find_bridge_with_port_uuids(client, name.as_str())? else {
         return Ok(false);
     };
     if bridge.owner_mark() != Some(mark) || only_unused && ports.len() > 1 {

@@ -38,7 +38,7 @@ fn split_stream_into_messages(stream: &[u8], size: usize) -> Vec<Option<Value>> 
 
 /// The messages are those that serde_json finds, in whatever pieces they arrive.
 #[test]
-fn streams() {
+fn splitter_agrees_with_serde_for_any_chunking() {
     netpipe_fuzz::fuzz_bytes(
         500,
         &[SAMPLE_JSON_RPC_STREAM.into(), b"{}\x0c{}".into()],
@@ -59,7 +59,7 @@ fn streams() {
 
 /// A port is in the VLANs that netpipe gave it, whatever else its row has.
 #[test]
-fn rows() {
+fn port_vlans_round_trip_through_any_row() {
     let samples = ["10", "trunk:1,20-29", "trunk:10,native=5"]
         .map(|vlan| format!("{vlan}|{SAMPLE_PORT_ROW}"));
     netpipe_fuzz::fuzz_text(500, &samples.each_ref().map(String::as_str), &|text| {
@@ -75,7 +75,7 @@ fn rows() {
             for column in ["tag", "trunks", "vlan_mode"] {
                 row[column] = json!(["set", []]);
             }
-            vlan::fill_row_columns(Some(&vlan), &mut row);
+            vlan::fill_port_row_vlan_columns(Some(&vlan), &mut row);
             let port = read::parse_port_row(&row, &mut interfaces);
             assert!(
                 port.matches_vlan_config(Some(&vlan)) && !port.matches_vlan_config(None),

@@ -208,7 +208,7 @@ pub fn find_port_and_bridge(
     Ok(bridge.map(|bridge| (bridge, port)))
 }
 
-pub(super) fn find_bridge_and_port_uuids(
+pub(super) fn find_bridge_with_port_uuids(
     client: &mut OvsdbClient,
     name: &str,
 ) -> Result<Option<(OvsBridgeRow, Vec<String>)>> {

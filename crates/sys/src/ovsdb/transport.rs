@@ -6,8 +6,8 @@ use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use crate::connect::connect_with_deadline;
 use crate::signal::Interrupt;
+use crate::unix_socket::connect_with_deadline;
 use netpipe_base::{Error, Result};
 use netpipe_spec::OvsdbRemote;
 

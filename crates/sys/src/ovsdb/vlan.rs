@@ -14,7 +14,7 @@ fn trunk_vlan_mode(native: Option<VlanId>) -> &'static str {
     }
 }
 
-pub fn vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static str, String)> {
+pub fn vsctl_vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static str, String)> {
     match vlan {
         None => Vec::new(),
         Some(PortVlanMode::Access(id)) => vec![("tag", id.to_string())],
@@ -29,7 +29,7 @@ pub fn vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static str, Str
     }
 }
 
-pub(super) fn fill_row_columns(vlan: Option<&PortVlanMode>, row: &mut Value) {
+pub(super) fn fill_port_row_vlan_columns(vlan: Option<&PortVlanMode>, row: &mut Value) {
     match vlan {
         None => {}
         Some(PortVlanMode::Access(id)) => row["tag"] = json!(id.get()),

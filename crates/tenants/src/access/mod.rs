@@ -2,19 +2,19 @@
 //!
 //! Every change of the table but that of learnt addresses holds the lock of the routes.
 
-pub mod admit;
-mod delta;
-mod table;
-pub mod wanted;
-mod whole;
+pub mod desired;
+mod full_sync;
+mod incremental_sync;
+mod kernel_table;
+pub mod validate;
 
-pub use delta::has_attachment_drift;
-pub(crate) use delta::{
+pub use full_sync::recheck_open_connections;
+pub(crate) use full_sync::{converge_host_address_sets, plan_table_change, reconverge_new_table};
+pub use incremental_sync::has_attachment_drift;
+pub(crate) use incremental_sync::{
     apply_remote_name_changes, converge_attachments, converge_renamed_attachment,
 };
-pub use table::{
-    find_in_dns_allowlist, has_table, read_deny_counters, read_deny_log, read_host_lan,
-    update_dns_allowlist,
+pub use kernel_table::{
+    find_in_resolved_ips_set, has_table, read_deny_counters, read_deny_log, read_host_lan,
+    update_resolved_ips,
 };
-pub use whole::recheck_open_connections;
-pub(crate) use whole::{converge_host_address_sets, plan_table_change, reconverge_new_table};

@@ -1,12 +1,12 @@
 //! Removes the objects of a Compose service.
 
 use super::is_bridge_created_by_service;
-use crate::users::{ObjectUsageQuery, SharedObject, release_object};
+use crate::object_claims::{NetworkBridgeOrTunnel, ObjectUsageQuery, release_object};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_exec::fault;
-use netpipe_host::bridge::{self, BridgeRequest, owner};
-use netpipe_registry::compose::{BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
+use netpipe_exec::fault_injection;
+use netpipe_host::bridge::{self, BridgeRequest, bridge_record};
+use netpipe_registry::compose::{BridgeClaim, ComposeServiceRecord, NetworkClaim, TunnelClaim};
 use netpipe_registry::record::AttachmentId;
 
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl ComposeDownOutcome {
                 if gone {
                     self.removed.push(what);
                 }
-                fault::inject_if_due("a removal")?;
+                fault_injection::inject_if_due("a removal")?;
                 Ok(true)
             }
             Err(error) if error.kind() == ErrorKind::Conflict => {
@@ -42,12 +42,12 @@ impl ComposeDownOutcome {
 /// stays. The caller holds the lock.
 pub(super) fn remove_objects_and_record(
     ctx: &Context,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
 ) -> Result<ComposeDownOutcome> {
     let (left, outcome) = release_claims(ctx, record)?;
     if outcome.stays.is_empty() {
         ctx.registry()?.delete_record(record)?;
-        fault::inject_if_due("the commit")?;
+        fault_injection::inject_if_due("the commit")?;
     } else if left != *record {
         ctx.registry()?.update_record(record, &left)?;
     }
@@ -57,20 +57,20 @@ pub(super) fn remove_objects_and_record(
 /// Releases the objects that an edit `drops`. Returns the record without them, and what was removed.
 pub(super) fn release_dropped_objects(
     ctx: &Context,
-    record: &ComposeRecord,
-    drops: impl Fn(&SharedObject) -> bool,
-) -> Result<(ComposeRecord, Vec<String>)> {
+    record: &ComposeServiceRecord,
+    drops: impl Fn(&NetworkBridgeOrTunnel) -> bool,
+) -> Result<(ComposeServiceRecord, Vec<String>)> {
     let mut kept = record.clone();
-    let dropped = ComposeRecord {
+    let dropped = ComposeServiceRecord {
         bridge: kept
             .bridge
-            .take_if(|claim| drops(&SharedObject::Bridge(claim.name.clone()))),
+            .take_if(|claim| drops(&NetworkBridgeOrTunnel::Bridge(claim.name.clone()))),
         network: kept
             .network
-            .take_if(|claim| drops(&SharedObject::Network(claim.name.clone()))),
+            .take_if(|claim| drops(&NetworkBridgeOrTunnel::Network(claim.name.clone()))),
         tunnel: kept
             .tunnel
-            .take_if(|claim| drops(&SharedObject::Tunnel(claim.name.clone()))),
+            .take_if(|claim| drops(&NetworkBridgeOrTunnel::Tunnel(claim.name.clone()))),
         ..record.clone()
     };
 
@@ -90,8 +90,8 @@ pub(super) fn release_dropped_objects(
 /// Returns the record with only the claims of objects that are still in use.
 fn release_claims(
     ctx: &Context,
-    record: &ComposeRecord,
-) -> Result<(ComposeRecord, ComposeDownOutcome)> {
+    record: &ComposeServiceRecord,
+) -> Result<(ComposeServiceRecord, ComposeDownOutcome)> {
     let mut outcome = ComposeDownOutcome::default();
     let others = super::list_other_active_services(ctx, record)?;
     transfer_object_ownership(ctx, record, &others)?;
@@ -99,17 +99,17 @@ fn release_claims(
     release_reserved_addresses(ctx, record, &mut outcome)?;
     // Remove a port before its bridge.
     if let Some(claim) = &record.tunnel
-        && remove_tunnel(ctx, record, claim, &others, &mut outcome)?
+        && release_tunnel_claim(ctx, record, claim, &others, &mut outcome)?
     {
         left.tunnel = None;
     }
     if let Some(claim) = &record.network
-        && remove_network(ctx, record, claim, &others, &mut outcome)?
+        && release_network_claim(ctx, record, claim, &others, &mut outcome)?
     {
         left.network = None;
     }
     if let Some(claim) = &record.bridge
-        && remove_bridge(ctx, record, claim, &others, &mut outcome)?
+        && release_bridge_claim(ctx, record, claim, &others, &mut outcome)?
     {
         left.bridge = None;
     }
@@ -119,8 +119,8 @@ fn release_claims(
 /// Transfers the objects created for this record to other services that use them.
 fn transfer_object_ownership(
     ctx: &Context,
-    record: &ComposeRecord,
-    others: &[ComposeRecord],
+    record: &ComposeServiceRecord,
+    others: &[ComposeServiceRecord],
 ) -> Result<()> {
     for other in others {
         let mut heir = other.clone();
@@ -150,33 +150,37 @@ fn transfer_object_ownership(
         }
         if heir != *other {
             ctx.registry()?.update_record(other, &heir)?;
-            fault::inject_if_due("a hand-over")?;
+            fault_injection::inject_if_due("a hand-over")?;
         }
     }
     Ok(())
 }
 
 /// The name of a record's bridge, network or tunnel.
-type ClaimNameGetter = fn(&ComposeRecord) -> Option<&str>;
+type ClaimNameGetter = fn(&ComposeServiceRecord) -> Option<&str>;
 
-fn claimed_bridge_name(record: &ComposeRecord) -> Option<&str> {
+fn claimed_bridge_name(record: &ComposeServiceRecord) -> Option<&str> {
     record.bridge.as_ref().map(|claim| claim.name.as_str())
 }
 
-fn claimed_network_name(record: &ComposeRecord) -> Option<&str> {
+fn claimed_network_name(record: &ComposeServiceRecord) -> Option<&str> {
     record.network.as_ref().map(|claim| claim.name.as_str())
 }
 
-fn claimed_tunnel_name(record: &ComposeRecord) -> Option<&str> {
+fn claimed_tunnel_name(record: &ComposeServiceRecord) -> Option<&str> {
     record.tunnel.as_ref().map(|claim| claim.name.as_str())
 }
 
 /// Whether a record is the first of those that share its bridge, network or tunnel.
-fn is_first_claimant(all: &[ComposeRecord], one: &ComposeRecord, of: ClaimNameGetter) -> bool {
+fn is_first_claimant(
+    all: &[ComposeServiceRecord],
+    one: &ComposeServiceRecord,
+    of: ClaimNameGetter,
+) -> bool {
     all.iter().find(|other| of(other) == of(one)) == Some(one)
 }
 
-fn is_claimed_by_others(others: &[ComposeRecord], of: ClaimNameGetter, name: &str) -> bool {
+fn is_claimed_by_others(others: &[ComposeServiceRecord], of: ClaimNameGetter, name: &str) -> bool {
     others.iter().any(|other| of(other) == Some(name))
 }
 
@@ -184,7 +188,7 @@ fn is_claimed_by_others(others: &[ComposeRecord], of: ClaimNameGetter, name: &st
 /// with it.
 fn release_reserved_addresses(
     ctx: &Context,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
     outcome: &mut ComposeDownOutcome,
 ) -> Result<()> {
     let Some(claim) = &record.network else {
@@ -199,7 +203,7 @@ fn release_reserved_addresses(
                 let AttachmentId { target, ifname, .. } = owner;
                 let left = format!("{what}, to `{ifname}` of `{target}`");
                 outcome.left.push(left);
-                fault::inject_if_due("a removal")?;
+                fault_injection::inject_if_due("a removal")?;
             }
             freed => drop(outcome.record_removal_result(what, Ok(freed.is_some()))?),
         }
@@ -208,11 +212,11 @@ fn release_reserved_addresses(
 }
 
 /// Removes a tunnel. Returns whether the claim can be dropped.
-fn remove_tunnel(
+fn release_tunnel_claim(
     ctx: &Context,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
     claim: &TunnelClaim,
-    others: &[ComposeRecord],
+    others: &[ComposeServiceRecord],
     outcome: &mut ComposeDownOutcome,
 ) -> Result<bool> {
     let name = &claim.name;
@@ -225,17 +229,17 @@ fn remove_tunnel(
             .zip(claim.encap.as_ref())
             .is_some_and(|(known, encap)| known.encap != *encap);
 
-    let object = SharedObject::Tunnel(name.clone());
+    let object = NetworkBridgeOrTunnel::Tunnel(name.clone());
     let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
     outcome.record_removal_result(object.to_string(), gone)
 }
 
 /// Unregisters a network. Returns whether the claim can be dropped.
-fn remove_network(
+fn release_network_claim(
     ctx: &Context,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
     claim: &NetworkClaim,
-    others: &[ComposeRecord],
+    others: &[ComposeServiceRecord],
     outcome: &mut ComposeDownOutcome,
 ) -> Result<bool> {
     let name = &claim.name;
@@ -247,31 +251,31 @@ fn remove_network(
     let is_replaced = record.edit.is_none()
         && known.is_some_and(|known| known.spec != claim.spec && known.kept_off.is_empty());
 
-    let object = SharedObject::Network(name.clone());
+    let object = NetworkBridgeOrTunnel::Network(name.clone());
     let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
     outcome.record_removal_result(object.to_string(), gone)
 }
 
 /// Removes a bridge, or only the addresses that no other service wants. Returns whether the claim
 /// can be dropped.
-fn remove_bridge(
+fn release_bridge_claim(
     ctx: &Context,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
     claim: &BridgeClaim,
-    others: &[ComposeRecord],
+    others: &[ComposeServiceRecord],
     outcome: &mut ComposeDownOutcome,
 ) -> Result<bool> {
     let name = &claim.name;
-    let is_user = |one: &&ComposeRecord| claimed_bridge_name(one) == Some(name.as_str());
+    let is_user = |one: &&ComposeServiceRecord| claimed_bridge_name(one) == Some(name.as_str());
     let users: Vec<_> = others.iter().filter(is_user).collect();
-    let object = SharedObject::Bridge(name.clone());
+    let object = NetworkBridgeOrTunnel::Bridge(name.clone());
     let usage = ObjectUsageQuery::new(ctx).read_usage(&object)?;
 
     // No repair may make a missing bridge between the look and the end of its record.
     let lock = ctx.lock_bridge(name)?;
     let found = super::find_claimed_bridge(ctx, claim)?;
     if found.is_none() && usage.is_removed_when_released_by(&record.into(), claim.made) {
-        return owner::delete(ctx, name).map(|_| true);
+        return bridge_record::delete(ctx, name).map(|_| true);
     }
     drop(lock);
 
@@ -280,7 +284,7 @@ fn remove_bridge(
         if let Some(found) =
             found.filter(|_| usage.users_besides(&record.into()).len() == users.len())
         {
-            remove_bridge_addresses(ctx, record, claim, &users, &found)?;
+            remove_unshared_bridge_addresses(ctx, record, claim, &users, &found)?;
         }
         return Ok(true);
     }
@@ -303,12 +307,12 @@ fn remove_bridge(
 }
 
 /// Removes from a shared bridge the addresses that only this service wants.
-fn remove_bridge_addresses(
+fn remove_unshared_bridge_addresses(
     ctx: &Context,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
     claim: &BridgeClaim,
-    users: &[&ComposeRecord],
-    found: &super::ClaimedBridgeState,
+    users: &[&ComposeServiceRecord],
+    found: &super::ObservedBridge,
 ) -> Result<()> {
     // A bridge that no service created had its addresses before.
     let all = users.iter().copied().chain([record]);
@@ -316,12 +320,12 @@ fn remove_bridge_addresses(
     if !claims.any(|claim| claim.made) {
         return Ok(());
     }
-    let wants = |one: &ComposeRecord, ip: &ipnetwork::IpNetwork| {
+    let wants = |one: &ComposeServiceRecord, ip: &ipnetwork::IpNetwork| {
         one.asked.contains(&format!("bridge-address={ip}"))
     };
     let only_mine =
         |ip: &ipnetwork::IpNetwork| wants(record, ip) && !users.iter().any(|user| wants(user, ip));
-    let recorded = owner::find(ctx, &claim.name)?.and_then(|bridge| bridge.made);
+    let recorded = bridge_record::find(ctx, &claim.name)?.and_then(|bridge| bridge.made);
     let mut leaving = recorded.map(|made| made.addresses).unwrap_or_default();
     leaving.retain(|ip| !found.addresses.contains(ip));
     leaving.extend(&found.addresses);
@@ -331,14 +335,14 @@ fn remove_bridge_addresses(
 
 pub(super) fn mark_record_for_removal(
     ctx: &Context,
-    record: &ComposeRecord,
-) -> Result<ComposeRecord> {
+    record: &ComposeServiceRecord,
+) -> Result<ComposeServiceRecord> {
     if record.leaving {
         return Ok(record.clone());
     }
     let mut after = record.clone();
     after.leaving = true;
     ctx.registry()?.update_record(record, &after)?;
-    fault::inject_if_due("the mark of the removal")?;
+    fault_injection::inject_if_due("the mark of the removal")?;
     Ok(after)
 }

@@ -7,17 +7,17 @@ use std::net::IpAddr;
 
 use super::up::{self, ComposeUpOutcome, build_bridge_request};
 use super::{down, resolve_link_altnames};
-use crate::ipam::change::validate_network_change;
-use crate::users::{
-    ObjectUsageQuery, ObjectUser, SharedObject, mark_removable_by_last_user,
+use crate::ipam::network_update::validate_network_change;
+use crate::object_claims::{
+    NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser, mark_removable_by_last_user,
     objects_of_compose_service,
 };
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_exec::fault;
+use netpipe_exec::fault_injection;
 use netpipe_host::bridge::{self, BridgeRequest};
 use netpipe_host::tunnel;
-use netpipe_registry::compose::ComposeRecord;
+use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_registry::record::{NetworkRecord, RecordState};
 use netpipe_spec::{NetworkName, NetworkSpec, ProviderRequest, join_with_commas};
 
@@ -39,7 +39,7 @@ pub trait ProviderEditCallbacks {
 }
 
 /// Whether a service's options change in more than its reserved addresses.
-pub fn has_changed_options(known: &ComposeRecord, wanted: &ProviderRequest) -> bool {
+pub fn has_changed_options(known: &ComposeServiceRecord, wanted: &ProviderRequest) -> bool {
     let is_of_object = |option: &&String| !option.starts_with("address=");
     known
         .asked
@@ -52,7 +52,7 @@ pub fn has_changed_options(known: &ComposeRecord, wanted: &ProviderRequest) -> b
 pub(super) fn apply_edit(
     ctx: &Context,
     support: &dyn ProviderEditCallbacks,
-    known: &ComposeRecord,
+    known: &ComposeServiceRecord,
     wanted: &ProviderRequest,
 ) -> Result<ComposeUpOutcome> {
     let from = &read_former_options(ctx, support, known)?;
@@ -73,7 +73,7 @@ pub(super) fn apply_edit(
     }
     ctx.registry()?.update_record(known, &record)?;
 
-    fault::inject_if_due("the mark of the edit").and_then(|()| edit.apply(record)).map_err(|error| {
+    fault_injection::inject_if_due("the mark of the edit").and_then(|()| edit.apply(record)).map_err(|error| {
         let ctx = &ctx.to_uninterruptible();
         let undo = ServiceEdit { ctx, support, from: to, to: from };
         match undo.restore_service(known) {
@@ -87,8 +87,8 @@ pub(super) fn apply_edit(
 pub(super) fn undo_edit(
     ctx: &Context,
     support: &dyn ProviderEditCallbacks,
-    record: ComposeRecord,
-) -> Result<ComposeRecord> {
+    record: ComposeServiceRecord,
+) -> Result<ComposeServiceRecord> {
     let Some(edited) = &record.edit else {
         return Ok(record);
     };
@@ -108,7 +108,7 @@ pub(super) fn undo_edit(
 fn read_former_options(
     ctx: &Context,
     support: &dyn ProviderEditCallbacks,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
 ) -> Result<ProviderRequest> {
     let mut former = resolve_link_altnames(ctx, support.parse_options(&record.asked)?)?;
     former.asked.clone_from(&record.asked);
@@ -146,7 +146,11 @@ fn requested_bridge(segment: &ProviderRequest) -> Option<BridgeRequest> {
 }
 
 /// Ignores the order of the lists that a service's record has only sorted.
-fn has_same_options(object: &SharedObject, one: &ProviderRequest, other: &ProviderRequest) -> bool {
+fn has_same_options(
+    object: &NetworkBridgeOrTunnel,
+    one: &ProviderRequest,
+    other: &ProviderRequest,
+) -> bool {
     let sorted_bridge = |segment| {
         let mut bridge = requested_bridge(segment)?;
         bridge.addresses.sort();
@@ -163,9 +167,9 @@ fn has_same_options(object: &SharedObject, one: &ProviderRequest, other: &Provid
     };
 
     match object {
-        SharedObject::Bridge(_) => sorted_bridge(one) == sorted_bridge(other),
-        SharedObject::Network(_) => one.network == other.network,
-        SharedObject::Tunnel(_) => sorted_tunnel(one) == sorted_tunnel(other),
+        NetworkBridgeOrTunnel::Bridge(_) => sorted_bridge(one) == sorted_bridge(other),
+        NetworkBridgeOrTunnel::Network(_) => one.network == other.network,
+        NetworkBridgeOrTunnel::Tunnel(_) => sorted_tunnel(one) == sorted_tunnel(other),
     }
 }
 
@@ -178,7 +182,11 @@ struct ServiceEdit<'a> {
 
 impl ServiceEdit<'_> {
     /// Whether the service gives an object up, and does not change it in place.
-    fn would_release_object(&self, record: &ComposeRecord, object: &SharedObject) -> bool {
+    fn would_release_object(
+        &self,
+        record: &ComposeServiceRecord,
+        object: &NetworkBridgeOrTunnel,
+    ) -> bool {
         let is_ovs = |segment| requested_bridge(segment).map(|bridge| bridge.ovs);
         let drops_bridge = record.bridge.as_ref().is_some_and(|claim| {
             let changes_kind =
@@ -186,12 +194,12 @@ impl ServiceEdit<'_> {
             changes_kind || self.to.bridge_name() != Some(&claim.name)
         });
         match object {
-            SharedObject::Bridge(_) => drops_bridge,
-            SharedObject::Network(name) => {
+            NetworkBridgeOrTunnel::Bridge(_) => drops_bridge,
+            NetworkBridgeOrTunnel::Network(name) => {
                 self.to.network.as_ref().is_none_or(|(new, _)| new != name)
             }
             // A bridge cannot be removed while a tunnel is its port.
-            SharedObject::Tunnel(name) => {
+            NetworkBridgeOrTunnel::Tunnel(name) => {
                 drops_bridge || self.to.tunnel.as_ref().is_none_or(|new| new.name != *name)
             }
         }
@@ -200,8 +208,8 @@ impl ServiceEdit<'_> {
     /// The users for whom an object must stay as it is.
     fn find_other_users(
         &self,
-        record: &ComposeRecord,
-        object: &SharedObject,
+        record: &ComposeServiceRecord,
+        object: &NetworkBridgeOrTunnel,
     ) -> Result<Vec<ObjectUser>> {
         let usage = ObjectUsageQuery::new(self.ctx).read_usage(object)?;
         if !usage.is_removed_with_last_user() {
@@ -217,7 +225,7 @@ impl ServiceEdit<'_> {
                 continue;
             }
             let its = read_former_options(self.ctx, self.support, &sibling)?;
-            let only_names_it = matches!(object, SharedObject::Bridge(name)
+            let only_names_it = matches!(object, NetworkBridgeOrTunnel::Bridge(name)
                 if requested_bridge(&its) == Some(BridgeRequest { compose: true, ..BridgeRequest::with_defaults(name) }));
             if !only_names_it
                 && !has_same_options(object, &its, self.from)
@@ -230,7 +238,7 @@ impl ServiceEdit<'_> {
     }
 
     /// Refuses what is known to fail, before any traffic is disturbed.
-    fn validate_object_changes(&self, record: &ComposeRecord) -> Result<()> {
+    fn validate_object_changes(&self, record: &ComposeServiceRecord) -> Result<()> {
         let removable = super::removable_objects(self.ctx, record)?;
         for (object, _) in objects_of_compose_service(record) {
             if self.would_release_object(record, &object) {
@@ -244,14 +252,18 @@ impl ServiceEdit<'_> {
         Ok(())
     }
 
-    fn require_no_attachments(&self, record: &ComposeRecord, object: &SharedObject) -> Result<()> {
+    fn require_no_attachments(
+        &self,
+        record: &ComposeServiceRecord,
+        object: &NetworkBridgeOrTunnel,
+    ) -> Result<()> {
         let is_used = match object {
-            SharedObject::Bridge(name) => self.ctx.is_link_used(name)?,
-            SharedObject::Network(name) => {
+            NetworkBridgeOrTunnel::Bridge(name) => self.ctx.is_link_used(name)?,
+            NetworkBridgeOrTunnel::Network(name) => {
                 let taken = self.ctx.registry()?.used_addresses(Some(name))?;
                 taken.iter().any(|(.., held)| held.owner.is_some())
             }
-            SharedObject::Tunnel(_) => false,
+            NetworkBridgeOrTunnel::Tunnel(_) => false,
         };
         if !is_used {
             return Ok(());
@@ -270,8 +282,8 @@ impl ServiceEdit<'_> {
 
     fn validate_in_place_change(
         &self,
-        record: &ComposeRecord,
-        object: &SharedObject,
+        record: &ComposeServiceRecord,
+        object: &NetworkBridgeOrTunnel,
     ) -> Result<()> {
         let ctx = self.ctx;
         let others = self.find_other_users(record, object)?;
@@ -288,7 +300,7 @@ impl ServiceEdit<'_> {
         }
 
         let is_fulfilled = match (object, &self.to.network, &self.to.tunnel) {
-            (SharedObject::Network(name), Some((_, spec)), _) => {
+            (NetworkBridgeOrTunnel::Network(name), Some((_, spec)), _) => {
                 let differing = ctx
                     .registry()?
                     .network_record(name)?
@@ -306,7 +318,7 @@ impl ServiceEdit<'_> {
                 }
             }
             _ if others.is_empty() => return Ok(()),
-            (SharedObject::Tunnel(_), _, Some(spec)) => {
+            (NetworkBridgeOrTunnel::Tunnel(_), _, Some(spec)) => {
                 tunnel::dry_run_add(ctx, spec, false).is_ok_and(|steps| steps.is_empty())
             }
             // `up` never changes such a bridge, and checks that it has what the service needs.
@@ -332,14 +344,14 @@ impl ServiceEdit<'_> {
             .with_hint("or remove its other users first"))
     }
 
-    fn desired_bridge(&self, record: &ComposeRecord) -> Option<BridgeRequest> {
+    fn desired_bridge(&self, record: &ComposeServiceRecord) -> Option<BridgeRequest> {
         Some(BridgeRequest {
             ovs: record.bridge.as_ref()?.ovs,
             ..requested_bridge(self.to)?
         })
     }
 
-    fn apply(&self, mut record: ComposeRecord) -> Result<ComposeUpOutcome> {
+    fn apply(&self, mut record: ComposeServiceRecord) -> Result<ComposeUpOutcome> {
         // A bridge that a reboot has removed gets another index, which its repair writes into the claim.
         if let Some(claim) = &record.bridge {
             bridge::repair::recreate_if_missing(self.ctx, &claim.name)?;
@@ -367,7 +379,7 @@ impl ServiceEdit<'_> {
             }
         }
 
-        let completed = up::complete_edit(self.ctx, &record, self.to)?;
+        let completed = up::create_objects_and_commit_edit(self.ctx, &record, self.to)?;
         Ok(ComposeUpOutcome {
             changed,
             removed,
@@ -375,9 +387,13 @@ impl ServiceEdit<'_> {
         })
     }
 
-    fn change_object(&self, record: &ComposeRecord, object: &SharedObject) -> Result<()> {
+    fn change_object(
+        &self,
+        record: &ComposeServiceRecord,
+        object: &NetworkBridgeOrTunnel,
+    ) -> Result<()> {
         match object {
-            SharedObject::Bridge(name) => {
+            NetworkBridgeOrTunnel::Bridge(name) => {
                 // A missing bridge is created later, under a claim that says so.
                 if let Some(wanted) = self.desired_bridge(record)
                     && super::link_exists(self.ctx, name)?
@@ -385,12 +401,12 @@ impl ServiceEdit<'_> {
                     bridge::change::apply_exact_options(self.ctx, &wanted)?;
                 }
             }
-            SharedObject::Network(name) => {
+            NetworkBridgeOrTunnel::Network(name) => {
                 if let Some((_, spec)) = &self.to.network {
                     self.change_network(record, name, spec)?;
                 }
             }
-            SharedObject::Tunnel(_) => {
+            NetworkBridgeOrTunnel::Tunnel(_) => {
                 if let Some(spec) = &self.to.tunnel {
                     crate::tunnel::apply_exact_options(self.ctx, spec)?;
                 }
@@ -401,7 +417,7 @@ impl ServiceEdit<'_> {
 
     fn change_network(
         &self,
-        record: &ComposeRecord,
+        record: &ComposeServiceRecord,
         name: &NetworkName,
         spec: &NetworkSpec,
     ) -> Result<()> {
@@ -427,7 +443,7 @@ impl ServiceEdit<'_> {
     }
 
     /// Runs this edit as the undo of a failed one, which found the service as `before`.
-    fn restore_service(&self, before: &ComposeRecord) -> Result<()> {
+    fn restore_service(&self, before: &ComposeServiceRecord) -> Result<()> {
         let Some(record) = super::find_service_record(self.ctx, &before.project, &before.service)?
         else {
             return Ok(());

@@ -6,7 +6,7 @@
 //! those to another user; the last one removes them. If an object is still in use then, usually by
 //! attachments, the record stays as `leaving` until the last detach or `gc` removes both.
 //!
-//! Objects may have other users than this host's services: see [`crate::users`].
+//! Objects may have other users than this host's services: see [`crate::object_claims`].
 //!
 //! One lock per host covers all of this, so services that Compose starts in parallel see each
 //! other's complete records.
@@ -19,15 +19,15 @@ pub use down::ComposeDownOutcome;
 pub use edit::{ProviderEditCallbacks, has_changed_options};
 pub use up::ComposeUpOutcome;
 
-use crate::users::{self, ObjectUsageQuery, SharedObject, lock_object_users};
+use crate::object_claims::{self, NetworkBridgeOrTunnel, ObjectUsageQuery, lock_object_users};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{host_bridge, ovs_bridge, ovs_owner};
-use netpipe_registry::compose::{AddressKey, BridgeClaim, ComposeRecord};
+use netpipe_host::bridge::{linux_bridge, ovs_bridge, ovs_port_owner};
+use netpipe_registry::compose::{BridgeClaim, ComposeServiceRecord, NetworkAndIp};
+use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::keys;
 use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, RecordState};
-use netpipe_registry::single::KeyedRecord as _;
 use netpipe_spec::{ComposeName, IfName, ProviderRequest};
 
 /// Creates the objects that a service requests, or those that are missing, and applies edited options.
@@ -68,9 +68,9 @@ pub fn bring_up_service(
 fn undo_unfinished_operation(
     ctx: &Context,
     support: &dyn ProviderEditCallbacks,
-    record: ComposeRecord,
+    record: ComposeServiceRecord,
     wanted: &ProviderRequest,
-) -> Result<Option<ComposeRecord>> {
+) -> Result<Option<ComposeServiceRecord>> {
     if *record.edit.as_ref().unwrap_or(&record.asked) == wanted.asked {
         return Ok(Some(record));
     }
@@ -92,7 +92,7 @@ fn undo_unfinished_operation(
 pub fn undo_interrupted_edit(
     ctx: &Context,
     support: &dyn ProviderEditCallbacks,
-    seen: &ComposeRecord,
+    seen: &ComposeServiceRecord,
 ) -> Result<bool> {
     let _lock = lock_object_users(ctx)?;
     let record = find_record_in_this_netns(ctx, &seen.project, &seen.service)?;
@@ -144,26 +144,32 @@ pub fn find_service_record(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
-) -> Result<Option<ComposeRecord>> {
+) -> Result<Option<ComposeServiceRecord>> {
     let key = keys::compose_service_key(&ctx.host, project, service);
     ctx.registry()?.get_record(&key)
 }
 
 /// The addresses reserved for a service.
-pub fn list_reserved_addresses(ctx: &Context, record: &ComposeRecord) -> Result<Vec<AddressKey>> {
+pub fn list_reserved_addresses(
+    ctx: &Context,
+    record: &ComposeServiceRecord,
+) -> Result<Vec<NetworkAndIp>> {
     let Some(claim) = &record.network else {
         return Ok(Vec::new());
     };
     let all = ctx.registry()?.compose_reservations(record, &claim.name)?;
-    let key = |(ip, _): &(std::net::IpAddr, _)| AddressKey::new(&claim.name, *ip);
+    let key = |(ip, _): &(std::net::IpAddr, _)| NetworkAndIp::new(&claim.name, *ip);
     Ok(all.iter().map(key).collect())
 }
 
 /// The objects that [`take_down_service()`] would remove.
-pub fn removable_objects(ctx: &Context, record: &ComposeRecord) -> Result<Vec<SharedObject>> {
+pub fn removable_objects(
+    ctx: &Context,
+    record: &ComposeServiceRecord,
+) -> Result<Vec<NetworkBridgeOrTunnel>> {
     let mut query = ObjectUsageQuery::new(ctx);
     let mut objects = Vec::new();
-    for (object, made) in users::objects_of_compose_service(record) {
+    for (object, made) in object_claims::objects_of_compose_service(record) {
         if query
             .read_usage(&object)?
             .is_removed_when_released_by(&record.into(), made)
@@ -175,7 +181,7 @@ pub fn removable_objects(ctx: &Context, record: &ComposeRecord) -> Result<Vec<Sh
 }
 
 /// The services of projects on this host, with a warning for each unreadable record.
-pub fn list_service_records(ctx: &Context) -> Result<Vec<ComposeRecord>> {
+pub fn list_service_records(ctx: &Context) -> Result<Vec<ComposeServiceRecord>> {
     let mut all = Vec::new();
     for record in ctx.registry()?.list_compose_records()? {
         match record {
@@ -203,9 +209,12 @@ pub fn remove_unused_objects(ctx: &Context) -> Result<()> {
 
 /// Removes what a service that is down, or a command that was killed, has left and nothing uses.
 /// Returns whether all of it is gone now.
-pub fn prune_service_objects(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
+pub fn prune_service_objects(ctx: &Context, seen: &ComposeServiceRecord) -> Result<bool> {
     let _lock = lock_object_users(ctx)?;
-    let Some(record) = ctx.registry()?.get_record::<ComposeRecord>(&seen.key())? else {
+    let Some(record) = ctx
+        .registry()?
+        .get_record::<ComposeServiceRecord>(&seen.key())?
+    else {
         return Ok(false);
     };
     if !record.is_unfinished() || ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
@@ -224,7 +233,7 @@ fn find_record_in_this_netns(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
-) -> Result<Option<ComposeRecord>> {
+) -> Result<Option<ComposeServiceRecord>> {
     match find_service_record(ctx, project, service)? {
         Some(record) if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? => Err(
             Error::conflict("it is up in another network namespace of this host")
@@ -235,7 +244,7 @@ fn find_record_in_this_netns(
 }
 
 #[derive(Debug)]
-pub(super) struct ClaimedBridgeState {
+pub(super) struct ObservedBridge {
     /// The interface index; zero if it is unknown.
     pub index: u32,
     pub ours: bool,
@@ -248,13 +257,13 @@ pub(super) struct ClaimedBridgeState {
 pub(super) fn find_claimed_bridge(
     ctx: &Context,
     claim: &BridgeClaim,
-) -> Result<Option<ClaimedBridgeState>> {
+) -> Result<Option<ObservedBridge>> {
     if claim.ovs {
         let found = ovs_bridge::find(ctx, &claim.name)?;
-        return Ok(found.map(|found| ClaimedBridgeState {
+        return Ok(found.map(|found| ObservedBridge {
             // ovs-vswitchd recreates the link at each start, so the index identifies nothing.
             index: 0,
-            ours: ovs_owner::is_netpipe_bridge(&found.bridge),
+            ours: ovs_port_owner::is_netpipe_bridge(&found.bridge),
             stays: found.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
             addresses: found.addresses.iter().map(|one| one.ip).collect(),
             ports: found
@@ -264,11 +273,11 @@ pub(super) fn find_claimed_bridge(
                 .collect(),
         }));
     }
-    let found = host_bridge::find(ctx, &claim.name)?;
-    Ok(found.map(|found| ClaimedBridgeState {
+    let found = linux_bridge::find(ctx, &claim.name)?;
+    Ok(found.map(|found| ObservedBridge {
         index: found.link.index,
-        ours: host_bridge::is_created_by_netpipe(&found.link)
-            || host_bridge::is_half_created(ctx, &found.link, &claim.name),
+        ours: linux_bridge::is_created_by_netpipe(&found.link)
+            || linux_bridge::is_half_created(ctx, &found.link, &claim.name),
         stays: found.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
         addresses: found.addresses.iter().map(|one| one.ip).collect(),
         ports: found.ports.iter().map(|one| one.name.clone()).collect(),
@@ -283,9 +292,9 @@ pub(super) fn link_exists(ctx: &Context, name: &IfName) -> Result<bool> {
 /// service, so the interface index and the boot id decide.
 pub(super) fn is_bridge_created_by_service(
     ctx: &Context,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
     claim: &BridgeClaim,
-    found: &ClaimedBridgeState,
+    found: &ObservedBridge,
 ) -> Result<bool> {
     if !claim.made || !found.ours {
         return Ok(false);
@@ -302,14 +311,15 @@ pub(super) fn is_bridge_created_by_service(
 /// The other services of this host that are up.
 pub(super) fn list_other_active_services(
     ctx: &Context,
-    record: &ComposeRecord,
-) -> Result<Vec<ComposeRecord>> {
+    record: &ComposeServiceRecord,
+) -> Result<Vec<ComposeServiceRecord>> {
     let all = ctx
         .registry()?
         .list_compose_records()?
         .into_iter()
         .flatten();
-    let other =
-        |one: &ComposeRecord| !one.leaving && one.qualified_name() != record.qualified_name();
+    let other = |one: &ComposeServiceRecord| {
+        !one.leaving && one.qualified_name() != record.qualified_name()
+    };
     Ok(all.filter(other).collect())
 }

@@ -8,12 +8,12 @@ use super::{down, is_bridge_created_by_service};
 use crate::ipam::network;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_exec::fault;
-use netpipe_host::address::{AddressRequester, occupied};
+use netpipe_exec::fault_injection;
+use netpipe_host::address::{AddressRequester, unrecorded_use};
 use netpipe_host::bridge::{self, BridgeRequest, ovs_bridge};
 use netpipe_host::tunnel as tunnels;
 use netpipe_registry::compose::{
-    AddressKey, BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim,
+    BridgeClaim, ComposeServiceRecord, NetworkAndIp, NetworkClaim, TunnelClaim,
 };
 use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::{Registry, pool};
@@ -23,7 +23,7 @@ use netpipe_spec::{
 
 #[derive(Debug)]
 pub struct ComposeUpOutcome {
-    pub record: ComposeRecord,
+    pub record: ComposeServiceRecord,
     pub made: Vec<String>,
     pub changed: Vec<String>,
     pub removed: Vec<String>,
@@ -36,13 +36,13 @@ pub struct ComposeUpOutcome {
 /// Creates the missing objects, and rolls back on failure. The caller holds the lock.
 pub(super) fn create_service_objects(
     ctx: &Context,
-    known: Option<&ComposeRecord>,
+    known: Option<&ComposeServiceRecord>,
     project: &ComposeName,
     service: &ComposeName,
     wanted: &ProviderRequest,
 ) -> Result<ComposeUpOutcome> {
     let was_up = known.is_some_and(|old| old.state == RecordState::Active && !old.leaving);
-    let mut record = prepare_pending_record(ctx, known, project, service, wanted)?;
+    let mut record = restore_bridge_and_build_record(ctx, known, project, service, wanted)?;
     if let Some(known) = known.filter(|_| was_up) {
         // The record keeps the old options until all new objects exist.
         record.asked.clone_from(&known.asked);
@@ -58,7 +58,7 @@ pub(super) fn create_service_objects(
             {
                 let segment =
                     netpipe_registry::segment::Segment::new(&bridge.link.name, wanted.vlan);
-                netpipe_host::unshared::warn_if_peers_may_collide(ctx, &segment, spec);
+                netpipe_host::ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
             }
             Ok(work.outcome)
         }
@@ -67,15 +67,15 @@ pub(super) fn create_service_objects(
 }
 
 /// Creates the objects that an edit adds, and commits the edit. The caller undoes a failure.
-pub(super) fn complete_edit(
+pub(super) fn create_objects_and_commit_edit(
     ctx: &Context,
-    known: &ComposeRecord,
+    known: &ComposeServiceRecord,
     wanted: &ProviderRequest,
 ) -> Result<ComposeUpOutcome> {
-    let mut record = ComposeRecord {
+    let mut record = ComposeServiceRecord {
         asked: known.asked.clone(),
         edit: known.edit.clone(),
-        ..prepare_pending_record(ctx, Some(known), &known.project, &known.service, wanted)?
+        ..restore_bridge_and_build_record(ctx, Some(known), &known.project, &known.service, wanted)?
     };
     // The undo takes the order of the network's lists from its claim, because the options are sorted.
     if let Some((claim, former)) = record.network.as_mut().zip(known.network.as_ref()) {
@@ -97,14 +97,14 @@ pub(super) fn build_bridge_request(asked: &ProviderBridge, ovs: bool) -> Result<
 }
 
 /// Builds the pending record, whose claims say which objects are to be created.
-fn prepare_pending_record(
+fn restore_bridge_and_build_record(
     ctx: &Context,
-    known: Option<&ComposeRecord>,
+    known: Option<&ComposeServiceRecord>,
     project: &ComposeName,
     service: &ComposeName,
     wanted: &ProviderRequest,
-) -> Result<ComposeRecord> {
-    let mut record = ComposeRecord {
+) -> Result<ComposeServiceRecord> {
+    let mut record = ComposeServiceRecord {
         version: RECORD_VERSION,
         host: ctx.host.clone(),
         project: project.clone(),
@@ -156,7 +156,7 @@ fn build_tunnel_claim(
 
 fn restore_bridge_and_build_claim(
     ctx: &Context,
-    known: Option<&ComposeRecord>,
+    known: Option<&ComposeServiceRecord>,
     asked: &ProviderBridge,
 ) -> Result<BridgeClaim> {
     let name = &asked.link.name;
@@ -197,11 +197,11 @@ struct UpOperation<'a> {
     ctx: &'a Context,
     outcome: ComposeUpOutcome,
     /// The record as it is in the store.
-    stored: ComposeRecord,
+    stored: ComposeServiceRecord,
 }
 
 impl<'a> UpOperation<'a> {
-    fn new(ctx: &'a Context, record: ComposeRecord) -> Self {
+    fn new(ctx: &'a Context, record: ComposeServiceRecord) -> Self {
         Self {
             ctx,
             stored: record.clone(),
@@ -217,14 +217,14 @@ impl<'a> UpOperation<'a> {
     }
 
     fn create_and_commit(&mut self, wanted: &ProviderRequest, was_up: bool) -> Result<()> {
-        fault::inject_if_due("the reservation")?;
+        fault_injection::inject_if_due("the reservation")?;
         self.create_objects(wanted)?;
         self.ctx.interrupt.fail_if_interrupted()?;
         self.commit_record_and_addresses(wanted)?;
         // A service that was already up has no rollback after the commit.
         match was_up {
             true => Ok(()),
-            false => fault::inject_if_due("the commit"),
+            false => fault_injection::inject_if_due("the commit"),
         }
     }
 
@@ -248,7 +248,7 @@ impl<'a> UpOperation<'a> {
 
     /// The point between two objects at which a signal is handled.
     fn check_interrupt(&self) -> Result<()> {
-        fault::inject_if_due("a part of a service")?;
+        fault_injection::inject_if_due("a part of a service")?;
         self.ctx.interrupt.fail_if_interrupted()
     }
 
@@ -324,7 +324,7 @@ impl<'a> UpOperation<'a> {
 
     /// Removes what was created, and returns the original error. A service that was already up
     /// keeps its objects, since it still requests them.
-    fn roll_back(&self, before: Option<&ComposeRecord>, error: Error) -> Error {
+    fn roll_back(&self, before: Option<&ComposeServiceRecord>, error: Error) -> Error {
         let undo = || {
             let ctx = self.ctx.to_uninterruptible();
             let registry = ctx.registry()?;
@@ -362,8 +362,8 @@ struct AddressSelection {
     /// All addresses with their labels, in the order of the request.
     all: Vec<(Option<String>, IpAddr)>,
     /// The addresses to reserve, each with its note.
-    new: Vec<(AddressKey, String)>,
-    free: Vec<AddressKey>,
+    new: Vec<(NetworkAndIp, String)>,
+    free: Vec<NetworkAndIp>,
 }
 
 /// The bridge's own addresses and the given ones.
@@ -377,7 +377,7 @@ fn addresses_excluded_from_auto(wanted: &ProviderRequest) -> Vec<IpAddr> {
 impl AddressSelection {
     fn choose_for_service(
         ctx: &Context,
-        record: &ComposeRecord,
+        record: &ComposeServiceRecord,
         name: &NetworkName,
         spec: &NetworkSpec,
         wanted: &ProviderRequest,
@@ -387,7 +387,7 @@ impl AddressSelection {
         let mut chosen = Self::default();
         let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
         let mut used = addresses_excluded_from_auto(wanted);
-        used.extend(occupied::list_host_and_gateway_ips(
+        used.extend(unrecorded_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
@@ -404,14 +404,14 @@ impl AddressSelection {
             };
             if known.is_none() {
                 let note = record.reservation_note(one.label.as_deref());
-                chosen.new.push((AddressKey::new(name, ip), note));
+                chosen.new.push((NetworkAndIp::new(name, ip), note));
             }
             used.push(ip);
             chosen.all.push((one.label.clone(), ip));
         }
         // An address whose label changed is overwritten, not freed.
         held.retain(|(ip, _)| !chosen.new.iter().any(|(key, _)| key.ip == *ip));
-        let free = held.into_iter().map(|(ip, _)| AddressKey::new(name, ip));
+        let free = held.into_iter().map(|(ip, _)| NetworkAndIp::new(name, ip));
         chosen.free = free.collect();
         Ok(chosen)
     }
@@ -437,7 +437,7 @@ fn find_free_address(
 /// Returns the address unless another owner has it.
 fn require_address_free(
     ctx: &Context,
-    record: &ComposeRecord,
+    record: &ComposeServiceRecord,
     name: &NetworkName,
     spec: &NetworkSpec,
     ip: IpAddr,
@@ -446,17 +446,20 @@ fn require_address_free(
     // or another change frees it.
     let held = ctx.registry()?.address_record(name, ip)?;
     if held.is_none_or(|held| record.reservation_label(&held).is_none()) {
-        network::require_addresses_free(ctx, name, Some(spec), AddressRequester::Service, &[ip])?;
+        network::reclaim_and_require_ips_free(
+            ctx,
+            name,
+            Some(spec),
+            AddressRequester::Service,
+            &[ip],
+        )?;
     }
     Ok(ip)
 }
 
 /// Refuses a foreign bridge that lacks a requested property, because netpipe could not undo adding
 /// it.
-fn validate_existing_bridge(
-    found: &super::ClaimedBridgeState,
-    asked: &ProviderBridge,
-) -> Result<()> {
+fn validate_existing_bridge(found: &super::ObservedBridge, asked: &ProviderBridge) -> Result<()> {
     let name = &asked.link.name;
     let mut addresses = asked.addresses.iter().map(|address| address.ip);
     if let Some(ip) = addresses.find(|ip| !found.addresses.contains(ip)) {

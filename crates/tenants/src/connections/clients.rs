@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_sys::accepted::{self, AcceptedConnection};
 use netpipe_sys::netns::Netns;
+use netpipe_sys::tcp_connections::{self, AcceptedConnection};
 
 /// A connection is idle after this time without data, unless it awaits an answer.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(10);
@@ -31,12 +31,12 @@ pub struct BackendConnections {
     pub open: usize,
     /// Only for a drain: its first clients.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
-    pub clients: BTreeMap<IpAddr, ClientConnectionCounts>,
+    pub clients: BTreeMap<IpAddr, OpenAndIdleCounts>,
 }
 
 /// The TCP connections of one client to one container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClientConnectionCounts {
+pub struct OpenAndIdleCounts {
     pub open: usize,
     pub idle: usize,
     /// Whether it is an asker.
@@ -70,7 +70,7 @@ fn visit_container_connections(
         let path = ctx.find_netns_path(cookie);
         let netns = path.and_then(|it| Netns::open(&it).ok()).filter(is_its);
         let all = (netns.as_ref()).map_or(Ok(Ok(Vec::new())), |it| {
-            it.run_inside(accepted::list_accepted)
+            it.run_inside(tcp_connections::list_accepted)
         })?;
         let mut all = all.or_fail_with(|| "cannot list a container's connections".into())?;
         let has = |holder: &AttachmentRecord, ip| holder.has_address(record.network.as_ref(), ip);
@@ -90,7 +90,7 @@ pub(super) fn list_connections_blocking_drain(
 ) -> Result<Vec<BackendConnections>> {
     let mut all = Vec::new();
     visit_container_connections(ctx, |record, _, connections| {
-        let (mut clients, mut let_go) = (BTreeMap::<IpAddr, ClientConnectionCounts>::new(), 0);
+        let (mut clients, mut let_go) = (BTreeMap::<IpAddr, OpenAndIdleCounts>::new(), 0);
         for (asks, one) in &connections {
             if *asks && is_connection_idle(one) {
                 let_go += 1;

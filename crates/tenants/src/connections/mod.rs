@@ -10,10 +10,10 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::lookup::open_router_netns;
-use crate::ports::every_host::{self, FabricPortConflict};
+use crate::ports::fabric_ports::{self, FabricPortConflict};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
-use netpipe_context::records::question::HostQueryKind;
+use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_registry::host;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_spec::TenantName;
@@ -48,7 +48,7 @@ impl HostConnectionReport {
             awaited: awaited.and_then(Result::ok),
             closed: closed.map(|it| it.map_err(in_words)),
             connections,
-            conflicts: every_host::find_conflicts(ctx)?,
+            conflicts: fabric_ports::find_conflicts(ctx)?,
         })
     }
 }
@@ -61,7 +61,7 @@ pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnections
             continue;
         };
         if !routers.contains_key(tenant) {
-            routers.insert(tenant.clone(), count_router_connections(ctx, tenant)?);
+            routers.insert(tenant.clone(), count_router_flows_by_server(ctx, tenant)?);
         }
         let own = record.static_and_leased_addresses().into_iter();
         let open = own.filter_map(|held| routers.get(tenant)?.get(&held.ip()));
@@ -74,7 +74,10 @@ pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnections
     Ok(all)
 }
 
-fn count_router_connections(ctx: &Context, tenant: &TenantName) -> Result<BTreeMap<IpAddr, usize>> {
+fn count_router_flows_by_server(
+    ctx: &Context,
+    tenant: &TenantName,
+) -> Result<BTreeMap<IpAddr, usize>> {
     let Some(router) = open_router_netns(ctx, tenant)? else {
         return Ok(BTreeMap::new());
     };

@@ -14,11 +14,11 @@ use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
-use netpipe_registry::service::DrainRecord;
+use netpipe_registry::service::HostDrainRecord;
 use netpipe_store::{Compare, Op, Txn};
 
 /// The drained hosts.
-pub fn list_drained_hosts(ctx: &Context) -> Result<BTreeMap<String, DrainRecord>> {
+pub fn list_drained_hosts(ctx: &Context) -> Result<BTreeMap<String, HostDrainRecord>> {
     ctx.registry()?.drained_hosts()
 }
 
@@ -30,17 +30,21 @@ pub fn begin(ctx: &Context, host: &str, boot: Option<&str>) -> Result<bool> {
 }
 
 /// Ends a host's drain if `is_over` says so. Returns whether anything changed.
-pub fn end(ctx: &Context, host: &str, is_over: impl Fn(&DrainRecord) -> bool) -> Result<bool> {
+pub fn end(ctx: &Context, host: &str, is_over: impl Fn(&HostDrainRecord) -> bool) -> Result<bool> {
     update_record_and_converge(ctx, host, |before| {
         before.filter(|it| !is_over(it)).cloned()
     })
 }
 
 /// A shutdown leaves an administrator's drain as it is, because the next boot would otherwise end it.
-fn build_drain_record(before: Option<&DrainRecord>, boot: Option<&str>, now: u64) -> DrainRecord {
+fn build_drain_record(
+    before: Option<&HostDrainRecord>,
+    boot: Option<&str>,
+    now: u64,
+) -> HostDrainRecord {
     match before {
         Some(before) if before.boot.is_none() => before.clone(),
-        _ => DrainRecord {
+        _ => HostDrainRecord {
             version: RECORD_VERSION,
             since: now,
             boot: boot.map(Into::into),
@@ -51,9 +55,9 @@ fn build_drain_record(before: Option<&DrainRecord>, boot: Option<&str>, now: u64
 fn update_record_and_converge(
     ctx: &Context,
     host: &str,
-    wanted: impl Fn(Option<&DrainRecord>) -> Option<DrainRecord>,
+    wanted: impl Fn(Option<&HostDrainRecord>) -> Option<HostDrainRecord>,
 ) -> Result<bool> {
-    let (kv, key) = (ctx.records.kv()?, keys::drain_key(host));
+    let (kv, key) = (ctx.records.kv()?, keys::drained_host_key(host));
     let write = |value: Option<Vec<u8>>| match value {
         Some(value) => Op::put(key.clone(), value),
         None => Op::delete(key.clone()),

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::connections::{BackendConnections, query_or_close_connections};
-use crate::mesh::{self, unreachable};
+use crate::mesh::{self, unreachable_hosts};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_context::records::question::HostQueryKind;
+use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceId};
 use netpipe_spec::{escape_truncated, join_with_commas};
@@ -43,7 +43,7 @@ pub struct DrainImpact {
 impl DrainImpact {
     pub fn read(ctx: &Context, host: &str) -> Result<Self> {
         let (catalog, mut impact) = (ServiceCatalog::read(ctx.records.kv()?)?, Self::default());
-        let unreachable = unreachable::read(&ctx.state_dir);
+        let unreachable = unreachable_hosts::read(&ctx.state_dir);
         let state = |it: &&AttachmentRecord| catalog.backend_state(it, &unreachable);
         for (name, entry) in &catalog.services {
             let (own, others): (Vec<_>, Vec<_>) =
@@ -276,7 +276,7 @@ fn query_remaining_connections(
     let open = report.map(|it| it.awaited.unwrap_or(it.connections));
     let open = open.map(|all| all.into_iter().filter(is_awaited).collect());
     // No connection to a dead host will end by itself, and no request on it can succeed.
-    let is_dead = || unreachable::read(&ctx.state_dir).contains(host);
+    let is_dead = || unreachable_hosts::read(&ctx.state_dir).contains(host);
     Ok(RemainingConnections(
         open.or_else(|| is_dead().then(Vec::new)),
     ))

@@ -2,20 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::wanted::{HostRoutingState, ResolvedExit, TABLE_NAME};
-use crate::change::PlannedChange;
-use crate::served::ManagedNetworks;
-use crate::served::nat::HostNatConfig;
-use crate::{exit, tables};
+use super::desired::{HostRoutingState, ResolvedExit, TABLE_NAME};
+use crate::change_plan::PlannedChange;
+use crate::managed_network::ManagedNetworks;
+use crate::managed_network::nat::HostNatConfig;
+use crate::{exit, nft_diff};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
-use netpipe_host::firewall::sample_address;
-use netpipe_plan::router::{names, uplinks};
-use netpipe_plan::{ExitRoutingStep, RouterStep, StepNetns};
+use netpipe_host::firewall_check::sample_external_address;
+use netpipe_plan::router::{names, tenant_snat_range};
+use netpipe_plan::{HostOrRouterNetns, RouterStep, TenantExitRoutingStep};
 use netpipe_spec::{IfName, TenantExit};
 use netpipe_sys::firewall::SetElement;
-use netpipe_sys::policy::{self, NonMainTableRoute};
-use netpipe_sys::{exit_rule, link, way};
+use netpipe_sys::policy_routing::{self, NonMainTableRoute};
+use netpipe_sys::{link, route_get, tenant_exit_rule};
 
 /// Reads the facts that the exits depend on, and the routes of their own tables.
 pub(crate) fn read_host_routing_state(
@@ -23,19 +23,19 @@ pub(crate) fn read_host_routing_state(
     served: &ManagedNetworks,
 ) -> Result<(HostRoutingState, Vec<NonMainTableRoute>)> {
     let mut host = ctx.open_host_netlink()?;
-    let (mut routes, others) = policy::list_routes_and_rules(&mut host)
+    let (mut routes, others) = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
     let (own, others): (Vec<_>, Vec<_>) = others
         .routes
         .into_iter()
-        .partition(|it| exit::wanted::is_exit_routing_table(it.table));
+        .partition(|it| exit::desired::is_exit_routing_table(it.table));
     if served.exits.is_empty() {
         return Ok((HostRoutingState::default(), own));
     }
     routes.extend(others.into_iter().map(|it| it.route));
     let usual = [false, true].map(|ipv6| {
         Some(
-            way::find_route(&mut host, sample_address(ipv6), None)
+            route_get::find_route(&mut host, sample_external_address(ipv6), None)
                 .ok()?
                 .link,
         )
@@ -87,7 +87,7 @@ pub(crate) fn plan_exit_changes(
     nat: &HostNatConfig,
     is_whole: bool,
 ) -> Result<ExitPlan> {
-    let found = tables::read_table(TABLE_NAME, true)?;
+    let found = nft_diff::read_table(TABLE_NAME, true)?;
     if served.exits.is_empty() && found.is_none() && !is_whole {
         return Ok(ExitPlan::default());
     }
@@ -97,12 +97,14 @@ pub(crate) fn plan_exit_changes(
         .as_ref()
         .map_or_else(BTreeSet::new, |it| it.elements.clone());
     let (change, after) = if all.is_empty() {
-        let removal = found.map(|found| tables::plan_table_deletion(TABLE_NAME, found, "no exit"));
+        let removal =
+            found.map(|found| nft_diff::plan_table_deletion(TABLE_NAME, found, "no exit"));
         (removal, BTreeSet::new())
     } else {
-        let table = exit::wanted::build_exit_table(&all, nat, ctx.store_id()?);
+        let table = exit::desired::build_exit_table(&all, nat, ctx.store_id()?);
         let after = table.elements.clone();
-        let change = tables::plan_table_change(&StepNetns::Host, found, table, Vec::new());
+        let change =
+            nft_diff::plan_table_change(&HostOrRouterNetns::Host, found, table, Vec::new());
         (change, after)
     };
     let stale = plan_stale_flow_deletion(served, &all, &(&before ^ &after));
@@ -121,8 +123,8 @@ pub(crate) fn plan_exit_changes(
     })
 }
 
-fn exit_step_to_change(line: String, step: ExitRoutingStep) -> PlannedChange {
-    PlannedChange::from_step(line, &StepNetns::Host, RouterStep::Exit(step))
+fn exit_step_to_change(line: String, step: TenantExitRoutingStep) -> PlannedChange {
+    PlannedChange::from_step(line, &HostOrRouterNetns::Host, RouterStep::Exit(step))
 }
 
 /// Ends the outbound connections of the tenants whose elements have `changed`. They would keep their earlier source
@@ -135,7 +137,7 @@ fn plan_stale_flow_deletion(
     let changed = BTreeSet::from_iter(
         changed
             .iter()
-            .filter_map(exit::wanted::uplink_name_in_element),
+            .filter_map(exit::desired::uplink_name_in_element),
     );
     let mut sources = BTreeMap::new();
     let numbers = served.tenants.values().copied();
@@ -144,11 +146,14 @@ fn plan_stale_flow_deletion(
             let own = all.iter().find(|it| it.address == address);
             let source = own.and_then(|it| Some(it.way.as_ref().ok()?.source));
             sources.insert(address, source);
-            sources.extend(uplinks::private_to_link_local(address).map(|earlier| (earlier, None)));
+            sources.extend(
+                tenant_snat_range::private_to_link_local(address).map(|earlier| (earlier, None)),
+            );
         }
     }
     (!sources.is_empty()).then(|| {
-        exit_step_to_change(String::new(), ExitRoutingStep::Forget(sources)).without_description()
+        exit_step_to_change(String::new(), TenantExitRoutingStep::Forget(sources))
+            .without_description()
     })
 }
 
@@ -169,7 +174,7 @@ fn plan_route_changes(all: &[ResolvedExit], there: &[NonMainTableRoute]) -> Vec<
         );
         changes.push(exit_step_to_change(
             line,
-            ExitRoutingStep::DelRoute(surplus.clone()),
+            TenantExitRoutingStep::DelRoute(surplus.clone()),
         ));
     }
     let there = BTreeSet::from_iter(there.iter().map(key));
@@ -185,7 +190,7 @@ fn plan_route_changes(all: &[ResolvedExit], there: &[NonMainTableRoute]) -> Vec<
                 "the exit of tenant `{}` does not have route `{}`",
                 tenant.tenant, missing.route
             );
-            let step = ExitRoutingStep::AddRoute(missing, bound.link.to_string());
+            let step = TenantExitRoutingStep::AddRoute(missing, bound.link.to_string());
             changes.push(exit_step_to_change(line, step));
         }
     }
@@ -197,8 +202,9 @@ fn plan_routing_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<
     let (mut host, cannot) = (ctx.open_host_netlink()?, || {
         "cannot read the routing rules".to_owned()
     });
-    let mut surplus = BTreeSet::from_iter(exit_rule::list(&mut host).or_fail_with(cannot)?);
-    let others = (!all.is_empty()).then(|| policy::list_non_exit_rules(&mut host));
+    let mut surplus = BTreeSet::from_iter(tenant_exit_rule::list(&mut host).or_fail_with(cannot)?);
+    let others =
+        (!all.is_empty()).then(|| policy_routing::list_rules_except_tenant_exits(&mut host));
     let others = others.transpose().or_fail_with(cannot)?.unwrap_or_default();
     let mut changes = Vec::new();
     for tenant in all {
@@ -208,13 +214,19 @@ fn plan_routing_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<
                     "the exit of tenant `{}` does not have the routing rule `{rule}`",
                     tenant.tenant
                 );
-                changes.push(exit_step_to_change(line, ExitRoutingStep::AddRule(rule)));
+                changes.push(exit_step_to_change(
+                    line,
+                    TenantExitRoutingStep::AddRule(rule),
+                ));
             }
         }
     }
     for rule in surplus {
         let line = format!("no exit needs the routing rule `{rule}`");
-        changes.push(exit_step_to_change(line, ExitRoutingStep::DelRule(rule)));
+        changes.push(exit_step_to_change(
+            line,
+            TenantExitRoutingStep::DelRule(rule),
+        ));
     }
     Ok(changes)
 }

@@ -1,6 +1,6 @@
 //! Exits: a tenant's own address, link or gateway for outbound traffic.
 
-pub mod admit;
 pub mod compare;
-pub mod faults;
-pub mod wanted;
+pub mod desired;
+pub mod diagnose;
+pub mod validate;

@@ -5,27 +5,27 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::gateway;
-use super::wanted::{TABLE_NAME, build_host_filter_table};
-use crate::change::{ConvergePlan, PlannedChange};
-use crate::rules::table_owner_comment;
-use crate::served::ManagedNetworks;
-use crate::{lookup, mesh, tables};
+use super::desired::{TABLE_NAME, build_host_filter_table};
+use super::host_gateway;
+use crate::change_plan::{ConvergePlan, PlannedChange};
+use crate::managed_network::ManagedNetworks;
+use crate::nft::table_owner_comment;
+use crate::{lookup, mesh, nft_diff};
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_context::{Context, links, uplink_range};
+use netpipe_context::{Context, links, tenant_snat_range};
 use netpipe_host::dns::upstream::UpstreamDnsConfig;
-use netpipe_plan::StepNetns;
-use netpipe_plan::router::NetnsObject;
+use netpipe_plan::HostOrRouterNetns;
+use netpipe_plan::router::NetnsConfigObject;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, escape_truncated, subnets_overlap};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{policy, static_route, way};
+use netpipe_sys::{policy_routing, route_get, static_route};
 
 /// A shorter prefix is a default route, or a VPN's half of one.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
 /// Addresses that the host reaches by another way than a member's link, and that way in words.
-pub type HostDestination = (IpNetwork, String);
+pub type SubnetReachedByHost = (IpNetwork, String);
 
 /// The host's own attachments.
 pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
@@ -39,7 +39,7 @@ pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
 pub fn list_destinations_used_by_host(
     ctx: &Context,
     member: &AttachmentRecord,
-) -> Result<Vec<HostDestination>> {
+) -> Result<Vec<SubnetReachedByHost>> {
     let mut host = ctx.open_host_netlink()?;
     let own = links::find(&mut host, &member.owner.ifname)?.map(|link| link.index);
     let mut all = Vec::new();
@@ -51,7 +51,7 @@ pub fn list_destinations_used_by_host(
         let what = |ip: &IpNetwork| (*ip, format!("its address {ip} in `{}`", other.link_label()));
         all.extend(other.addresses.iter().map(what));
     }
-    let found = policy::list_routes_and_rules(&mut host)
+    let found = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into());
     let (main, policy) = found?;
     let routes = main
@@ -63,7 +63,7 @@ pub fn list_destinations_used_by_host(
     let held = links::list_addresses(&mut host)?.into_iter();
     let held = held.filter(|it| Some(it.link) != own).map(|it| it.ip.ip());
     all.extend(held.map(|ip| (ip.into(), format!("its address {ip}"))));
-    let range = uplink_range::read_or_default(ctx).subnet(false);
+    let range = tenant_snat_range::read_or_default(ctx).subnet(false);
     all.push((range, format!("{range}, in which it sees its tenants")));
     // The host may ask a server inside the network.
     let servers = UpstreamDnsConfig::read_nameserver_ips()
@@ -83,14 +83,14 @@ pub fn list_destinations_used_by_host(
 }
 
 fn is_routed_via_link(host: &mut NetlinkSocket, ip: IpAddr, link: Option<u32>) -> bool {
-    way::find_route(host, ip, None).is_ok_and(|way| Some(way.link) == link)
+    route_get::find_route(host, ip, None).is_ok_and(|way| Some(way.link) == link)
 }
 
 /// The changes that the host needs. The table comes first, and stays while a link without a record needs it.
 pub(crate) fn plan_host_member_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let mut members = list_host_attachments(ctx)?;
     members.retain(|member| !member.detaching);
-    let there = match tables::read_table(TABLE_NAME, true) {
+    let there = match nft_diff::read_table(TABLE_NAME, true) {
         // A host that is no member may lack the right to read tables.
         Err(_) if members.is_empty() => None,
         there => there?,
@@ -104,17 +104,18 @@ pub(crate) fn plan_host_member_changes(ctx: &Context) -> Result<Vec<PlannedChang
         .is_some_and(|found| found.has_other_owner(&table_owner_comment(store)));
     if members.is_empty() {
         let held = links::list_addresses(&mut host)?;
-        let stays = is_foreign || !links::find_host_tenant_ifindexes(&mut host, &held)?.is_empty();
+        let stays =
+            is_foreign || !links::find_host_ifindexes_in_tenants(&mut host, &held)?.is_empty();
         let removal =
-            |found| tables::plan_table_deletion(TABLE_NAME, found, "no attachment of the host");
+            |found| nft_diff::plan_table_deletion(TABLE_NAME, found, "no attachment of the host");
         return Ok(Vec::from_iter(there.filter(|_| !stays).map(removal)));
     }
     if is_foreign {
         let how = "has made this host a member of a network, and has";
-        return Err(tables::foreign_table_error(TABLE_NAME, how));
+        return Err(nft_diff::foreign_table_error(TABLE_NAME, how));
     }
-    let table = tables::plan_table_change(
-        &StepNetns::Host,
+    let table = nft_diff::plan_table_change(
+        &HostOrRouterNetns::Host,
         there,
         build_host_filter_table(store, &members),
         Vec::new(),
@@ -140,7 +141,7 @@ pub fn plan_host_gateway_changes(
     let all = members.iter().chain(left.iter().copied());
     for tenant in BTreeSet::from_iter(all.flat_map(|it| &it.tenant)) {
         if lookup::open_router_netns(ctx, tenant)?.is_some() {
-            changes.extend(gateway::plan_table_change(
+            changes.extend(host_gateway::plan_table_change(
                 ctx,
                 served.for_tenant(tenant),
                 &members,
@@ -185,14 +186,14 @@ fn plan_route_changes(
         planned.extend(wanted.iter().map(|route| route.to));
     }
     let item = |route: &static_route::StaticRoute<u32>| {
-        NetnsObject::Route(route.with_link(Some(name.clone())))
+        NetnsConfigObject::Route(route.with_link(Some(name.clone())))
     };
     let surplus = there.iter().filter(|route| !wanted.contains(route));
-    let surplus =
-        surplus.map(|route| PlannedChange::for_extra_object(&StepNetns::Host, &item(route)));
+    let surplus = surplus
+        .map(|route| PlannedChange::for_extra_object(&HostOrRouterNetns::Host, &item(route)));
     let missing = wanted.iter().filter(|route| !there.contains(route));
-    let missing =
-        missing.map(|route| PlannedChange::for_missing_object(&StepNetns::Host, &item(route)));
+    let missing = missing
+        .map(|route| PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &item(route)));
     Ok(surplus.chain(missing).collect())
 }
 

@@ -1,5 +1,5 @@
 //! The host as a member of a tenant's network.
 
 pub mod compare;
-pub mod gateway;
-pub mod wanted;
+pub mod desired;
+pub mod host_gateway;

@@ -1,19 +1,19 @@
 //! Compares the hub, and the host's rules for the transport, with the wanted ones.
 
-use super::peers;
-use super::wanted::DesiredHub;
-use crate::change::{ConvergePlan, PlannedChange};
-use crate::inside::{self, NetnsDiff};
+use super::desired::DesiredHub;
+use super::wireguard_sync;
+use crate::change_plan::{ConvergePlan, PlannedChange};
+use crate::netns_diff::{self, NetnsDiff};
 use crate::services::readiness;
-use crate::{lookup, mesh, transport};
+use crate::{lookup, mesh, underlay_firewall};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::router::{OverlayTunnel, names};
-use netpipe_plan::{RouterStep, Step, StepNetns};
+use netpipe_plan::router::{DesiredOverlayLink, names};
+use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_resolve::router::{OpenRouter, RouterNetlinkDump};
-use netpipe_spec::{IfName, Transport};
+use netpipe_spec::{FabricTransport, IfName};
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{netns_file, sysctl};
+use netpipe_sys::{named_netns, sysctl};
 
 /// Makes the hub as it should be. Returns whether anything changed.
 pub(crate) fn converge_hub(ctx: &Context) -> Result<bool> {
@@ -21,9 +21,9 @@ pub(crate) fn converge_hub(ctx: &Context) -> Result<bool> {
     if changes.is_empty() {
         return Ok(false);
     }
-    peers::repair_private_key_file(ctx)?;
+    wireguard_sync::repair_private_key_file(ctx)?;
     let changed = ConvergePlan::from(changes).apply(ctx, None)?;
-    peers::publish_public_key(ctx).map(|()| changed)
+    wireguard_sync::publish_public_key(ctx).map(|()| changed)
 }
 
 /// The changes that the hub needs, in order. Without a fabric, what is left of it goes.
@@ -37,14 +37,17 @@ pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     };
     let known = mesh::read(ctx, &[])?;
     let is_current = known.is_current;
-    let mut hub = super::wanted::build_desired_hub(&overlay, &known.mesh.hosts, ctx.store_id()?);
+    let mut hub = super::desired::build_desired_hub(&overlay, &known.mesh.hosts, ctx.store_id()?);
     // A host that is ready stays so until its next boot, so most plans read no attachment.
     if (open.as_ref()).map_or(Ok(true), |open| is_advertising_not_ready(&open.netns))? {
-        hub.set_readiness_ttl(readiness::are_backend_records_current(ctx)?);
+        hub.set_readiness_ttl(readiness::are_backends_current_since_boot(ctx)?);
     }
     // The namespace is the sign that there may be a table, and the table guards what the rest opens.
-    let mut changes = Vec::from_iter(open.is_none().then(|| inside::plan_netns_creation(&name)));
-    changes.extend(transport::compare::plan_host_table_change(
+    let mut changes = Vec::from_iter(
+        open.is_none()
+            .then(|| netns_diff::plan_netns_creation(&name)),
+    );
+    changes.extend(underlay_firewall::compare::plan_host_table_change(
         ctx,
         &known.mesh.hosts,
         is_current,
@@ -56,9 +59,9 @@ pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let mut comparison = NetnsDiff::new(&name, hub.items.clone(), netns, &there)?;
     let mut rest = comparison.plan_global_sysctls();
     rest.extend(comparison.plan_tunnel_changes(&hub.tunnels, &there));
-    if overlay.transport == Transport::Wireguard {
+    if overlay.transport == FabricTransport::Wireguard {
         let kept = netns.filter(|_| !comparison.new.contains(&names::wireguard_ifname()));
-        rest.extend(peers::plan_wireguard_change(
+        rest.extend(wireguard_sync::plan_wireguard_change(
             ctx, &overlay, &hub, kept, &known,
         )?);
     }
@@ -73,13 +76,13 @@ pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
 fn plan_extra_tunnel_deletion(
     netns: &str,
     there: &RouterNetlinkDump,
-    wanted: &[OverlayTunnel],
+    wanted: &[DesiredOverlayLink],
 ) -> Vec<PlannedChange> {
-    let mut surplus = inside::link_names_matching(there, names::is_tunnel_ifname);
+    let mut surplus = netns_diff::link_names_matching(there, names::is_tunnel_ifname);
     for tunnel in wanted {
         surplus.remove(&tunnel.name);
     }
-    let within = StepNetns::Router(netns.into());
+    let within = HostOrRouterNetns::Router(netns.into());
     let removal = |name: IfName| {
         let line = format!("no host needs its link `{name}`");
         PlannedChange::from_step(line, &within, RouterStep::DelPort(name))
@@ -94,7 +97,7 @@ fn plan_hub_removal(
     name: String,
     there: &RouterNetlinkDump,
 ) -> Result<Vec<PlannedChange>> {
-    if !netns_file::exists(&name) {
+    if !named_netns::exists(&name) {
         return Ok(Vec::new());
     }
     let mut all = plan_extra_tunnel_deletion(&name, there, &[]);
@@ -108,7 +111,7 @@ fn plan_hub_removal(
             ));
         }
     }
-    all.extend(transport::compare::plan_host_table_deletion(ctx)?);
+    all.extend(underlay_firewall::compare::plan_host_table_deletion(ctx)?);
     let last = PlannedChange::new(
         "this host is in no fabric".into(),
         vec![Step::DelNetns { name }],

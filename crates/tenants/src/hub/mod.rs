@@ -1,9 +1,9 @@
 //! The hub of a fabric: the namespace that carries the probes and the tunnels between hosts.
 
 pub mod compare;
-pub mod peers;
-pub mod wanted;
-pub mod wireguard;
+pub mod desired;
+pub mod wireguard_peers;
+pub mod wireguard_sync;
 
 #[cfg(test)]
 mod tests;

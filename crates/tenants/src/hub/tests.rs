@@ -1,10 +1,10 @@
 use serde_json::json;
 
-use super::wireguard::build_desired_peers;
-use crate::hub::wanted;
-use netpipe_plan::router::{LocalOverlayConfig, NetnsObject, names};
+use super::wireguard_peers::build_desired_peers;
+use crate::hub::desired;
+use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, names};
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_spec::{StoreId, Transport};
+use netpipe_spec::{FabricTransport, StoreId};
 
 /// Hosts 1 and 2 are servers. Hosts 3 and 4 are in one home, and host 5 is in another with the same subnet.
 fn sample_fabric_hosts(hears: [&[u16]; 3]) -> FabricHosts {
@@ -26,7 +26,7 @@ fn sample_fabric_hosts(hears: [&[u16]; 3]) -> FabricHosts {
 
 fn sample_overlay(number: u16) -> LocalOverlayConfig {
     LocalOverlayConfig {
-        transport: Transport::Wireguard,
+        transport: FabricTransport::Wireguard,
         port: Some(51820),
         fabric_port: Some(51820),
         number,
@@ -105,10 +105,12 @@ fn only_a_host_in_a_home_tries_the_lan() {
 fn the_route_to_a_host_has_the_mtu_of_the_narrowest_on_the_way() {
     let mut hosts = sample_fabric_hosts([&[1], &[1], &[1]]);
     hosts.0.get_mut("1").unwrap().1.mtu = 1400;
-    let items = wanted::build_desired_hub(&sample_overlay(3), &hosts, StoreId::random()).items;
+    let items = desired::build_desired_hub(&sample_overlay(3), &hosts, StoreId::random()).items;
     let mtu = |number| {
         let route = items.iter().find_map(|item| match item {
-            NetnsObject::Route(route) if route.to.ip() == names::host_inner_tunnel_ip(number) => {
+            NetnsConfigObject::Route(route)
+                if route.to.ip() == names::host_inner_tunnel_ip(number) =>
+            {
                 Some(route)
             }
             _ => None,

@@ -1,26 +1,26 @@
 //! Address management. This file serves engines that create the links themselves: their addresses
 //! are reservations whose note names the holder.
 
-pub mod change;
-pub mod container;
-pub mod declared;
-pub mod defaults;
-pub mod members;
+pub mod container_addresses;
+pub mod docker_declared;
+mod idle_reservations;
+pub mod member_settings;
 pub mod network;
-mod obstacle;
-mod register;
-pub mod served;
-mod stopped;
+pub mod network_defaults;
+mod network_records;
+pub mod network_update;
+pub mod resolve_request;
 pub mod tenant;
+mod update_blockers;
 
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use container::ContainerAddressRequest;
+use container_addresses::ContainerAddressRequest;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_host::unshared;
+use netpipe_host::ipam_warning;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
 use netpipe_registry::segment::Segment;
@@ -68,7 +68,7 @@ pub fn get_or_reserve_addresses(
             if let Some(segment) =
                 Segment::from_network(name, Some(spec)).filter(|it| it.vlan.is_some())
             {
-                unshared::warn_if_peers_may_collide(ctx, &segment, spec);
+                ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
             }
         }),
         false => request.reserve_addresses(wanted),

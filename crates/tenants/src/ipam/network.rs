@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::register::{self, NetworkWriteOutcome};
-use crate::{ConvergeScope, access, exit, firewall, lookup};
+use super::network_records::{self, NetworkWriteOutcome};
+use crate::{ConvergeScope, access, exit, firewall_check, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{self, AddressRequest, AddressRequester};
@@ -14,7 +14,7 @@ use netpipe_host::setup;
 use netpipe_registry::AddressConflict;
 use netpipe_registry::record::{AddressRecord, NetworkRecord};
 use netpipe_registry::segment::Segment;
-use netpipe_resolve::host;
+use netpipe_resolve::attach_point;
 use netpipe_spec::{
     AddressSpec, AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkRequest,
     NetworkSpec, VethPeerSpec, VlanId, join_with_commas,
@@ -23,11 +23,11 @@ use netpipe_spec::{
 /// Registers a network, makes its gateway if it is served, and returns whether it is new. Repeating the same
 /// definition succeeds, also without the network's access lists and exit.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
-    add_for_engine_networks(ctx, name, request, &[])
+    add_on_behalf_of_engine(ctx, name, request, &[])
 }
 
 /// Like [`add`], on behalf of an engine's networks (`users`). The network is removed with the last.
-pub fn add_for_engine_networks(
+pub fn add_on_behalf_of_engine(
     ctx: &Context,
     name: &NetworkName,
     request: impl Into<NetworkRequest>,
@@ -51,20 +51,26 @@ pub fn add_for_engine_networks(
     };
     let admit = |spec: &NetworkSpec| {
         if let Some((tenant, wanted)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {
-            exit::admit::reject_conflicting_exit(ctx, tenant, Some(wanted))?;
+            exit::validate::reject_conflicting_exit(ctx, tenant, Some(wanted))?;
         }
         validate_against_existing_state(ctx, name, spec)
     };
-    let (known, mut spec) =
-        match register::write_and_converge(ctx, name, &request, None, &record, admit, &|_| Ok(()))?
-        {
-            NetworkWriteOutcome::Found(both) => *both,
-            NetworkWriteOutcome::Written(spec) => {
-                let spec = *spec;
-                refresh_engine_setup_and_warn(ctx, name, &spec, users.is_empty());
-                return Ok(true);
-            }
-        };
+    let (known, mut spec) = match network_records::write_and_converge(
+        ctx,
+        name,
+        &request,
+        None,
+        &record,
+        admit,
+        &|_| Ok(()),
+    )? {
+        NetworkWriteOutcome::Found(both) => *both,
+        NetworkWriteOutcome::Written(spec) => {
+            let spec = *spec;
+            sync_cdi_devices_and_warn(ctx, name, &spec, users.is_empty());
+            return Ok(true);
+        }
+    };
     if spec.tenant.is_none()
         && known
             .tenant
@@ -96,12 +102,12 @@ pub fn add_for_engine_networks(
         )));
     }
     if users.is_empty() {
-        register::mark_network_permanent(ctx, name)?;
+        network_records::mark_network_permanent(ctx, name)?;
     }
     if spec.is_managed() {
         let new = [(name.clone(), spec.clone())];
         crate::converge(ctx, ConvergeScope::Networks(&[], &new))?;
-        firewall::warn_if_network_blocked(ctx, name, &spec);
+        firewall_check::warn_if_network_blocked(ctx, name, &spec);
     }
     Ok(false)
 }
@@ -116,7 +122,7 @@ pub fn owned_by_other_tenant_error(name: &NetworkName, known: &NetworkSpec) -> E
         .with_hint("network names are shared by all tenants, so choose another name")
 }
 
-/// The checks of [`add`] that follow those of [`super::served::complete_network_spec`]. Changes nothing.
+/// The checks of [`add`] that follow those of [`super::resolve_request::complete_network_spec`]. Changes nothing.
 pub fn validate_new_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     if let Some(bridge) = &spec.bridge {
         reject_non_bridge_link(ctx, name, bridge)?;
@@ -129,27 +135,22 @@ fn validate_against_existing_state(
     name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<()> {
-    access::admit::validate_network_default_lists(ctx, name, None, spec)?;
-    exit::admit::validate_network_exit(ctx, name, spec)?;
+    access::validate::validate_network_default_lists(ctx, name, None, spec)?;
+    exit::validate::validate_network_exit(ctx, name, spec)?;
     require_no_members(ctx, name, spec.tenant.is_some(), "another gateway")?;
     require_no_members(ctx, name, spec.port_security, "port security")?;
-    reject_unsecured_bridge_ports(ctx, spec, None)?;
+    require_port_security_on_segment(ctx, spec, None)?;
     require_gateway_ips_free(ctx, name, spec, &spec.gateways)
 }
 
-fn refresh_engine_setup_and_warn(
-    ctx: &Context,
-    name: &NetworkName,
-    spec: &NetworkSpec,
-    by_user: bool,
-) {
+fn sync_cdi_devices_and_warn(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
     setup::sync_devices_or_warn(ctx);
     if by_user && !spec.is_managed() {
-        setup::devices::warn_if_network_has_no_device(ctx, name);
-    } else if by_user && let Some(podman) = setup::devices::find_podman_install(ctx) {
+        setup::cdi_devices::warn_if_network_has_no_device(ctx, name);
+    } else if by_user && let Some(podman) = setup::cdi_devices::find_podman_install(ctx) {
         podman.warn_if_not_mirrored(ctx, name);
     }
-    firewall::warn_if_network_blocked(ctx, name, spec);
+    firewall_check::warn_if_network_blocked(ctx, name, spec);
     let is_joined = spec.tenant.is_some() && ctx.fabric_overlay().is_some();
     if spec.is_managed() && !is_joined && ctx.records.has_other_hosts_records() {
         ctx.warn(format!(
@@ -177,7 +178,7 @@ fn require_no_members(ctx: &Context, name: &NetworkName, changes: bool, what: &s
 
 /// Refuses port security for a segment on which attachments of this host would stay without it. The members of
 /// the `changing` network will get it.
-pub(super) fn reject_unsecured_bridge_ports(
+pub(super) fn require_port_security_on_segment(
     ctx: &Context,
     spec: &NetworkSpec,
     changing: Option<&NetworkName>,
@@ -210,11 +211,11 @@ pub fn require_gateway_ips_free(
     if ips.is_empty() {
         return Ok(());
     }
-    require_addresses_free(ctx, name, Some(spec), AddressRequester::Gateway, ips)
+    reclaim_and_require_ips_free(ctx, name, Some(spec), AddressRequester::Gateway, ips)
 }
 
 /// Admits addresses in a network, for a taker that only the records can stop.
-pub fn require_addresses_free(
+pub fn reclaim_and_require_ips_free(
     ctx: &Context,
     name: &NetworkName,
     spec: Option<&NetworkSpec>,
@@ -269,7 +270,7 @@ pub fn delete(ctx: &Context, name: &NetworkName) -> Result<bool> {
         registry.delete_networks(&[name])?;
         return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| false);
     };
-    register::delete_networks(ctx, &[(name.clone(), record)])?;
+    network_records::delete_networks(ctx, &[(name.clone(), record)])?;
     setup::sync_devices_or_warn(ctx);
     Ok(true)
 }
@@ -284,7 +285,7 @@ pub fn find(ctx: &Context, name: &NetworkName) -> Result<Option<NetworkSpec>> {
 
 /// A resolved LINK argument.
 #[derive(Debug)]
-pub struct ResolvedLink {
+pub struct ResolvedLinkArg {
     pub link: LinkSpec,
     pub network: Option<NetworkName>,
     pub vlan: Option<VlanId>,
@@ -294,8 +295,8 @@ pub struct ResolvedLink {
 }
 
 /// Resolves a LINK argument on this host.
-pub fn resolve_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedLink> {
-    let only = |link| ResolvedLink {
+pub fn resolve_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedLinkArg> {
+    let only = |link| ResolvedLinkArg {
         link,
         peer: None,
         network: None,
@@ -310,7 +311,7 @@ pub fn resolve_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedLink> {
             Ok(only(link))
         }
         LinkArg::Nic(kind, mac) => {
-            let name = host::find_nic_by_mac(&mut ctx.open_host_netlink()?, mac)?;
+            let name = attach_point::find_nic_by_mac(&mut ctx.open_host_netlink()?, mac)?;
             Ok(only(LinkSpec { kind, name }))
         }
         LinkArg::Veth(target) => {
@@ -319,17 +320,17 @@ pub fn resolve_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedLink> {
                 // A placeholder: the real name depends on both ends, which are not known yet.
                 name: "wire".parse()?,
             };
-            Ok(ResolvedLink {
+            Ok(ResolvedLinkArg {
                 peer: Some(VethPeerSpec::new(target)),
                 ..only(link)
             })
         }
-        LinkArg::Network(name) => resolve_network_link(ctx, name),
+        LinkArg::Network(name) => resolve_network_to_link(ctx, name),
     }
 }
 
 /// The bridge and the VLAN of a network.
-fn resolve_network_link(ctx: &Context, name: NetworkName) -> Result<ResolvedLink> {
+fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedLinkArg> {
     let spec = find(ctx, &name)?.ok_or_else(|| {
         Error::not_found(format!("there is no network `{name}`"))
             .with_hint("see `netpipe network list`")
@@ -352,7 +353,7 @@ fn resolve_network_link(ctx: &Context, name: NetworkName) -> Result<ResolvedLink
                 .with_hint("for an isolated network with its own gateway, add the network with --tenant NAME"));
         }
     };
-    Ok(ResolvedLink {
+    Ok(ResolvedLinkArg {
         link: LinkSpec {
             kind: Some(kind),
             name: link,
@@ -452,7 +453,7 @@ pub fn reserve_address(
     if let Some(spec) = &spec {
         address_with_subnet_prefix(spec, name, ip)?;
     }
-    require_addresses_free(
+    reclaim_and_require_ips_free(
         ctx,
         name,
         spec.as_ref(),
@@ -489,7 +490,7 @@ pub(super) fn write_reservation(
 
 /// Frees a reserved address, and returns whether it was reserved. One that is in use is freed with
 /// its attachment.
-pub fn release_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
+pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
     let registry = ctx.registry()?;
     if registry.free_reservation(name, ip)?.map_err(Error::from)? {
         return Ok(true);

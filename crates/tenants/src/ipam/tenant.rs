@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{defaults, register};
+use super::{network_defaults, network_records};
 use crate::{ConvergeComponent, ConvergeScope, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -53,7 +53,7 @@ pub fn list(ctx: &Context) -> Result<Vec<TenantInfo>> {
             name: name.clone(),
             router: names::router_netns_name(name, ctx.store_id()?),
             is_up: lookup::open_router_netns(ctx, name)?.is_some(),
-            is_needed: lookup::needs_router(ctx, name)?,
+            is_needed: lookup::host_needs_tenant_router(ctx, name)?,
             uplink: has_way_out.then(|| names::host_uplink_ifname(*number)),
             max_connections: served.max_connections(name),
             exit: served.exits.get(name).cloned(),
@@ -86,7 +86,7 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExit>) -> R
         .filter(|(_, it)| it.spec.tenant.as_ref() == Some(name));
     // The change makes its network permanent, so one that is permanent already is the first choice.
     match own.min_by_key(|(_, record)| record.is_declared_by_docker()) {
-        Some((network, record)) => defaults::set_access_lists_exit_and_ipv6(
+        Some((network, record)) => network_defaults::set_access_lists_exit_and_ipv6(
             ctx,
             network,
             record,
@@ -104,11 +104,11 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExit>) -> R
 pub fn set_connection_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<()> {
     find(ctx, name)?;
     with_error_context(&format!("cannot change tenant `{name}`"), || {
-        register::require_net_admin()?;
+        network_records::require_net_admin()?;
         let before = write_connection_limit(ctx, name, most)?;
         let part = ConvergeComponent::Router(name.clone());
         let Err(error) = crate::converge(ctx, ConvergeScope::Part(&part)) else {
-            crate::lagging::wait_and_warn_of_lagging_hosts(ctx, name);
+            crate::lagging_hosts::wait_and_warn_of_lagging_hosts(ctx, name);
             return Ok(());
         };
         let ctx = ctx.to_uninterruptible();
@@ -149,7 +149,7 @@ pub fn delete(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
             // A command that was killed may have left the router.
             return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| Vec::new());
         }
-        register::delete_networks(ctx, &all)?;
+        network_records::delete_networks(ctx, &all)?;
         setup::sync_devices_or_warn(ctx);
         Ok(all.into_iter().map(|(name, _)| name).collect())
     })

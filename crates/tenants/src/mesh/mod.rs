@@ -1,31 +1,31 @@
 //! Reads the other hosts of a fabric, and where their containers are.
 
-pub mod awaited;
-pub mod blocked;
+pub mod blocked_addresses;
 pub mod member;
 pub mod model;
 pub mod port_claims;
+pub mod restore_pending;
 pub mod services;
-pub mod unreachable;
+pub mod unreachable_hosts;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use awaited::{HostsPendingRepublish, SavedMesh};
 use member::MeshMember;
 use model::{Mesh, remote_host_of_address};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::Context;
 use netpipe_context::records::membership::FabricFile;
-use netpipe_context::records::removed;
+use netpipe_context::records::removed_hosts;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
-use netpipe_registry::restored::RestoreRecord;
+use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_registry::service::ServiceCatalog;
-use netpipe_registry::{found, host, keys};
+use netpipe_registry::{attachment_list, host, keys};
 use netpipe_spec::{NetworkName, TenantName};
 use netpipe_store::{CacheContents, KvCache};
+use restore_pending::{HostsPendingRepublish, SavedMesh};
 use services::MeshServices;
 
 pub struct MeshSnapshot {
@@ -56,7 +56,7 @@ fn decode_remote_members<'k>(
 ) -> BTreeMap<TenantName, BTreeMap<IpAddr, MeshMember>> {
     let (mut all, own) = (BTreeMap::new(), keys::attachments_prefix(own));
     for (key, value) in pairs.filter(|(key, _)| !key.starts_with(&own)) {
-        let Ok(record) = found::decode_attachment(key, value.as_ref()) else {
+        let Ok(record) = attachment_list::decode_attachment(key, value.as_ref()) else {
             continue;
         };
         let (Some(tenant), Some(network)) = (&record.tenant, &record.network) else {
@@ -87,7 +87,7 @@ fn merge_pending_and_exclude_local(
     awaited
         .iter()
         .for_each(|awaited| awaited.merge_into_mesh(&mut mesh));
-    let removed = removed::read_removals(state_dir).unwrap_or_default();
+    let removed = removed_hosts::read_removed_hosts_file(state_dir).unwrap_or_default();
     let hosts = &mut mesh.hosts.0;
     hosts.retain(|name, (node, _)| name == own || !removed.0.contains_key(&node.key));
     for places in mesh.places.values_mut() {
@@ -142,7 +142,7 @@ fn read_from_store_or_cache(
         let cache = ctx.records.config().cache.as_ref();
         let cache = cache.filter(|cache| cache.has_initial_list());
         let mesh = cache.map(|cache| {
-            let copied = cache.with_contents(|all| {
+            let copied = cache.read_contents(|all| {
                 UndecodedMesh::copy_from_cache(all, &ctx.state_dir, &ctx.host, with_members)
             });
             copied.decode(cache, &ctx.state_dir, &ctx.host).0.mesh
@@ -291,7 +291,7 @@ impl UndecodedMesh {
     ) -> (SavedMesh, Option<HostsPendingRepublish>) {
         let SavedMesh { mut mesh, moment } = self.saved;
         let held = |key: &[u8]| {
-            cache.with_contents(|all| decode::<AddressRecord>(key, &all.get(key)?).ok())
+            cache.read_contents(|all| decode::<AddressRecord>(key, &all.get(key)?).ok())
         };
         for (name, all) in self.addresses {
             mesh.places

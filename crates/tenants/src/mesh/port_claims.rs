@@ -3,16 +3,16 @@
 //! A port is claimed after its backend's record is written. So an entry without such a record holds nothing, and
 //! anybody may remove it. If that was wrong, the backend's host claims it again.
 
-use super::awaited::HostsPendingRepublish;
+use super::restore_pending::HostsPendingRepublish;
 use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};
 use netpipe_context::Context;
 use netpipe_context::records::membership::FabricFile;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AttachmentRecord, encode};
-use netpipe_registry::restored::RestoreRecord;
+use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_registry::service::FabricPortClaims;
 use netpipe_registry::{host, keys};
-use netpipe_spec::{Protocol, escape_truncated};
+use netpipe_spec::{PortProtocol, escape_truncated};
 
 /// The ports that this host opens for its fabric, with one small read. Outside a fabric there are none.
 pub fn read(ctx: &Context) -> Result<FabricPortClaims> {
@@ -90,7 +90,7 @@ pub fn describe_attachment(record: &AttachmentRecord) -> String {
 }
 
 /// The error for a port that an attachment of some host has.
-pub fn port_in_use_error(protocol: Protocol, port: u16, holder: &AttachmentRecord) -> Error {
+pub fn port_in_use_error(protocol: PortProtocol, port: u16, holder: &AttachmentRecord) -> Error {
     let (host, holder) = (
         escape_truncated(&holder.owner.host),
         describe_attachment(holder),

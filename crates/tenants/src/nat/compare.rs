@@ -5,23 +5,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 
-use super::engines::EngineBridgeFilter;
-use super::{forwarding, policy, tunnels, uplinks};
-use crate::change::{ConvergePlan, PlannedChange};
-use crate::ports::every_host::LocalFabricPorts;
-use crate::router::leg;
-use crate::rules::{NAT_TABLE, table_owner_comment};
-use crate::served::ManagedNetworks;
-use crate::served::nat::HostNatConfig;
-use crate::{exit, lookup, tables};
+use super::engine_isolation::EngineBridgeFilter;
+use super::{forward_policy, forwarding, tunnel_guard, uplink_addressing};
+use crate::change_plan::{ConvergePlan, PlannedChange};
+use crate::managed_network::ManagedNetworks;
+use crate::managed_network::nat::HostNatConfig;
+use crate::nft::{NAT_TABLE, table_owner_comment};
+use crate::ports::fabric_ports::LocalFabricPorts;
+use crate::router::vlan_link;
+use crate::{exit, lookup, nft_diff};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::addresses;
-use netpipe_host::lent::NatUndoState;
+use netpipe_host::nat_undo::NatUndoState;
 use netpipe_host::tunnel::ovs_tunnel;
-use netpipe_plan::kind::bridge::is_created_by_netpipe;
-use netpipe_plan::router::{NetnsObject, PortForward};
-use netpipe_plan::{NetnsSide, RouterStep, Step, StepNetns};
+use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
+use netpipe_plan::router::{NetnsConfigObject, PortForward};
+use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, Sysctl};
@@ -59,7 +59,7 @@ pub(crate) fn plan_nat_changes(
     let (nat, before) = (served.nat_config(), NatUndoState::read(ctx)?);
     let is_needed = nat.is_needed();
     // A host without NAT may lack the right to read tables.
-    let mut there = match tables::read_table(NAT_TABLE, ports) {
+    let mut there = match nft_diff::read_table(NAT_TABLE, ports) {
         Err(_) if !is_needed && before.is_none() => None,
         there => there?,
     };
@@ -71,7 +71,7 @@ pub(crate) fn plan_nat_changes(
         .take_if(|found| found.has_other_owner(&owner))
         .is_some();
     if is_others && is_needed {
-        return Err(tables::foreign_table_error(
+        return Err(nft_diff::foreign_table_error(
             NAT_TABLE,
             "has tenants or NAT on this host, in",
         ));
@@ -109,7 +109,7 @@ pub(crate) fn plan_nat_changes(
     )?);
     if ports {
         rest.extend(forwarding::plan_uplink_forwarding_sysctls(served));
-        rest.extend(uplinks::plan_missing_tenant_routes(ctx, served)?);
+        rest.extend(uplink_addressing::plan_missing_tenant_routes(ctx, served)?);
     }
     rest.extend(forwarding::plan_global_ipv6_forwarding(
         ctx, &mut host, &nat, &mut lent,
@@ -121,15 +121,15 @@ pub(crate) fn plan_nat_changes(
         rest.push(
             PlannedChange::new(
                 String::new(),
-                leg::plan_unused_bridge_deletion(ctx, &mut host, link)?,
+                vlan_link::plan_unused_bridge_deletion(ctx, &mut host, link)?,
             )
             .without_description(),
         );
     }
     if !is_others {
-        rest.extend(policy::plan_accept_rule_changes(&nat)?);
+        rest.extend(forward_policy::plan_accept_rule_changes(&nat)?);
     }
-    if uplinks::needs_range_choice(ctx, served) {
+    if uplink_addressing::needs_range_choice(ctx, served) {
         let line = "the range of the tenants' addresses on the host is not chosen";
         rest.push(PlannedChange::new(line.into(), Vec::new()));
     }
@@ -150,7 +150,9 @@ pub(crate) fn plan_nat_changes(
         }
         changes.extend(plan_nat_table_change(&nat, there, table));
     } else {
-        rest.extend(there.map(|found| tables::plan_table_deletion(NAT_TABLE, found, "no network")));
+        rest.extend(
+            there.map(|found| nft_diff::plan_table_deletion(NAT_TABLE, found, "no network")),
+        );
     }
     changes.extend(rest);
     let stays = is_needed || !lent.switches.is_empty() || !lent.ipv6.is_empty();
@@ -185,7 +187,7 @@ pub(crate) fn plan_published_port_changes(
     needed.retain(|key, _| sysctl::get(key).is_some());
     let switches =
         forwarding::plan_sysctl_changes(ctx, &needed, &mut lent, is_route_localnet_sysctl)?;
-    let there = tables::read_table(NAT_TABLE, true)?;
+    let there = nft_diff::read_table(NAT_TABLE, true)?;
     forwards.extend(LocalFabricPorts::new(ctx, served, published, there.as_ref())?.forwards);
     let with = |bridges| build_desired_nat_table(ctx, &nat, &lent, &forwards, &bridges);
     let kept = there.as_ref().map(EngineBridgeFilter::from_nft_table);
@@ -219,7 +221,7 @@ pub(crate) fn plan_tunnel_guards(ctx: &Context) -> Result<ConvergePlan> {
     let nat = served.nat_config();
     let owner = table_owner_comment(ctx.store_id()?);
     // A missing table translates nothing, and returns with all its elements.
-    let found = tables::read_table(NAT_TABLE, true)?
+    let found = nft_diff::read_table(NAT_TABLE, true)?
         .filter(|found| nat.is_needed() && !found.has_other_owner(&owner));
     let Some((found, lent)) = found.zip(NatUndoState::read(ctx)?) else {
         return Ok(ConvergePlan::default());
@@ -262,14 +264,14 @@ fn plan_nat_table_change(
     table: NftTable,
 ) -> Option<PlannedChange> {
     let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-    tables::plan_table_change(&StepNetns::Host, found, table, translated)
+    nft_diff::plan_table_change(&HostOrRouterNetns::Host, found, table, translated)
 }
 
 fn existing_tunnel_guard_elements(found: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
     found
         .elements
         .iter()
-        .filter(|it| tunnels::is_tunnel_set_element(it))
+        .filter(|it| tunnel_guard::is_tunnel_set_element(it))
         .cloned()
 }
 
@@ -285,12 +287,15 @@ fn desired_tunnel_guard_elements(
         .iter()
         .flat_map(TunnelRecord::current_and_replaced)
     {
-        all.extend(tunnels::build_set_elements(&record.encap, &record.peers));
+        all.extend(tunnel_guard::build_set_elements(
+            &record.encap,
+            &record.peers,
+        ));
     }
     match ovs_tunnel::list(ctx) {
         Ok(ports) => {
             let own = ports.iter().filter(|port| port.owned);
-            all.extend(own.flat_map(|port| tunnels::build_set_elements(&port.encap, &[])));
+            all.extend(own.flat_map(|port| tunnel_guard::build_set_elements(&port.encap, &[])));
         }
         Err(_) => all.extend(found.into_iter().flat_map(existing_tunnel_guard_elements)),
     }
@@ -327,9 +332,9 @@ fn plan_bridge_gateway_addresses(
             ));
         }
     }
-    let mut prepared = leg::AlreadyPlannedBridges::new();
+    let mut prepared = vlan_link::AlreadyPlannedBridges::new();
     for (network, link, ip) in &nat.gateways {
-        let found = leg::plan_bridge_setup(ctx, host, link, &mut prepared);
+        let found = vlan_link::plan_bridge_setup(ctx, host, link, &mut prepared);
         let is_own = found
             .as_ref()
             .is_ok_and(|(found, _)| found.host_link().is_none_or(is_created_by_netpipe));
@@ -347,9 +352,9 @@ fn plan_bridge_gateway_addresses(
                     "1",
                 ));
             }
-            steps.push(
-                StepNetns::Host.wrap_step(RouterStep::Add(NetnsObject::Address(link.clone(), *ip))),
-            );
+            steps.push(HostOrRouterNetns::Host.wrap_step(RouterStep::Add(
+                NetnsConfigObject::Address(link.clone(), *ip),
+            )));
             lent.addresses.insert((link.clone(), *ip));
         }
         failed.extend(steps.is_err().then(|| link.clone()));

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnetwork::IpNetwork;
 
 use super::rules::NatOnlyForwarding;
-use crate::change::PlannedChange;
-use crate::served::ManagedNetworks;
-use crate::served::nat::HostNatConfig;
+use crate::change_plan::PlannedChange;
+use crate::managed_network::ManagedNetworks;
+use crate::managed_network::nat::HostNatConfig;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::direct_route;
-use netpipe_host::direct_route::forwarding::{ForwardedRoute, ForwardingPlanner};
-use netpipe_host::lent::NatUndoState;
+use netpipe_host::direct_route::forwarding::{ForwardingPlanner, RouteUplinkAndSavedSysctls};
+use netpipe_host::nat_undo::NatUndoState;
 use netpipe_plan::router::names;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_spec::{IfName, Sysctl};
@@ -34,7 +34,7 @@ fn supports_per_link_forwarding(ipv6: bool) -> bool {
 
 /// The links by which answers and clients arrive: those with an address of the family, and those of default
 /// routes, whose address may be on `lo`. A gateway that is only lent does not count, for it may be about to go.
-fn list_external_links(
+fn list_links_needing_forwarding(
     host: &mut NetlinkSocket,
     ipv6: bool,
     lent: Option<&NatUndoState>,
@@ -78,7 +78,7 @@ pub(crate) fn required_forwarding_sysctls(
         let mut all: BTreeSet<_> = own.map(|(_, bridge, _)| bridge.clone()).collect();
         // Whoever has set the global switch has decided about the other links.
         if !is_global {
-            all.extend(list_external_links(host, ipv6, lent)?);
+            all.extend(list_links_needing_forwarding(host, ipv6, lent)?);
         }
         needed.extend(
             all.into_iter()
@@ -230,11 +230,15 @@ pub(crate) fn plan_global_ipv6_forwarding(
     if turns_on {
         lent.ipv6 = forwarding.sysctls_to_save();
         let line = "the host does not forward IPv6".into();
-        let steps = forwarding.plan_enable(ForwardedRoute::new(DEFAULT_CONF_INTERFACE, &[]));
+        let steps =
+            forwarding.plan_enable(RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &[]));
         return Ok(Some(PlannedChange::new(line, steps)));
     }
     let saved = std::mem::take(&mut lent.ipv6);
-    let steps = forwarding.plan_disable(ForwardedRoute::new(DEFAULT_CONF_INTERFACE, &saved), &[]);
+    let steps = forwarding.plan_disable(
+        RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved),
+        &[],
+    );
     let line = "the host forwards IPv6 for nothing".into();
     Ok((!steps.is_empty()).then(|| PlannedChange::new(line, steps)))
 }

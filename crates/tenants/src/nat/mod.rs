@@ -1,9 +1,9 @@
 //! The host's NAT for tenants' uplinks and for bridges, with the forwarding that it needs.
 
 pub mod compare;
-pub mod engines;
+pub mod engine_isolation;
+pub mod forward_policy;
 pub mod forwarding;
-pub mod policy;
 pub mod rules;
-pub mod tunnels;
-pub mod uplinks;
+pub mod tunnel_guard;
+pub mod uplink_addressing;

@@ -5,16 +5,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::engines::{BRIDGES_SET, EngineBridgeFilter};
-use super::tunnels;
-use crate::rules::{
+use super::engine_isolation::{BRIDGES_SET, EngineBridgeFilter};
+use super::tunnel_guard;
+use crate::managed_network::nat::HostNatConfig;
+use crate::nft::{
     AFTER_SRCNAT_PRIORITY, DSTNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY,
-    LATE_SRCNAT_PRIORITY, NAT_TABLE, NDP_ICMPV6_TYPES, RAW_PRIORITY, base_chain,
-    build_inbound_drop_rules, build_table, link_local_subnets, loopback_subnet, match_any_bridge,
+    LATE_SRCNAT_PRIORITY, NAT_TABLE, NDP_ICMPV6_TYPES, RAW_PRIORITY, base_chain, build_table,
+    build_unsolicited_input_drop_rules, link_local_subnets, loopback_subnet, match_any_bridge,
     match_ipv6, match_link, match_not_link, published_port_dnat_rules, regular_chain, rule,
 };
-use crate::served::nat::HostNatConfig;
-use crate::{access, rate};
+use crate::{access, connection_rate_limit};
 use netpipe_plan::router::DnatPortMap;
 use netpipe_plan::router::names::{UPLINK_IFNAME_PATTERN, ip_with_prefix_len};
 use netpipe_spec::{IfName, StoreId};
@@ -54,20 +54,21 @@ impl HostNatConfig {
         let (limits, counted) = self
             .rates
             .as_ref()
-            .map(rate::ConnectionRateLimits::build_chains_and_sets)
+            .map(connection_rate_limit::ConnectionRateLimits::build_chains_and_sets)
             .unzip();
         // A chain of NAT sees only the first packet of each connection.
         let limited = limits
             .iter()
-            .map(|_| rule!("new connections" => match_link(Source, UPLINK_IFNAME_PATTERN), NftExpr::Jump(rate::RATE_LIMIT_CHAIN)));
+            .map(|_| rule!("new connections" => match_link(Source, UPLINK_IFNAME_PATTERN), NftExpr::Jump(connection_rate_limit::RATE_LIMIT_CHAIN)));
         publish.splice(..0, limited);
         // The kernel cannot send from ::1 to another link. Refused at once, a client tries 127.0.0.1.
         let publish_own = published_port_dnat_rules(&[
             ip_with_prefix_len(Ipv6Addr::LOCALHOST.into(), 128),
             local,
         ]);
-        let input = build_inbound_drop_rules(UPLINK_IFNAME_PATTERN, "the host's own services");
-        let guard = tunnels::build_drop_chain();
+        let input =
+            build_unsolicited_input_drop_rules(UPLINK_IFNAME_PATTERN, "the host's own services");
+        let guard = tunnel_guard::build_drop_from_containers_chain();
         let guarded = |name| {
             let is_no_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
             rule!("tunnels" => is_no_tcp, match_link(Source, name), NftExpr::Jump(guard.name))
@@ -118,7 +119,7 @@ impl HostNatConfig {
         NftTable {
             sets: [
                 DnatPortMap::build_all_nft_maps(),
-                tunnels::build_nft_sets(),
+                tunnel_guard::build_nft_sets(),
                 vec![NftSet::new(BRIDGES_SET, &[NftDataType::Link], &[])],
                 counted.unwrap_or_default(),
             ]
@@ -269,7 +270,7 @@ impl HostNatConfig {
         let from = |(ip, length)| Within(Source, ip_with_prefix_len(ip, length));
         let keep = |term, family| rule!("keeps its address" => term, NftExpr::KeepSource(family));
         rules.extend(TAILSCALE_SUBNETS.map(|it| keep(from(it), IpFamily::from_ip(it.0))));
-        rules.extend(access::wanted::PRIVATE_SUBNETS.map(from).map(leave));
+        rules.extend(access::desired::PRIVATE_SUBNETS.map(from).map(leave));
         rules.extend(IpFamily::ALL.map(|family| keep(NftExpr::IsFamily(family), family)));
         rules
     }
@@ -291,7 +292,7 @@ impl HostNatConfig {
             match_link(Destination, UPLINK_IFNAME_PATTERN),
             Within(Source, loopback_subnet()),
         );
-        rules.push(rule!("ports at 127.0.0.1" => to, own, NftExpr::Snat(access::wanted::HOST_LOOPBACK_SNAT_ADDRESS)));
+        rules.push(rule!("ports at 127.0.0.1" => to, own, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));
         for name in self
             .uplink_and_bridge_names()
             .into_iter()

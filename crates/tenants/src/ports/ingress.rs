@@ -4,16 +4,16 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::wanted::protocol_to_transport;
-use crate::rules::{
+use super::desired::to_l4_protocol;
+use crate::managed_network::ManagedNetworks;
+use crate::nft::{
     FILTER_PRIORITY, RAW_PRIORITY, SRCNAT_PRIORITY, base_chain, build_table, match_link,
     match_not_link, regular_chain, rule,
 };
-use crate::served::ManagedNetworks;
 use netpipe_plan::router::names::{self, ROUTER_UPLINK_IFNAME};
-use netpipe_plan::router::{LocalOverlayConfig, NetnsObject, PortForward};
+use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, PortForward};
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_spec::{Protocol, StoreId, TenantName};
+use netpipe_spec::{PortProtocol, StoreId, TenantName};
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Jump, Within};
 use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
 use netpipe_sys::firewall::{ConntrackExpr, FwmarkExpr, NfHook, NftChain, NftRule, NftTable};
@@ -27,7 +27,7 @@ pub(crate) const PUBLISHED_PORT_CONNMARK: u32 = 0x7000_0000;
 /// The priority that nft calls `mangle`.
 const MANGLE_PRIORITY: i32 = libc::NF_IP_PRI_MANGLE;
 
-fn connmark_for_host(host: u16) -> u32 {
+fn connmark_for_ingress_host(host: u16) -> u32 {
     PUBLISHED_PORT_CONNMARK | u32::from(host)
 }
 
@@ -58,7 +58,7 @@ impl ManagedNetworks {
     pub fn port_forwards_to_router(
         &self,
         tenant: &TenantName,
-        protocol: Protocol,
+        protocol: PortProtocol,
         port: u16,
     ) -> Vec<PortForward> {
         let Some(number) = self.tenants.get(tenant) else {
@@ -67,7 +67,7 @@ impl ManagedNetworks {
         let has = |ipv6: &bool| self.has_outbound_access(tenant, *ipv6);
         let forward = |ipv6| PortForward {
             address: None,
-            transport: protocol_to_transport(protocol),
+            transport: to_l4_protocol(protocol),
             port,
             to: SocketAddr::new(self.uplinks.tenant_address(*number, ipv6), port),
         };
@@ -79,7 +79,7 @@ impl ManagedNetworks {
         &self,
         tenant: &TenantName,
         hosts: &FabricHosts,
-    ) -> Vec<NetnsObject> {
+    ) -> Vec<NetnsConfigObject> {
         let Some(own) = &self.overlay else {
             return Vec::new();
         };
@@ -97,7 +97,7 @@ impl ManagedNetworks {
                     to: names::ip_with_prefix_len(*all, 0),
                     ..own.remote_container_route(*all, peer)
                 };
-                NetnsObject::MarkedRoute(connmark_for_host(peer.0.number), route)
+                NetnsConfigObject::MarkedRoute(connmark_for_ingress_host(peer.0.number), route)
             }));
         }
         items
@@ -201,7 +201,7 @@ fn build_prerouting_mark_rules(senders: &'static str) -> Vec<NftRule> {
 fn build_ingress_connmark_chain(own: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
     let note = |number| {
         let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));
-        rule!("a host" => from, NftExpr::Connection(ConntrackExpr::SetMark(connmark_for_host(number))), Accept)
+        rule!("a host" => from, NftExpr::Connection(ConntrackExpr::SetMark(connmark_for_ingress_host(number))), Accept)
     };
     let mut rules = Vec::from_iter(own.peer_hosts(hosts).map(|(node, _)| note(node.number)));
     rules.push(rule!("no way back" => Drop));

@@ -1,6 +1,6 @@
 //! Published ports, on one host or on every host of a fabric.
 
-pub mod bound;
-pub mod every_host;
+pub mod desired;
+pub mod fabric_ports;
 pub mod ingress;
-pub mod wanted;
+pub mod reservation_sockets;

@@ -2,28 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use super::wanted::{DesiredRouter, RouterVethPair};
-use super::{leg, pair};
-use crate::change::{self, PlannedChange};
-use crate::inside::{self, NetnsDiff, is_configured_address};
+use super::desired::{DesiredRouter, RouterToHostVethPair};
+use super::{veth_pair, vlan_link};
+use crate::change_plan::{self, PlannedChange};
+use crate::managed_network::{ManagedNetworks, NamedNetworkSpec};
 use crate::mesh::port_claims;
-use crate::ports::every_host;
-use crate::ports::wanted::PortForwardMaps;
-use crate::rules::ROUTER_TABLE;
-use crate::served::{ManagedNetworks, NamedNetworkSpec};
-use crate::site::{self, RouterSnapshot};
-use crate::{access, host_member, lookup, mesh, services, tables};
+use crate::netns_diff::{self, NetnsDiff, is_not_loopback_or_link_local6};
+use crate::nft::ROUTER_TABLE;
+use crate::ports::desired::PortForwardMaps;
+use crate::ports::fabric_ports;
+use crate::router_snapshot::{self, RouterSnapshot};
+use crate::{access, host_member, lookup, mesh, nft_diff, services};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{Context, agent, links};
-use netpipe_plan::router::{NetnsObject, PortForward, desired_port_objects, names, uplinks};
-use netpipe_plan::{RouterStep, Step, StepNetns};
+use netpipe_plan::router::{
+    NetnsConfigObject, PortForward, desired_port_objects, names, tenant_snat_range,
+};
+use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::{self, OpenRouter, RouterNetlinkDump};
 use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{addr, netns_file, static_route, sysctl};
+use netpipe_sys::{addr, named_netns, static_route, sysctl};
 
 /// Whether a router has its links to the host, its bridges, and its table, which is made last.
 pub(crate) fn looks_fully_created(
@@ -46,14 +48,14 @@ pub(crate) fn looks_fully_created(
     }
     // The agent may not have added a network yet that another host has just created.
     for item in &wanted.inside {
-        if let NetnsObject::Bridge(name) = item
+        if let NetnsConfigObject::Bridge(name) = item
             && let Some(mut open) = OpenRouter::open(&wanted.netns)?
             && links::find(&mut open.netlink, name)?.is_none()
         {
             return Ok(false);
         }
     }
-    let table = netns.run_inside(|| tables::read_table(ROUTER_TABLE, false))??;
+    let table = netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, false))??;
     Ok(table.is_some_and(|found| found.diff_against_desired(&wanted.table).is_none()))
 }
 
@@ -78,9 +80,9 @@ pub fn is_router_port_in_sync(ctx: &Context, tenant: &TenantName, index: u32) ->
         let mut given = there
             .addresses
             .iter()
-            .filter(|it| is_configured_address(it));
+            .filter(|it| is_not_loopback_or_link_local6(it));
         let is_plain = link.up && given.all(|it| gateways.contains(&&it.ip.ip()));
-        return Ok(is_plain && services::table_matches_routes_and_ports(Some(&netns), &there, &[])?);
+        return Ok(is_plain && services::table_matches_routes_and_links(Some(&netns), &there, &[])?);
     }
     let routed = ctx
         .registry()?
@@ -96,7 +98,7 @@ pub fn is_router_port_in_sync(ctx: &Context, tenant: &TenantName, index: u32) ->
 
 /// What a plan may do beyond keeping a router as it should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RouterPlanMode {
+pub(crate) enum RouterCreateOrRemovePolicy {
     /// A router without networks stays while containers are on it, for the store may be the wrong one.
     None,
     /// The same, and access lists and services with an intact frame count as right.
@@ -115,7 +117,7 @@ pub(crate) fn plan_router_changes(
     served: &ManagedNetworks,
     tenant: &TenantName,
     gone: &[NamedNetworkSpec],
-    leeway: RouterPlanMode,
+    leeway: RouterCreateOrRemovePolicy,
 ) -> Result<Vec<PlannedChange>> {
     let store = ctx.store_id()?;
     let (name, mark) = (
@@ -124,8 +126,8 @@ pub(crate) fn plan_router_changes(
     );
     let mut open = OpenRouter::open(&name)?;
     if open.is_none()
-        && leeway != RouterPlanMode::Make
-        && !lookup::needs_router_for_networks(ctx, served, tenant)?
+        && leeway != RouterCreateOrRemovePolicy::Make
+        && !lookup::host_needs_router_for_networks(ctx, served, tenant)?
     {
         return Ok(Vec::new());
     }
@@ -135,26 +137,42 @@ pub(crate) fn plan_router_changes(
     let wanted = served.build_desired_router(tenant, store);
     let mut changes = plan_extra_link_deletion(ctx, &name, &mark, &there, wanted.as_ref(), gone);
     let Some(wanted) = wanted else {
-        let force = matches!(leeway, RouterPlanMode::Force | RouterPlanMode::Repair);
+        let force = matches!(
+            leeway,
+            RouterCreateOrRemovePolicy::Force | RouterCreateOrRemovePolicy::Repair
+        );
         return Ok(plan_router_removal(name, &there, changes, force));
     };
-    changes.extend(open.is_none().then(|| inside::plan_netns_creation(&name)));
+    changes.extend(
+        open.is_none()
+            .then(|| netns_diff::plan_netns_creation(&name)),
+    );
     let site = RouterSnapshot {
         served,
         tenant,
         netns: open.as_ref().map(|open| &open.netns),
         there: &there,
-        routed: &site::list_routed_attachments(ctx, served.for_tenant(tenant), open.is_some())?,
+        routed: &router_snapshot::list_routed_attachments(
+            ctx,
+            served.for_tenant(tenant),
+            open.is_some(),
+        )?,
     };
     // The lists come before all that forwards. A caller with one attachment converges that one's lists itself.
-    let is_whole = matches!(leeway, RouterPlanMode::None | RouterPlanMode::Force);
+    let is_whole = matches!(
+        leeway,
+        RouterCreateOrRemovePolicy::None | RouterCreateOrRemovePolicy::Force
+    );
     let mut rest = Vec::from_iter(access::plan_table_change(ctx, &site, is_whole)?);
     rest.extend(plan_links_routes_and_tables(ctx, &site, wanted)?);
     // The router's own table comes last, because it tells that the router is complete.
     let last = rest.iter().rposition(PlannedChange::writes_nft_table);
     let last = last.unwrap_or(rest.len());
-    let services =
-        services::plan_service_changes(ctx, &site, is_whole || leeway == RouterPlanMode::Make)?;
+    let services = services::plan_service_changes(
+        ctx,
+        &site,
+        is_whole || leeway == RouterCreateOrRemovePolicy::Make,
+    )?;
     rest.splice(last..last, services);
     // A missing namespace explains all other differences.
     changes.extend(rest.into_iter().map(|change| {
@@ -176,19 +194,20 @@ fn plan_extra_link_deletion(
     wanted: Option<&DesiredRouter>,
     gone: &[NamedNetworkSpec],
 ) -> Vec<PlannedChange> {
-    let present = inside::link_names_matching(there, names::is_infrastructure_ifname);
-    let mut all = &present | &leg::vlan_link_names(gone).collect();
+    let present = netns_diff::link_names_matching(there, names::is_infrastructure_ifname);
+    let mut all = &present | &vlan_link::vlan_link_names(gone).collect();
     if let Some(router) = wanted {
-        all.retain(|name| !router.inside.contains(&NetnsObject::Up(name.clone())));
+        all.retain(|name| !router.inside.contains(&NetnsConfigObject::Up(name.clone())));
     }
     let removal = |name: IfName| {
         let mut steps = Vec::new();
         if names::is_vlan_link_ifname(name.as_str()) {
-            steps.extend(leg::plan_ovs_port_removal(ctx, &name, mark));
+            steps.extend(vlan_link::plan_ovs_port_removal(ctx, &name, mark));
         }
         if present.contains(&name) {
             steps.push(
-                StepNetns::Router(netns.to_owned()).wrap_step(RouterStep::DelPort(name.clone())),
+                HostOrRouterNetns::Router(netns.to_owned())
+                    .wrap_step(RouterStep::DelPort(name.clone())),
             );
         }
         PlannedChange::new(format!("no network needs its link `{name}`"), steps)
@@ -203,7 +222,7 @@ fn plan_router_removal(
     pairs: Vec<PlannedChange>,
     force: bool,
 ) -> Vec<PlannedChange> {
-    if !netns_file::exists(&name) {
+    if !named_netns::exists(&name) {
         return pairs;
     }
     let mut change = PlannedChange::new(
@@ -233,8 +252,8 @@ fn desired_container_port_objects(
     served: &ManagedNetworks,
     routed: &[AttachmentRecord],
     there: &RouterNetlinkDump,
-) -> BTreeSet<NetnsObject> {
-    let present = inside::link_names_matching(there, |_| true);
+) -> BTreeSet<NetnsConfigObject> {
+    let present = netns_diff::link_names_matching(there, |_| true);
     let mut items = BTreeSet::new();
     for record in routed.iter().filter(|record| !record.detaching) {
         if let (Some(port), Some(name)) = (&record.router_port, &record.network)
@@ -292,7 +311,7 @@ fn plan_links_routes_and_tables(
         // An address that a container has here stays here, whatever the store says.
         let own: BTreeSet<_> = wanted
             .iter()
-            .filter_map(NetnsObject::replacement_key)
+            .filter_map(NetnsConfigObject::replacement_key)
             .collect();
         let far = served
             .build_remote_routing_objects(tenant, &known.mesh)
@@ -310,17 +329,22 @@ fn plan_links_routes_and_tables(
     let mut comparison = NetnsDiff::new(&router.netns, wanted, netns, there)?;
     let mut changes = comparison.plan_global_sysctls();
     if let Some(pair) = &router.uplink {
-        let end =
-            pair::plan_veth_pair(&mut host, &router, there, pair, RouterVethPair::DEFAULT_MTU)?;
+        let end = veth_pair::plan_veth_pair(
+            &mut host,
+            &router,
+            there,
+            pair,
+            RouterToHostVethPair::DEFAULT_MTU,
+        )?;
         if end.link.is_none() {
             comparison.new.insert(pair.inside.clone());
         }
         changes.extend(plan_uplink_changes(&mut host, &router, end)?);
     }
-    let mut prepared = leg::AlreadyPlannedBridges::new();
+    let mut prepared = vlan_link::AlreadyPlannedBridges::new();
     for leg in &router.legs {
         let (change, is_new) =
-            leg::plan_vlan_link_change(ctx, &mut host, &router, there, leg, &mut prepared);
+            vlan_link::plan_vlan_link_change(ctx, &mut host, &router, there, leg, &mut prepared);
         let link = &leg.pair.inside;
         comparison.new.extend(is_new.then(|| link.clone()));
         if change.as_ref().is_some_and(|change| change.steps.is_err()) {
@@ -337,19 +361,19 @@ fn plan_links_routes_and_tables(
         served.tenants.get(tenant),
         &router,
     )?);
-    let within = StepNetns::Router(router.netns.clone());
+    let within = HostOrRouterNetns::Router(router.netns.clone());
     adapt_rules_to_outdated_agent(ctx, &mut router);
     for guard in std::mem::take(&mut router.guards) {
-        changes.extend(tables::plan_static_table_change(&within, netns, guard)?);
+        changes.extend(nft_diff::plan_static_table_change(&within, netns, guard)?);
     }
     if served.overlay.is_some() || there.link_by_name(&names::routed_vxlan_ifname()).is_some() {
         let own = served.for_tenant(tenant);
         let table =
-            every_host::plan_ingress_table_change(ctx, own, netns, hosts.as_ref(), is_current)?;
+            fabric_ports::plan_ingress_table_change(ctx, own, netns, hosts.as_ref(), is_current)?;
         changes.extend(table);
     }
     let gateway =
-        host_member::gateway::plan_table_change(ctx, served.for_tenant(tenant), routed, true)?;
+        host_member::host_gateway::plan_table_change(ctx, served.for_tenant(tenant), routed, true)?;
     changes.extend(gateway);
     changes.extend(plan_router_table_change(
         ctx, tenant, router, netns, &forwards,
@@ -359,7 +383,7 @@ fn plan_links_routes_and_tables(
 
 /// An outdated agent restores a host's table that marks nothing, so its routers must ask for no mark.
 fn adapt_rules_to_outdated_agent(ctx: &Context, router: &mut DesiredRouter) {
-    if !router.tunnels.is_empty() && agent::is_legacy_agent_running(&ctx.state_dir) {
+    if !router.tunnels.is_empty() && agent::is_agent_0_2_or_older_running(&ctx.state_dir) {
         router.omit_vxlan_sender_checks();
     }
 }
@@ -367,7 +391,7 @@ fn adapt_rules_to_outdated_agent(ctx: &Context, router: &mut DesiredRouter) {
 fn plan_uplink_changes(
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
-    end: pair::HostVethEndPlan,
+    end: veth_pair::HostVethEndPlan,
 ) -> Result<Vec<PlannedChange>> {
     let mut changes = Vec::new();
     if !end.steps.is_empty() {
@@ -379,59 +403,66 @@ fn plan_uplink_changes(
     let Some(link) = end.link else {
         let all = router.outside.iter();
         changes.extend(all.map(|item| {
-            PlannedChange::for_missing_object(&StepNetns::Host, item).without_description()
+            PlannedChange::for_missing_object(&HostOrRouterNetns::Host, item).without_description()
         }));
         return Ok(changes);
     };
     let name: IfName = link.name.parse()?;
     let held = addr::list_on_link(host, link.index)
         .or_fail_with(|| format!("cannot read the addresses of `{name}`"))?;
-    let mut has = change::find_sysctls_already_set(&router.outside);
-    has.extend(link.up.then(|| NetnsObject::Up(name.clone())));
-    let item = |address: &addr::InterfaceAddress| NetnsObject::Address(name.clone(), address.ip);
+    let mut has = change_plan::find_sysctls_already_set(&router.outside);
+    has.extend(link.up.then(|| NetnsConfigObject::Up(name.clone())));
+    let item =
+        |address: &addr::InterfaceAddress| NetnsConfigObject::Address(name.clone(), address.ip);
     has.extend(held.iter().map(item));
-    has.insert(NetnsObject::Mtu(name.clone(), link.mtu));
+    has.insert(NetnsConfigObject::Mtu(name.clone(), link.mtu));
     let mut routes =
         static_route::list(host).or_fail_with(|| "cannot read the host's routes".into())?;
     // The administrator may route more to the uplink.
     routes.retain(|it| {
-        it.link == Some(link.index) && uplinks::private_to_link_local(it.to.ip()).is_some()
+        it.link == Some(link.index)
+            && tenant_snat_range::private_to_link_local(it.to.ip()).is_some()
     });
     let routes = routes
         .iter()
-        .map(|it| NetnsObject::Route(it.with_link(Some(name.clone()))));
+        .map(|it| NetnsConfigObject::Route(it.with_link(Some(name.clone()))));
     has.extend(routes.clone());
     // A tenant that loses IPv6 no longer needs its uplink to forward it. An interrupted change may have turned on
     // only the forwarding.
-    let without_ipv6 = NetnsObject::new_link_sysctl("ipv6/conf", &name, "disable_ipv6", "1");
+    let without_ipv6 = NetnsConfigObject::new_link_sysctl("ipv6/conf", &name, "disable_ipv6", "1");
     let forwards = |link: &str| {
         sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding")).is_some_and(|it| it == "1")
     };
     if router.outside.contains(&without_ipv6) && forwards(name.as_str()) && !forwards("default") {
-        let reset = NetnsObject::new_link_sysctl("ipv6/conf", &name, "force_forwarding", "0");
+        let reset = NetnsConfigObject::new_link_sysctl("ipv6/conf", &name, "force_forwarding", "0");
         changes.push(
-            PlannedChange::for_missing_object(&StepNetns::Host, &reset).without_description(),
+            PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &reset)
+                .without_description(),
         );
     }
     let missing = router.outside.difference(&has);
-    changes.extend(missing.map(|item| PlannedChange::for_missing_object(&StepNetns::Host, item)));
+    changes.extend(
+        missing.map(|item| PlannedChange::for_missing_object(&HostOrRouterNetns::Host, item)),
+    );
     let given = held
         .iter()
-        .filter(|address| is_configured_address(address))
+        .filter(|address| is_not_loopback_or_link_local6(address))
         .map(item);
     let given = BTreeSet::from_iter(routes.chain(given));
     let replaced = BTreeSet::from_iter(
         router
             .outside
             .iter()
-            .filter_map(NetnsObject::replacement_key),
+            .filter_map(NetnsConfigObject::replacement_key),
     );
     let surplus = given.difference(&router.outside);
     let surplus = surplus.filter(|item| {
         item.replacement_key()
             .is_none_or(|slot| !replaced.contains(&slot))
     });
-    changes.extend(surplus.map(|item| PlannedChange::for_extra_object(&StepNetns::Host, item)));
+    changes.extend(
+        surplus.map(|item| PlannedChange::for_extra_object(&HostOrRouterNetns::Host, item)),
+    );
     Ok(changes)
 }
 
@@ -489,13 +520,16 @@ fn plan_router_table_change(
         router
             .table
             .elements
-            .extend(mesh::blocked::build_set_elements(ctx, tenant)?);
+            .extend(mesh::blocked_addresses::build_set_elements(ctx, tenant)?);
     }
-    let read = netns.map(|netns| netns.run_inside(|| tables::read_table(ROUTER_TABLE, true))?);
+    let read = netns.map(|netns| netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, true))?);
     // A new router has no connections that began without NAT.
     let translated = netns.map_or(Vec::new(), |_| router.translated);
-    let (within, found) = (StepNetns::Router(router.netns), read.transpose()?.flatten());
-    Ok(tables::plan_table_change(
+    let (within, found) = (
+        HostOrRouterNetns::Router(router.netns),
+        read.transpose()?.flatten(),
+    );
+    Ok(nft_diff::plan_table_change(
         &within,
         found,
         router.table,

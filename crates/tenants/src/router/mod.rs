@@ -1,9 +1,9 @@
 //! A tenant's router: its namespace, links, routes and own table.
 
 pub mod compare;
-pub mod leg;
-pub mod limit;
-pub mod neighbours;
-pub mod pair;
+pub mod connection_limit;
+pub mod desired;
+pub mod proxy_arp_mac_rewrite;
 pub mod rules;
-pub mod wanted;
+pub mod veth_pair;
+pub mod vlan_link;

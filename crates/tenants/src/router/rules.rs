@@ -4,14 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use crate::mesh::blocked;
-use crate::ports::ingress;
-use crate::rules::{
+use crate::mesh::blocked_addresses;
+use crate::nft::{
     DSTNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, ROUTER_TABLE, SRCNAT_PRIORITY, base_chain,
-    build_inbound_drop_rules, build_table, link_local_subnets, match_link, match_not_link,
-    regular_chain, rule,
+    build_table, build_unsolicited_input_drop_rules, link_local_subnets, match_link,
+    match_not_link, regular_chain, rule,
 };
-use crate::transport;
+use crate::ports::ingress;
+use crate::underlay_firewall;
 use netpipe_plan::router::names::ROUTER_UPLINK_IFNAME;
 use netpipe_plan::router::{DnatPortMap, LocalOverlayConfig};
 use netpipe_spec::StoreId;
@@ -67,8 +67,9 @@ pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) 
         || match_link(Source, ROUTER_UPLINK_IFNAME),
         || match_link(Destination, ROUTER_UPLINK_IFNAME),
     );
-    let mut source =
-        Vec::from_iter(overlay.and_then(transport::wanted::build_unverified_vxlan_drop_rule));
+    let mut source = Vec::from_iter(
+        overlay.and_then(underlay_firewall::desired::build_unverified_vxlan_drop_rule),
+    );
     source.extend(overlay.map(|_| ingress::source_check_exemption_rule()));
     source.push(
         rule!("nobody sends as another" => NftExpr::WrongWay, match_not_link(Source, "lo"), Drop),
@@ -88,12 +89,16 @@ pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) 
         rule!("published ports" => from(), DnatPortMap { family, by_address }.dnat_expr())
     }));
     let mut forward =
-        Vec::from_iter(overlay.and_then(transport::wanted::build_tenant_encap_drop_rule));
+        Vec::from_iter(overlay.and_then(underlay_firewall::desired::build_tenant_encap_drop_rule));
     let mut sets = [DnatPortMap::build_all_nft_maps(), vec![groups]].concat();
-    let (jumps, reused) = blocked::build_drop_rules();
+    let (jumps, reused) = blocked_addresses::build_drop_rules();
     if overlay.is_some() {
         forward.extend(jumps);
-        sets.extend(IpFamily::ALL.into_iter().flat_map(blocked::build_nft_sets));
+        sets.extend(
+            IpFamily::ALL
+                .into_iter()
+                .flat_map(blocked_addresses::build_nft_sets),
+        );
     }
     forward.extend([
         rule!("answers" => NftExpr::Established, Accept),
@@ -131,7 +136,7 @@ pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) 
             "input",
             NfHook::Input,
             FILTER_PRIORITY,
-            build_inbound_drop_rules(ROUTER_UPLINK_IFNAME, "no way in"),
+            build_unsolicited_input_drop_rules(ROUTER_UPLINK_IFNAME, "no way in"),
         ),
         base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
         base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, translate),

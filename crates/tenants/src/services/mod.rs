@@ -2,18 +2,18 @@
 //!
 //! Every change of the table holds the lock of the services.
 
-pub mod admit;
-mod delta;
-mod local;
+pub mod allocate;
+pub mod desired;
+mod full_sync;
+mod incremental_sync;
+mod local_backends;
 pub mod readiness;
 mod table;
-pub mod wanted;
-mod whole;
 
-pub use delta::has_attachment_drift;
-pub(crate) use delta::{apply_remote_changes, converge_attachments, withdraw_backend};
+pub(crate) use full_sync::{
+    converge_all_routers, plan_service_changes, table_matches_routes_and_links,
+};
+pub use incremental_sync::has_attachment_drift;
+pub(crate) use incremental_sync::{apply_remote_changes, converge_attachments, withdraw_backend};
 pub(crate) use table::existing_service_routes;
 pub use table::read_active_backends;
-pub(crate) use whole::{
-    converge_all_routers, plan_service_changes, table_matches_routes_and_ports,
-};

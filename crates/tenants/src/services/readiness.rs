@@ -9,13 +9,13 @@ use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 
 /// Whether a record describes a healthy backend or a listed container of an earlier boot.
-pub fn is_advertised_from_earlier_boot(record: &AttachmentRecord, boot: &str) -> bool {
+pub fn is_healthy_record_of_old_boot(record: &AttachmentRecord, boot: &str) -> bool {
     record.gets_new_connections() && record.boot_id != boot
 }
 
 /// Whether each backend that the store calls healthy is so. During an outage the store cannot be corrected, but the
 /// backends may have returned as they were. Other listed containers need not, because many never restart.
-pub fn are_backend_records_current(ctx: &Context) -> Result<bool> {
+pub fn are_backends_current_since_boot(ctx: &Context) -> Result<bool> {
     let (now, boot) = (
         ctx.registry()?.health_tracked_attachments()?,
         ctx.boot_id()?,
@@ -33,8 +33,8 @@ pub fn are_backend_records_current(ctx: &Context) -> Result<bool> {
     let mut stored = stored
         .iter()
         .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));
-    Ok(!now
-        .iter()
-        .any(|it| is_advertised_from_earlier_boot(it, boot))
-        && stored.all(|old| !is_advertised_from_earlier_boot(&old, boot) || is_back(&old)))
+    Ok(
+        !now.iter().any(|it| is_healthy_record_of_old_boot(it, boot))
+            && stored.all(|old| !is_healthy_record_of_old_boot(&old, boot) || is_back(&old)),
+    )
 }

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use super::wanted::{
+use super::desired::{
     Frontend, FrontendMap, TABLE_NAME, build_table_layout, describe_patch, find_stale_flows,
 };
-use crate::change::PlannedChange;
-use crate::patched::IncrementalNftTable;
+use crate::change_plan::PlannedChange;
+use crate::incremental_table::IncrementalNftTable;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
-use netpipe_plan::StepNetns;
-use netpipe_plan::router::stale::StaleFirewallState;
-use netpipe_plan::router::{NetnsObject, names};
+use netpipe_plan::HostOrRouterNetns;
+use netpipe_plan::router::stale::StaleFlowsAndSetElements;
+use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_spec::TenantName;
 
@@ -21,11 +21,11 @@ pub(super) const SERVICES_TABLE: IncrementalNftTable = IncrementalNftTable {
     noun: "service",
     layout: build_table_layout,
     describe: describe_patch,
-    stale: |patch| StaleFirewallState::Flows(find_stale_flows(&patch.edit)),
+    stale: |patch| StaleFlowsAndSetElements::Flows(find_stale_flows(&patch.edit)),
 };
 
 /// The routes that a router has for service addresses.
-pub(crate) fn existing_service_routes(there: &RouterNetlinkDump) -> BTreeSet<NetnsObject> {
+pub(crate) fn existing_service_routes(there: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
     let Some(index) = there
         .link_by_name(&names::loopback_ifname())
         .map(|link| link.index)
@@ -33,7 +33,7 @@ pub(crate) fn existing_service_routes(there: &RouterNetlinkDump) -> BTreeSet<Net
         return BTreeSet::new();
     };
     let own = there.routes.iter().filter(|it| it.link == Some(index));
-    own.map(|it| NetnsObject::Route(it.with_link(Some(names::loopback_ifname()))))
+    own.map(|it| NetnsConfigObject::Route(it.with_link(Some(names::loopback_ifname()))))
         .collect()
 }
 
@@ -42,10 +42,10 @@ pub(crate) fn existing_service_routes(there: &RouterNetlinkDump) -> BTreeSet<Net
 pub(super) fn plan_table_and_route_changes(
     change: Option<PlannedChange>,
     router: String,
-    before: &BTreeSet<NetnsObject>,
-    after: &BTreeSet<NetnsObject>,
+    before: &BTreeSet<NetnsConfigObject>,
+    after: &BTreeSet<NetnsConfigObject>,
 ) -> Vec<PlannedChange> {
-    let (within, is_explained) = (StepNetns::Router(router), change.is_some());
+    let (within, is_explained) = (HostOrRouterNetns::Router(router), change.is_some());
     let gone = before
         .difference(after)
         .map(|it| PlannedChange::for_extra_object(&within, it));

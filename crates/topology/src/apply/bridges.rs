@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use super::repairs::PendingRepairs;
-use super::survey::ApplySnapshot;
+use super::snapshot::ApplySnapshot;
 use super::{ChangeAction, PruneMode, ResourceChange, ResourceKind};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::steps_to_commands;
+use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::change::{self, BridgeChange};
 use netpipe_host::bridge::{self, BridgeRequest, port};
@@ -14,7 +14,7 @@ use netpipe_host::lifecycle;
 use netpipe_reconcile::ObjectKind;
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::place::canonicalize_target;
+use netpipe_resolve::target::canonicalize_target;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{AttachRequest, IfName, join_with_commas};
 
@@ -98,7 +98,7 @@ fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<Br
         ports: Vec::new(),
         exact: None,
         gone: Vec::new(),
-        pruned: list_pruned_ports(survey, item)?,
+        pruned: list_ports_to_prune(survey, item)?,
         repairs: PendingRepairs::default(),
         commands: Vec::new(),
     };
@@ -129,7 +129,8 @@ fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<Br
         // recorded anew.
         let keeps_record = match &more {
             Some(more) => {
-                !survey.is_bridge_to_be_created(name) && bridge::would_merge_with_record(ctx, more)?
+                !survey.is_bridge_to_be_created(name)
+                    && bridge::is_existing_permanent_bridge(ctx, more)?
             }
             None => {
                 !survey.is_bridge_to_be_created(name)
@@ -141,7 +142,7 @@ fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<Br
             wanted.gone = list_vanished_ports(ctx, item, made)?;
             wanted.more = more;
             // The file's VLANs may have changed the record since the survey.
-            let now = bridge::owner::find(ctx, name)?;
+            let now = bridge::bridge_record::find(ctx, name)?;
             wanted.repairs.add_if_drifted(
                 ctx,
                 ObjectKind::Bridge,
@@ -204,7 +205,7 @@ fn list_vanished_ports(
 }
 
 /// A port of `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
-fn list_pruned_ports(
+fn list_ports_to_prune(
     survey: &ApplySnapshot<'_>,
     item: &BridgeItem,
 ) -> Result<Vec<port::BridgePortRequest>> {
@@ -314,7 +315,7 @@ fn dry_run_commands(ctx: &Context, wanted: &BridgeTask) -> Result<Vec<String>> {
         }
     }
     if let Some(later) = &wanted.later {
-        all.extend(steps_to_commands(
+        all.extend(steps_to_shell_commands(
             &bridge::plan_addresses_and_link_up(later, &[], true),
             "",
         ));
@@ -328,10 +329,14 @@ pub(super) fn apply_task(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     let removed = pruned.try_for_each(|it| port::delete(ctx, &it.bridge, &it.nic).map(drop));
     removed
         .and_then(|()| change_bridge(ctx, wanted))
-        .map_err(|error| restore_ports(ctx, &wanted.pruned, error))
+        .map_err(|error| restore_pruned_ports_on_error(ctx, &wanted.pruned, error))
 }
 
-fn restore_ports(ctx: &Context, ports: &[port::BridgePortRequest], mut error: Error) -> Error {
+fn restore_pruned_ports_on_error(
+    ctx: &Context,
+    ports: &[port::BridgePortRequest],
+    mut error: Error,
+) -> Error {
     for request in ports {
         ctx.interrupt.clear_received_signal();
         if let Err(why) = port::add(ctx, request) {

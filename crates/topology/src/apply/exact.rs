@@ -79,7 +79,7 @@ impl ExactRequest {
     ) -> Result<Self> {
         let place = ctx.resolve_target(&request.target, wait)?;
         let records = ctx.registry()?.attachments_of_target(&place.target)?;
-        let record = select_attachment(&request, &records)?;
+        let record = select_attachment_to_change(&request, &records)?;
 
         if let Some(record) = record {
             ctx.origin
@@ -167,7 +167,7 @@ impl ExactRequest {
 
 /// The attachment that a request changes: the named one, the target's only one, or its only one on the
 /// requested link. None means a new attachment.
-fn select_attachment<'r>(
+fn select_attachment_to_change<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
 ) -> Result<Option<&'r AttachmentRecord>> {

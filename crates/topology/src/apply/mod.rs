@@ -5,20 +5,20 @@
 //! Pruning comes first for objects whose names or addresses a new one may need (attachments,
 //! tunnels, served networks without members), and last for those that an old one may still use (bridges, networks).
 
-mod assess;
+mod attachment_apply;
+mod attachment_plan;
 mod bridges;
 mod exact;
-mod host;
-mod links;
+mod host_objects;
+mod link_lookup;
 mod networks;
+mod ownership;
+mod preflight;
 mod preview;
 mod prune;
 pub(crate) mod repairs;
-mod run;
 mod services;
-mod settle;
-mod shared;
-mod survey;
+mod snapshot;
 mod tunnels;
 mod vlans;
 
@@ -30,8 +30,8 @@ use netpipe_attach::attach::batch::error_to_signal;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_spec::Topology;
-pub use settle::{ResolvedTopology, resolve_and_validate};
-use survey::ApplySnapshot;
+pub use preflight::{ResolvedTopology, resolve_and_validate};
+use snapshot::ApplySnapshot;
 
 /// The treatment of objects that are not in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -219,8 +219,8 @@ pub fn apply(
         survey = ApplySnapshot::read(ctx, topology, options)?;
     }
     survey.leaving.clone_from(&leaving.networks);
-    let later = host::apply_sections(&survey, &mut report);
-    shared::register_as_user(&survey, &mut report);
+    let later = host_objects::apply_sections(&survey, &mut report);
+    ownership::register_as_user(&survey, &mut report);
     if !report.changes.is_empty() && !topology.attachments.is_empty() {
         // Attachments may have followed their networks, bridges and tunnels.
         let current = ApplySnapshot::read(ctx, topology, options)?;
@@ -228,9 +228,9 @@ pub fn apply(
         survey.attachments = current.attachments;
     }
     survey.are_networks_made = true;
-    let mut plans = assess::plan_attachments(&survey, &mut report);
-    run::unpublish_reassigned_ports(ctx, &mut plans);
-    run::apply_plans(ctx, plans, options, &mut report, progress);
+    let mut plans = attachment_plan::plan_attachments(&survey, &mut report);
+    attachment_apply::unpublish_reassigned_ports(ctx, &mut plans);
+    attachment_apply::apply_plans(ctx, plans, options, &mut report, progress);
     services::remove_dropped(&survey, &report);
     later.add_to_bridges(ctx, &mut report);
     leaving.remove_after_apply(ctx, &mut report);

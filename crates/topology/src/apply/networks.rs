@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::assess::{group_by_target, match_requests_to_records};
-use super::links::resolve_attach_request;
+use super::attachment_plan::{group_by_target, match_requests_to_records};
+use super::link_lookup::resolve_attach_request;
 use super::repairs::PendingRepairs;
-use super::survey::ApplySnapshot;
+use super::snapshot::ApplySnapshot;
 use super::{ChangeAction, PruneMode, ResourceChange, ResourceKind, SectionPlan};
 use netpipe_attach::network_change::{
     describe_member_updates, update_members, update_network_and_members,
@@ -16,8 +16,8 @@ use netpipe_reconcile::{ObjectId, ObjectKind};
 use netpipe_registry::record::{AttachmentId, NetworkRecord};
 use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{NetworkName, NetworkSpec, join_with_commas};
-use netpipe_tenants::ipam::change::{affects_members, settings_to_keep_as_original};
 use netpipe_tenants::ipam::network;
+use netpipe_tenants::ipam::network_update::{affects_members, legacy_member_settings_to_store};
 use netpipe_tenants::{ConvergeComponent, lookup};
 
 /// The work for one network.
@@ -61,11 +61,12 @@ pub(super) fn plan_changes(survey: &ApplySnapshot<'_>, late: bool) -> SectionPla
                 Ok(NetworkTask::Add(name.clone(), Box::new(spec.clone())))
             }
             Some(known) if specs_match(survey.ctx, &known.spec, spec) => {
-                let found = plan_gateway_repairs(survey, spec, &mut compared).and_then(|repairs| {
-                    change.reasons = describe_member_updates(survey.ctx, name, known)?;
-                    change.reasons.extend_from_slice(&repairs.reasons);
-                    Ok(repairs)
-                });
+                let found =
+                    plan_router_and_nat_repairs(survey, spec, &mut compared).and_then(|repairs| {
+                        change.reasons = describe_member_updates(survey.ctx, name, known)?;
+                        change.reasons.extend_from_slice(&repairs.reasons);
+                        Ok(repairs)
+                    });
                 if change.reasons.is_empty() && found.as_ref().is_ok_and(PendingRepairs::is_empty) {
                     same += 1;
                     continue;
@@ -90,7 +91,7 @@ fn plan_edit(
     spec: &NetworkSpec,
     reasons: &mut Vec<String>,
 ) -> Result<NetworkTask> {
-    check_change_allowed(survey, name, known, spec)?;
+    check_ownership_allows_change(survey, name, known, spec)?;
 
     let mut after = known.clone();
     after.spec.clone_from(spec);
@@ -99,7 +100,7 @@ fn plan_edit(
         after.topology = survey.ctx.origin.topology_name().cloned();
     }
 
-    after.original = settings_to_keep_as_original(survey.ctx, name, known, spec)?;
+    after.original = legacy_member_settings_to_store(survey.ctx, name, known, spec)?;
     reasons.extend(describe_member_updates(survey.ctx, name, &after)?);
 
     let edit = NetworkEdit {
@@ -191,7 +192,7 @@ pub(super) fn with_unpruned_settings(
 }
 
 /// Networks share NAT and routers, so each is compared for the first that has it.
-fn plan_gateway_repairs(
+fn plan_router_and_nat_repairs(
     survey: &ApplySnapshot<'_>,
     spec: &NetworkSpec,
     compared: &mut BTreeSet<ObjectId>,
@@ -199,7 +200,7 @@ fn plan_gateway_repairs(
     let ctx = survey.ctx;
     let mut ids = Vec::new();
     if compared.is_empty() && survey.options.prune != PruneMode::No {
-        ids = list_unused_gateways(survey)?;
+        ids = list_unused_routers_and_nat(survey)?;
     }
     if spec.is_managed() {
         ids.extend(ObjectId::for_nat_and_router(spec.tenant.clone()));
@@ -217,7 +218,7 @@ fn plan_gateway_repairs(
 }
 
 /// The routers and the NAT that a killed change has left, after it took their last network away.
-fn list_unused_gateways(survey: &ApplySnapshot<'_>) -> Result<Vec<ObjectId>> {
+fn list_unused_routers_and_nat(survey: &ApplySnapshot<'_>) -> Result<Vec<ObjectId>> {
     let ctx = survey.ctx;
     let specs = || survey.networks.iter().map(|(_, record)| &record.spec);
     let mut ids = Vec::new();
@@ -233,14 +234,14 @@ fn list_unused_gateways(survey: &ApplySnapshot<'_>) -> Result<Vec<ObjectId>> {
         }
     }
 
-    if netpipe_host::lent::state_file_exists(ctx) && !specs().any(NetworkSpec::is_managed) {
+    if netpipe_host::nat_undo::state_file_exists(ctx) && !specs().any(NetworkSpec::is_managed) {
         ids.extend(ObjectId::for_nat_and_router(None));
     }
     Ok(ids)
 }
 
 /// Refuses to change a network that does not belong to this topology.
-pub(super) fn check_change_allowed(
+pub(super) fn check_ownership_allows_change(
     survey: &ApplySnapshot<'_>,
     name: &NetworkName,
     known: &NetworkRecord,

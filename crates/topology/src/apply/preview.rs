@@ -3,25 +3,27 @@
 
 use std::collections::HashMap;
 
-use super::assess::{self, AttachmentAction, AttachmentTask, TargetChangePlan};
-use super::survey::ApplySnapshot;
+use super::attachment_plan::{self, AttachmentAction, AttachmentTask, TargetChangePlan};
+use super::snapshot::ApplySnapshot;
 use super::{
     ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, ChangeWithCommands, PruneMode,
-    ResourceKind, host, prune,
+    ResourceKind, host_objects, prune,
 };
-use netpipe_attach::attach::draft::{AttachmentDraft, HostLinkInfo, HostSnapshot};
-use netpipe_attach::attach::open::open_target_with_veths;
+use netpipe_attach::attach::draft::{
+    AttachPointAndMissingRules, AttachmentDraft, HostLinksAndNetworks,
+};
+use netpipe_attach::attach::open::open_target_with_known_peer_ends;
 use netpipe_attach::attach::{self, group};
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
-use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address;
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_plan::Step;
 use netpipe_registry::record::{AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_resolve::ResolvedTarget;
-use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_spec::{AttachRequest, IfName, LinkKind, Topology, VlanId};
 use netpipe_sys::link::Link;
 
@@ -38,18 +40,18 @@ pub(super) fn build_plan(
         changes: early,
         ..ApplyPlan::default()
     };
-    for section in host::SECTION_PLANNERS {
+    for section in host_objects::SECTION_PLANNERS {
         let (tasks, same) = section(&survey);
         plan.unchanged += same;
         plan.changes.extend(tasks.into_iter().map(|(change, task)| {
-            let commands = task.and_then(|task| host::dry_run_commands(&survey, &task));
+            let commands = task.and_then(|task| host_objects::dry_run_commands(&survey, &task));
             (change, commands)
         }));
     }
     let mut report = ApplyReport::default();
-    let coming = simulate_new_bridges(&survey)?;
+    let coming = predict_new_bridge_links(&survey)?;
     survey.simulate_detach(|owner| leaving.will_detach(owner));
-    let plans = assess::plan_attachments(&survey, &mut report);
+    let plans = attachment_plan::plan_attachments(&survey, &mut report);
     plan.unchanged += report.unchanged;
     ctx.interrupt.fail_if_interrupted()?;
     for target in plans {
@@ -62,7 +64,7 @@ pub(super) fn build_plan(
 }
 
 /// The Linux bridges that the file's bridges and served networks will make, as they will be.
-fn simulate_new_bridges(survey: &ApplySnapshot<'_>) -> Result<HashMap<IfName, Link>> {
+fn predict_new_bridge_links(survey: &ApplySnapshot<'_>) -> Result<HashMap<IfName, Link>> {
     let (ctx, topology) = (survey.ctx, survey.topology);
     let bridge = |name: &IfName| Link {
         name: name.to_string(),
@@ -135,7 +137,7 @@ fn dry_run_target_changes(
 struct SimulatedTarget<'a> {
     site: OpenTarget<'a>,
     records: Vec<AttachmentRecord>,
-    common: HostSnapshot,
+    common: HostLinksAndNetworks,
 }
 
 impl<'a> SimulatedTarget<'a> {
@@ -148,12 +150,12 @@ impl<'a> SimulatedTarget<'a> {
         let records = records.unwrap_or_default();
         let veths = survey.veths.get(&place.target).cloned();
         let veths = veths.unwrap_or_default();
-        let mut site = open_target_with_veths(survey.ctx, place, asked, &records, veths)?;
+        let mut site = open_target_with_known_peer_ends(survey.ctx, place, asked, &records, veths)?;
         survey.hide_detached_links(&place.target, &mut site.inside);
         Ok(Self {
             site,
             records,
-            common: HostSnapshot::from_networks(survey.networks_after_apply()),
+            common: HostLinksAndNetworks::from_networks(survey.networks_after_apply()),
         })
     }
 
@@ -172,8 +174,10 @@ impl<'a> SimulatedTarget<'a> {
             AttachmentAction::New if !request.needs_peer_nic_or_lease() => {}
             AttachmentAction::Replace => {
                 request.replace = true;
-                let mut common = HostSnapshot::from_networks(survey.networks_after_apply());
-                if let Some(segment) = simulate_future_segment(ctx, coming, &common, &request)? {
+                let mut common = HostLinksAndNetworks::from_networks(survey.networks_after_apply());
+                if let Some(segment) =
+                    predict_planned_bridge_or_router(ctx, coming, &common, &request)?
+                {
                     common.insert_planned_link(&request, segment);
                 }
                 return attach::dry_run_exact_attach(ctx, &request, common, |held| {
@@ -191,7 +195,7 @@ impl<'a> SimulatedTarget<'a> {
             _ => return attach::dry_run_attach(ctx, &request, None),
         }
         let place = self.site.place;
-        let segment = match simulate_future_segment(ctx, coming, &self.common, &request)? {
+        let segment = match predict_planned_bridge_or_router(ctx, coming, &self.common, &request)? {
             Some(segment) => segment,
             None => self
                 .common
@@ -201,9 +205,12 @@ impl<'a> SimulatedTarget<'a> {
         let draft =
             AttachmentDraft::new(ctx, site, &request, &self.records, segment, &self.common)?;
         let planned = draft.choose_addresses_and_plan(ctx, site, &request)?;
-        address::dry_run_reservation(ctx, &planned.record, &self.common.networks, |held| {
-            survey.may_free_address(held)
-        })?;
+        address::check_attachment_ips_for_dry_run(
+            ctx,
+            &planned.record,
+            &self.common.networks,
+            |held| survey.may_free_address(held),
+        )?;
         group::simulate_attachment(&mut site.inside, &planned.record, &planned.steps);
         self.records.push(planned.record);
         let enter = place.nsenter_command();
@@ -214,16 +221,16 @@ impl<'a> SimulatedTarget<'a> {
 }
 
 /// The segment of a request whose bridge or router may not exist yet.
-fn simulate_future_segment(
+fn predict_planned_bridge_or_router(
     ctx: &Context,
     coming: &HashMap<IfName, Link>,
-    common: &HostSnapshot,
+    common: &HostLinksAndNetworks,
     request: &AttachRequest,
-) -> Result<Option<HostLinkInfo>> {
+) -> Result<Option<AttachPointAndMissingRules>> {
     let attach_point = match request.link.kind {
         None | Some(LinkKind::Bridge) => {
             let link = coming.get(&request.link.name).cloned();
-            link.map(|link| AttachPoint::Bridge(BridgeLookup::Existing(link)))
+            link.map(|link| AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)))
         }
         Some(LinkKind::Routed) => {
             let (spec, store) = (
@@ -232,13 +239,18 @@ fn simulate_future_segment(
             );
             let gateway = request.network.as_ref().zip(spec);
             let gateway = gateway.and_then(|(name, spec)| {
-                netpipe_tenants::served::build_gateway_info(name, spec, store, ctx.fabric_overlay())
+                netpipe_tenants::managed_network::network_to_router_gateway(
+                    name,
+                    spec,
+                    store,
+                    ctx.fabric_overlay(),
+                )
             });
             gateway.map(AttachPoint::Router)
         }
         Some(_) => None,
     };
-    Ok(attach_point.map(HostLinkInfo::without_firewall_rules))
+    Ok(attach_point.map(AttachPointAndMissingRules::without_firewall_rules))
 }
 
 /// Whether the step creates a bridge that an earlier attachment of the same target already creates.

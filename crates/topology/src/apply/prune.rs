@@ -1,23 +1,24 @@
 //! Removes objects that are no longer in the file.
 
-use super::assess::{group_by_target, match_requests_to_records};
-use super::links::resolve_attach_request;
-use super::survey::ApplySnapshot;
+use super::attachment_plan::{group_by_target, match_requests_to_records};
+use super::link_lookup::resolve_attach_request;
+use super::snapshot::ApplySnapshot;
 use super::{
-    ApplyReport, ChangeAction, ChangeWithCommands, PruneMode, ResourceChange, ResourceKind, shared,
+    ApplyReport, ChangeAction, ChangeWithCommands, PruneMode, ResourceChange, ResourceKind,
+    ownership,
 };
-use netpipe_attach::detach::{self, InterfaceSelector, preview};
-use netpipe_attach::stray;
+use netpipe_attach::detach::{self, InterfaceSelector, dry_run};
+use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{ovs_bridge, ovs_owner, port};
+use netpipe_host::bridge::{ovs_bridge, ovs_port_owner, port};
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::vlan;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{IfName, NetworkName, Target, TopologyName, VlanEdits};
 use netpipe_tenants::compose;
-use netpipe_tenants::users::{
-    self, ObjectUsageQuery, ObjectUser, RecordedObjectUsers, SharedObject,
+use netpipe_tenants::object_claims::{
+    self, NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser, RecordedObjectUsers,
 };
 
 #[derive(Debug, Default)]
@@ -32,7 +33,7 @@ pub(super) struct PruneSet {
     /// and have links in their bridges.
     served: Vec<(NetworkName, bool)>,
     /// The objects that stay for other users.
-    shared: Vec<(SharedObject, ResourceChange)>,
+    shared: Vec<(NetworkBridgeOrTunnel, ResourceChange)>,
     /// The topology that releases the objects. None if they are removed whoever uses them.
     user: Option<TopologyName>,
 }
@@ -47,7 +48,7 @@ impl PruneSet {
         self.bridges.extend(kept);
         if survey.ctx.has_ovs() {
             let own = ovs_bridge::list(survey.ctx)?.into_iter();
-            let own = own.filter(|found| ovs_owner::is_netpipe_bridge(&found.bridge));
+            let own = own.filter(|found| ovs_port_owner::is_netpipe_bridge(&found.bridge));
             let own = own.filter_map(|found| found.bridge.name.parse().ok());
             self.bridges.extend(own);
         }
@@ -62,7 +63,7 @@ pub(super) fn build_prune_set(survey: &ApplySnapshot<'_>) -> Result<PruneSet> {
     }
     let all = survey.options.prune == PruneMode::All;
     let is_meant = |of: Option<&TopologyName>| all || survey.is_owned_by_topology(of);
-    let dropped = shared::find_dropped(survey)?;
+    let dropped = ownership::find_objects_dropped_from_file(survey)?;
     let mut leaving = PruneSet {
         shared: dropped.shared,
         user: survey.ctx.origin.topology_name().filter(|_| !all).cloned(),
@@ -75,9 +76,9 @@ pub(super) fn build_prune_set(survey: &ApplySnapshot<'_>) -> Result<PruneSet> {
     };
     for object in dropped.unused {
         match object {
-            SharedObject::Tunnel(name) => leaving.tunnels.push(name),
-            SharedObject::Bridge(name) => leaving.bridges.push(name),
-            SharedObject::Network(name) => leaving.networks.push(name),
+            NetworkBridgeOrTunnel::Tunnel(name) => leaving.tunnels.push(name),
+            NetworkBridgeOrTunnel::Bridge(name) => leaving.bridges.push(name),
+            NetworkBridgeOrTunnel::Network(name) => leaving.networks.push(name),
         }
     }
     if all {
@@ -174,11 +175,11 @@ fn select_attachments_to_prune(
     leaving
 }
 
-fn describe_removal(sort: ResourceKind, name: &dyn ToString) -> ResourceChange {
+fn build_removal_entry(sort: ResourceKind, name: &dyn ToString) -> ResourceChange {
     ResourceChange::new(ChangeAction::Remove, sort, name, String::new())
 }
 
-fn describe_detach(record: &AttachmentRecord) -> ResourceChange {
+fn build_detach_entry(record: &AttachmentRecord) -> ResourceChange {
     let name = format!("{} {}", record.owner.target, record.owner.ifname);
     let what = format!("from {}", record.link_label());
     ResourceChange::new(ChangeAction::Remove, ResourceKind::Attachment, &name, what)
@@ -227,13 +228,13 @@ impl PruneSet {
         for (target, which, records) in &self.attachments {
             let done = ctx
                 .run_unless_interrupted(|| detach::detach_interfaces(ctx, target, which).map(drop));
-            report_result_for_all(records.iter().map(describe_detach), done, report);
+            add_same_result_to_report(records.iter().map(build_detach_entry), done, report);
         }
         for name in &self.tunnels {
             let done = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &SharedObject::Tunnel(name.clone()))
+                self.delete_host_object(ctx, &NetworkBridgeOrTunnel::Tunnel(name.clone()))
             });
-            report.add_result(describe_removal(ResourceKind::Tunnel, name), done);
+            report.add_result(build_removal_entry(ResourceKind::Tunnel, name), done);
         }
         self.remove_networks(ctx, self.managed_networks(true), report);
     }
@@ -245,20 +246,24 @@ impl PruneSet {
         }
         self.remove_networks(ctx, self.managed_networks(false), report);
         for (bridge, port) in &self.vlans {
-            let done = ctx.run_unless_interrupted(|| remove_vlans(ctx, bridge, port, false));
-            report.add_result(describe_removal(ResourceKind::Vlan, port), done.map(drop));
+            let done =
+                ctx.run_unless_interrupted(|| remove_recorded_port_vlans(ctx, bridge, port, false));
+            report.add_result(
+                build_removal_entry(ResourceKind::Vlan, port),
+                done.map(drop),
+            );
         }
         for name in &self.bridges {
             let done = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &SharedObject::Bridge(name.clone()))
+                self.delete_host_object(ctx, &NetworkBridgeOrTunnel::Bridge(name.clone()))
             });
-            report.add_result(describe_removal(ResourceKind::Bridge, name), done);
+            report.add_result(build_removal_entry(ResourceKind::Bridge, name), done);
         }
         self.remove_networks(ctx, self.unmanaged_networks(), report);
         for (object, change) in &self.shared {
             report.add_result(
                 change.clone(),
-                ctx.run_unless_interrupted(|| self.release_shared_object(ctx, object).map(drop)),
+                ctx.run_unless_interrupted(|| self.release_object_claim(ctx, object).map(drop)),
             );
         }
 
@@ -278,14 +283,14 @@ impl PruneSet {
     ) {
         for name in names {
             let done = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &SharedObject::Network(name.clone()))
+                self.delete_host_object(ctx, &NetworkBridgeOrTunnel::Network(name.clone()))
             });
-            report.add_result(describe_removal(ResourceKind::Network, name), done);
+            report.add_result(build_removal_entry(ResourceKind::Network, name), done);
         }
     }
 
-    fn delete_host_object(&self, ctx: &Context, object: &SharedObject) -> Result<()> {
-        if self.release_shared_object(ctx, object)? {
+    fn delete_host_object(&self, ctx: &Context, object: &NetworkBridgeOrTunnel) -> Result<()> {
+        if self.release_object_claim(ctx, object)? {
             return Ok(());
         }
         Err(Error::conflict(format!(
@@ -294,22 +299,22 @@ impl PruneSet {
     }
 
     /// Returns whether the topology was the object's last user.
-    fn release_shared_object(&self, ctx: &Context, object: &SharedObject) -> Result<bool> {
+    fn release_object_claim(&self, ctx: &Context, object: &NetworkBridgeOrTunnel) -> Result<bool> {
         let Some(user) = self.user.clone().map(ObjectUser::Topology) else {
-            check_strays_or_delete_ports(ctx, object)?;
-            return users::remove_object(ctx, object).map(|_| true);
+            reject_strays_or_delete_bridge_ports(ctx, object)?;
+            return object_claims::remove_object(ctx, object).map(|_| true);
         };
 
-        let _lock = users::lock_object_users(ctx)?;
+        let _lock = object_claims::lock_object_users(ctx)?;
         let usage = ObjectUsageQuery::new(ctx).read_usage(object)?;
         // The survey also knows the owners of tunnels that earlier releases did not record.
         let is_owner =
             usage.recorded.owner == self.user || usage.recorded == RecordedObjectUsers::default();
         let is_last = usage.is_removed_when_released_by(&user, is_owner);
         if is_last {
-            check_strays_or_delete_ports(ctx, object)?;
+            reject_strays_or_delete_bridge_ports(ctx, object)?;
         }
-        users::release_object(ctx, object, &user, is_owner).map(|_| is_last)
+        object_claims::release_object(ctx, object, &user, is_owner).map(|_| is_last)
     }
 
     /// The removals as commands: those before new objects are created, and those after.
@@ -319,34 +324,34 @@ impl PruneSet {
     ) -> (Vec<ChangeWithCommands>, Vec<ChangeWithCommands>) {
         let mut early = Vec::new();
         for (target, which, records) in &self.attachments {
-            let mut commands = Some(preview::plan_detach_commands(ctx, target, which));
+            let mut commands = Some(dry_run::plan_detach_commands(ctx, target, which));
             early.extend(records.iter().map(|record| {
                 let own = commands.take().unwrap_or_else(|| Ok(Vec::new()));
-                (describe_detach(record), own)
+                (build_detach_entry(record), own)
             }));
         }
         for name in &self.tunnels {
             early.push((
-                describe_removal(ResourceKind::Tunnel, name),
+                build_removal_entry(ResourceKind::Tunnel, name),
                 tunnels::dry_run_delete(ctx, name),
             ));
         }
         let bridges = self.bridges.iter();
         let bridges = bridges.map(|name| {
             (
-                describe_removal(ResourceKind::Bridge, name),
+                build_removal_entry(ResourceKind::Bridge, name),
                 dry_run_bridge_deletion(ctx, name),
             )
         });
         let network = |name: &NetworkName| {
-            let change = describe_removal(ResourceKind::Network, name);
+            let change = build_removal_entry(ResourceKind::Network, name);
             (change, Ok(vec![format!("netpipe network del {name}")]))
         };
         early.extend(self.managed_networks(true).map(network));
         let vlans = self.vlans.iter().map(|(bridge, port)| {
             (
-                describe_removal(ResourceKind::Vlan, port),
-                remove_vlans(ctx, bridge, port, true),
+                build_removal_entry(ResourceKind::Vlan, port),
+                remove_recorded_port_vlans(ctx, bridge, port, true),
             )
         });
         let late = self
@@ -368,7 +373,7 @@ impl PruneSet {
 }
 
 /// Reports one result for several changes; only the first carries the error.
-fn report_result_for_all(
+fn add_same_result_to_report(
     changes: impl Iterator<Item = ResourceChange>,
     done: Result<()>,
     report: &mut ApplyReport,
@@ -384,7 +389,7 @@ fn report_result_for_all(
     }
 }
 
-fn remove_vlans(
+fn remove_recorded_port_vlans(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -393,17 +398,20 @@ fn remove_vlans(
     vlan::replace_port_vlans(ctx, bridge, port, &VlanEdits::default(), dry_run)
 }
 
-fn check_strays_or_delete_ports(ctx: &Context, object: &SharedObject) -> Result<()> {
+fn reject_strays_or_delete_bridge_ports(
+    ctx: &Context,
+    object: &NetworkBridgeOrTunnel,
+) -> Result<()> {
     match object {
-        SharedObject::Network(name) => {
-            stray::reject_strays_in_networks(ctx, |other, _| other == name)?;
+        NetworkBridgeOrTunnel::Network(name) => {
+            stray_links::reject_strays_in_networks(ctx, |other, _| other == name)?;
         }
-        SharedObject::Bridge(name) => {
+        NetworkBridgeOrTunnel::Bridge(name) => {
             for record in port::list_records(ctx, name)? {
                 port::delete(ctx, name, &record.nic)?;
             }
         }
-        SharedObject::Tunnel(_) => {}
+        NetworkBridgeOrTunnel::Tunnel(_) => {}
     }
     Ok(())
 }

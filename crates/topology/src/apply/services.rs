@@ -4,17 +4,17 @@
 
 use std::collections::BTreeSet;
 
-use super::survey::ApplySnapshot;
+use super::snapshot::ApplySnapshot;
 use super::{ApplyReport, ChangeResult, PruneMode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::service::ServiceId;
-use netpipe_tenants::services::admit;
+use netpipe_tenants::services::allocate;
 
 /// `survey` has the attachments as they were before the changes of `report`. Those changes are complete, so a failure
 /// is only a warning.
 pub(super) fn remove_dropped(survey: &ApplySnapshot<'_>, report: &ApplyReport) {
-    let dropped = list_dropped(survey, report);
+    let dropped = list_services_left_by_backends(survey, report);
     if dropped.is_empty() || survey.options.prune == PruneMode::No {
         return;
     }
@@ -26,7 +26,10 @@ pub(super) fn remove_dropped(survey: &ApplySnapshot<'_>, report: &ApplyReport) {
     }
 }
 
-fn list_dropped(survey: &ApplySnapshot<'_>, report: &ApplyReport) -> BTreeSet<ServiceId> {
+fn list_services_left_by_backends(
+    survey: &ApplySnapshot<'_>,
+    report: &ApplyReport,
+) -> BTreeSet<ServiceId> {
     let mut dropped = BTreeSet::new();
     for (_, fate) in &report.changes {
         if let ChangeResult::Attached(outcome) = fate
@@ -44,7 +47,7 @@ fn list_dropped(survey: &ApplySnapshot<'_>, report: &ApplyReport) -> BTreeSet<Se
 fn remove_unused(ctx: &Context, services: &BTreeSet<ServiceId>) -> Result<()> {
     // A store that was just restored may still lack the backends of other hosts.
     if !ctx.records.is_awaiting_hosts_after_restore()? {
-        admit::remove_unused_services(ctx, |id| services.contains(id), &[])?;
+        allocate::remove_unused_services(ctx, |id| services.contains(id), &[])?;
     }
     Ok(())
 }

@@ -1,12 +1,12 @@
 //! Compares and applies a file's tunnels.
 
 use super::repairs::PendingRepairs;
-use super::survey::ApplySnapshot;
+use super::snapshot::ApplySnapshot;
 use super::{ChangeAction, ResourceChange, ResourceKind};
 use netpipe_base::Result;
 use netpipe_context::{Context, messages};
 use netpipe_host::tunnel as tunnels;
-use netpipe_host::tunnel::amend::{self, TunnelAmendment};
+use netpipe_host::tunnel::amend::{self, PeerAndVlanChange};
 use netpipe_host::tunnel::exact;
 use netpipe_host::vlan;
 use netpipe_reconcile::ObjectKind;
@@ -204,13 +204,13 @@ pub(super) fn dry_run_commands(
 
     match (known.filter(|_| wanted.repairs.is_some()), coming) {
         (Some(record), _) => {
-            let steps = TunnelAmendment::new(
+            let steps = PeerAndVlanChange::new(
                 ctx,
                 record,
                 amend::with_requested_peers_and_vlans(record, spec),
             )?
             .plan_steps(ctx)?;
-            commands.extend(messages::steps_to_commands(&steps, ""));
+            commands.extend(messages::steps_to_shell_commands(&steps, ""));
         }
         (None, None) => commands.extend(tunnels::dry_run_add(ctx, spec, wanted.is_exact)?),
         (None, Some(bridge)) => {

@@ -1,6 +1,6 @@
 //! Compares and applies the VLANs of a file's bridge ports.
 
-use super::survey::ApplySnapshot;
+use super::snapshot::ApplySnapshot;
 use super::{ChangeAction, ResourceChange, ResourceKind};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_host::vlan;
@@ -15,7 +15,7 @@ pub(super) fn plan_change(
 ) -> Option<(ResourceChange, Result<PortVlanItem>)> {
     let what = format!("in {}: {}", item.bridge, item.edits.added);
     let mut change = ResourceChange::new(ChangeAction::Add, ResourceKind::Vlan, &item.port, what);
-    let recorded = match vlan::read_recorded_edits(survey.ctx, &item.bridge, &item.port) {
+    let recorded = match vlan::read_recorded_edits_of_port(survey.ctx, &item.bridge, &item.port) {
         Ok(recorded) => recorded,
         Err(error) => return Some((change, Err(error))),
     };

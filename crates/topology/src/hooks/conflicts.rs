@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use netpipe_attach::attach::compare::conflicts_with_second_link;
+use netpipe_attach::attach::compare::subnet_overlaps_attachment;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
@@ -111,7 +111,7 @@ impl RequestWithNetwork {
                 || has_pool
                 || has_route
                 || has_port
-                || conflicts_with_second_link(request, record))
+                || subnet_overlaps_attachment(request, record))
     }
 
     /// The attachment's published ports that the request does not need. Backends of one service share theirs.
@@ -152,7 +152,7 @@ pub(super) fn describe_exclusive_resource(args: &AttachLinkArgs) -> Option<Strin
 
 #[cfg(test)]
 mod tests {
-    use netpipe_spec::samples::parse_attach_args;
+    use netpipe_spec::option_samples::parse_attach_args;
     use serde_json::json;
 
     use super::{

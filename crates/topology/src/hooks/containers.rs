@@ -1,17 +1,17 @@
 //! Applies a hook to the containers of its service.
 
+use super::attach_hook::parse_hook_args;
 use super::conflicts::describe_exclusive_resource;
-use super::links::parse_hook_args;
 use super::project::LockedProject;
 use netpipe_attach::{attach, shape};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::compose::ProjectContainer;
-use netpipe_registry::hooks::{HookLink, HookRequest, HookTarget, ShapeHook};
+use netpipe_registry::compose_hooks::{HookRequest, HookTarget, HookedInterface, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target};
 
 /// The result of a hook for one container.
-pub enum HookOutcome {
+pub enum AttachOrShapeOutcome {
     Attached(Box<attach::AttachOutcome>),
     Shaped(Box<shape::ShapingOutcome>),
 }
@@ -24,7 +24,7 @@ pub(super) struct HookTargets {
 }
 
 /// The container that gets a hook which serves only one: the present holder, or else the first replica.
-fn choose_exclusive_owner<'c>(
+fn choose_replica_for_exclusive_hook<'c>(
     members: &[&'c ProjectContainer],
     holders: &[Target],
 ) -> Option<&'c ProjectContainer> {
@@ -59,7 +59,9 @@ impl LockedProject {
         members.dedup_by_key(|it| it.name.clone());
         let (exclusive, holders) = self.find_exclusive_resource(position)?.unzip();
         let holders = holders.unwrap_or_default();
-        let Some((part, holder)) = exclusive.zip(choose_exclusive_owner(&members, &holders)) else {
+        let Some((part, holder)) =
+            exclusive.zip(choose_replica_for_exclusive_hook(&members, &holders))
+        else {
             targets
                 .served
                 .extend(members.iter().map(|it| Target::Container(it.name.clone())));
@@ -137,7 +139,11 @@ impl LockedProject {
 
     /// Returns none for a container of the project that is not running. `docker compose restart` may stop the
     /// container while the hook runs.
-    pub fn apply_hook(&mut self, position: usize, target: &Target) -> Result<Option<HookOutcome>> {
+    pub fn apply_hook(
+        &mut self,
+        position: usize,
+        target: &Target,
+    ) -> Result<Option<AttachOrShapeOutcome>> {
         let Some(id) = self.find_container(target).map(|it| it.id.clone()) else {
             return self.apply_hook_to_running_target(position, target);
         };
@@ -177,14 +183,14 @@ impl LockedProject {
         &mut self,
         position: usize,
         target: &Target,
-    ) -> Result<Option<HookOutcome>> {
+    ) -> Result<Option<AttachOrShapeOutcome>> {
         let mut place = self.ctx.resolve_target(target, None)?;
         let (ifname, effect) = match self.record.hooks[position].request.clone() {
             HookRequest::Attach(hook) => {
                 let outcome = self.attach_target(position, &hook, &place)?;
                 (
                     outcome.record.owner.ifname.clone(),
-                    HookOutcome::Attached(Box::new(outcome)),
+                    AttachOrShapeOutcome::Attached(Box::new(outcome)),
                 )
             }
             HookRequest::Shape(hook) => {
@@ -194,14 +200,14 @@ impl LockedProject {
                 };
                 let outcome =
                     shape::set_or_clear_shaping(&self.ctx, &place.target, &ifname, hook.shape)?;
-                (ifname, HookOutcome::Shaped(Box::new(outcome)))
+                (ifname, AttachOrShapeOutcome::Shaped(Box::new(outcome)))
             }
             HookRequest::Host { .. } => return Ok(None),
         };
 
         let links = &mut self.record.hooks[position].links;
         links.retain(|link| link.target != place.target);
-        links.push(HookLink {
+        links.push(HookedInterface {
             target: place.target.clone(),
             ifname,
             container: place.container.take(),
@@ -240,14 +246,14 @@ impl LockedProject {
             }
             (Some(name), _) => Ok(Some(name.clone())),
             (None, [only]) => Ok(Some(only.owner.ifname.clone())),
-            (None, _) => shape::require_single_interface(&self.ctx, target).map(Some),
+            (None, _) => shape::require_only_ifname_of_target(&self.ctx, target).map(Some),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ProjectContainer, Target, choose_exclusive_owner};
+    use super::{ProjectContainer, Target, choose_replica_for_exclusive_hook};
 
     /// A name with `run` is a one-off job's, and one with `off` a stopped container's.
     fn chosen_owner_name(names: &[&str], holder: &str) -> Option<String> {
@@ -258,7 +264,7 @@ mod tests {
             is_running: !name.contains("off"),
             is_one_off: name.contains("run"),
         }));
-        choose_exclusive_owner(
+        choose_replica_for_exclusive_hook(
             &Vec::from_iter(&containers),
             &[Target::Container(holder.into())],
         )

@@ -2,7 +2,7 @@
 
 use std::iter::once;
 
-use super::links::parse_hook_args;
+use super::attach_hook::parse_hook_args;
 use super::object_set::HostObjectRequest;
 use super::objects::{list_objects_of_hooks, lock_objects};
 use super::project::LockedProject;
@@ -11,12 +11,12 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_host::bridge::port;
 use netpipe_host::direct_route;
-use netpipe_plan::router::choose::reject_network_conflict;
+use netpipe_plan::router::allocation::reject_network_conflict;
 use netpipe_reconcile::{ObjectId, ObjectKind};
-use netpipe_registry::hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObject;
+use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::keys;
-use netpipe_registry::port::{DirectRouteRecord, PortRecord};
-use netpipe_registry::single::KeyedRecord as _;
+use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, LinkKind, NetworkName, NetworkSpec, TunnelKind, TunnelSpec};
 use netpipe_tenants::ipam::network;
@@ -27,7 +27,7 @@ pub(super) enum DisplacedObject {
     /// The hook's tunnel under its former name.
     Tunnel(Box<TunnelRecord>),
     /// The hook's NIC as a port of its former bridge.
-    Port(Box<PortRecord>),
+    Port(Box<NicPortRecord>),
     /// A direct route cannot change in place.
     Route(Box<DirectRouteRecord>),
 }
@@ -78,11 +78,11 @@ impl DisplacedObject {
 
     fn find_conflicting_port(
         ctx: &Context,
-        is_in_way: impl Fn(&PortRecord) -> bool,
+        is_in_way: impl Fn(&NicPortRecord) -> bool,
     ) -> Result<Option<Self>> {
         let all = ctx
             .registry()?
-            .list_records(&keys::ports_prefix(&ctx.host))?;
+            .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
         Ok(all
             .into_iter()
             .flatten()
@@ -135,7 +135,7 @@ impl DisplacedObject {
                     dev: old.pinned.then_some(old.dev),
                     firewall: old.firewall,
                 };
-                direct_route::add(ctx, &request).map(drop)
+                direct_route::add_route_to_host_subnet(ctx, &request).map(drop)
             }
         }
     }

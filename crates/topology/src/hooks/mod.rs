@@ -3,10 +3,10 @@
 //!
 //! Start with `sidecar`, which runs and records a hook, and `sync`, which brings the host to the record.
 
+mod attach_hook;
 mod conflicts;
 mod containers;
 mod displaced;
-mod links;
 mod object_hook;
 mod object_set;
 mod objects;
@@ -15,7 +15,7 @@ mod runs;
 mod sidecar;
 mod sync;
 
-pub use containers::HookOutcome;
+pub use containers::AttachOrShapeOutcome;
 pub use object_set::HostObjectRequest;
 pub use objects::disown_objects;
 pub use sidecar::HookSession;

@@ -1,19 +1,21 @@
 //! Runs a hook that adds objects to the host. An edited hook first changes the object of its predecessor.
 
+use super::attach_hook::detach_link;
 use super::displaced::restore_displaced;
-use super::links::detach_link;
-use super::object_set::{HostObjectRequest, intersect_objects, subtract_objects, to_shared_object};
+use super::object_set::{
+    HostObjectRequest, intersect_objects, subtract_objects, to_network_bridge_or_tunnel,
+};
 use super::objects::{filter_existing, list_objects_of_hooks};
 use super::project::LockedProject;
 use crate::apply::ExactRequest;
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::{Context, RequestOrigin};
-use netpipe_registry::hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObject;
 use netpipe_registry::record::AttachmentId;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{BridgeItem, FilePosition};
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, TunnelSpec};
-use netpipe_tenants::users::{ObjectUsageQuery, ObjectUser, SharedObject};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser};
 
 impl LockedProject {
     /// Notes which of a hook's objects are the project's to release: those that the hook will create, and those that
@@ -22,7 +24,7 @@ impl LockedProject {
         let parts = Vec::from_iter(
             named
                 .iter()
-                .filter(|it| to_shared_object(it).is_none())
+                .filter(|it| to_network_bridge_or_tunnel(it).is_none())
                 .cloned(),
         );
         let of_hooks = Vec::from_iter(
@@ -173,7 +175,7 @@ impl LockedProject {
         };
 
         let users = ObjectUsageQuery::new(&self.ctx)
-            .read_usage(&SharedObject::Network(name.clone()))?
+            .read_usage(&NetworkBridgeOrTunnel::Network(name.clone()))?
             .users();
         let is_project = |user: &ObjectUser| matches!(user, ObjectUser::Topology(name) if self.is_same_project(name));
         Ok(users.contains(&self.as_object_user()) && users.iter().all(is_project))
@@ -198,8 +200,8 @@ impl LockedProject {
 
     /// Removes the settings of a bridge that no hook defines any more, but that containers or tunnels still use.
     pub fn reset_bridge_settings(&self, name: &IfName) -> Result<()> {
-        let settings =
-            netpipe_host::bridge::owner::find(&self.ctx, name)?.and_then(|record| record.made);
+        let settings = netpipe_host::bridge::bridge_record::find(&self.ctx, name)?
+            .and_then(|record| record.made);
         let Some(settings) = settings else {
             return Ok(());
         };

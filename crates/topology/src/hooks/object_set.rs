@@ -1,10 +1,10 @@
 //! The objects that a command adds to the host, and arithmetic on lists of them. No I/O.
 
 use netpipe_host::direct_route;
-use netpipe_registry::hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObject;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, Topology, TunnelSpec};
-use netpipe_tenants::users::SharedObject;
+use netpipe_tenants::object_claims::NetworkBridgeOrTunnel;
 
 /// A command that adds something to the host.
 #[derive(Clone)]
@@ -23,7 +23,7 @@ impl HostObjectRequest {
         match self {
             Self::Network(name, _) => vec![HookHostObject::Network(name.clone())],
             Self::Bridge(item) => vec![HookHostObject::Bridge(item.name.clone())],
-            Self::Tunnel(spec) => list_tunnel_objects(spec),
+            Self::Tunnel(spec) => list_tunnel_peers_bridge_and_vlans(spec),
             Self::DirectRoute(request) => vec![HookHostObject::DirectRoute(request.subnet)],
             Self::Part(object) => vec![object.clone()],
         }
@@ -44,7 +44,7 @@ impl HostObjectRequest {
             topology
                 .tunnels
                 .iter()
-                .flat_map(|item| list_tunnel_objects(&item.spec)),
+                .flat_map(|item| list_tunnel_peers_bridge_and_vlans(&item.spec)),
         );
         objects.extend(topology.vlans.iter().map(|item| HookHostObject::Vlans {
             bridge: item.bridge.clone(),
@@ -61,7 +61,7 @@ impl HostObjectRequest {
     }
 }
 
-fn list_tunnel_objects(spec: &TunnelSpec) -> Vec<HookHostObject> {
+fn list_tunnel_peers_bridge_and_vlans(spec: &TunnelSpec) -> Vec<HookHostObject> {
     let mut objects = vec![HookHostObject::Tunnel(spec.name.clone())];
     objects.extend(spec.remotes().map(|address| HookHostObject::Peer {
         tunnel: spec.name.clone(),
@@ -82,17 +82,19 @@ fn list_tunnel_objects(spec: &TunnelSpec) -> Vec<HookHostObject> {
 }
 
 /// None for an object whose own record does not list its users.
-pub(super) fn to_shared_object(object: &HookHostObject) -> Option<SharedObject> {
+pub(super) fn to_network_bridge_or_tunnel(
+    object: &HookHostObject,
+) -> Option<NetworkBridgeOrTunnel> {
     match object {
-        HookHostObject::Network(name) => Some(SharedObject::Network(name.clone())),
-        HookHostObject::Bridge(name) => Some(SharedObject::Bridge(name.clone())),
-        HookHostObject::Tunnel(name) => Some(SharedObject::Tunnel(name.clone())),
+        HookHostObject::Network(name) => Some(NetworkBridgeOrTunnel::Network(name.clone())),
+        HookHostObject::Bridge(name) => Some(NetworkBridgeOrTunnel::Bridge(name.clone())),
+        HookHostObject::Tunnel(name) => Some(NetworkBridgeOrTunnel::Tunnel(name.clone())),
         _ => None,
     }
 }
 
 /// An object is removed before those that it needs. A tunnel takes its peers and VLANs along.
-pub(super) fn removal_order(object: &HookHostObject) -> u8 {
+pub(super) fn removal_order_rank(object: &HookHostObject) -> u8 {
     match object {
         HookHostObject::DirectRoute(_) => 0,
         HookHostObject::Tunnel(_) => 1,

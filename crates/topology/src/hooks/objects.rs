@@ -2,17 +2,17 @@
 
 use std::slice::from_ref;
 
-use super::object_set::{intersect_objects, subtract_objects, to_shared_object};
+use super::object_set::{intersect_objects, subtract_objects, to_network_bridge_or_tunnel};
 use super::project::LockedProject;
-use netpipe_attach::stray;
+use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::port;
 use netpipe_host::{direct_route, vlan};
-use netpipe_registry::hooks::{HookHostObject, HookRecord, RecordedHook};
+use netpipe_registry::compose_hooks::{HookHostObject, ProjectHooksRecord, RecordedHook};
 use netpipe_spec::{IfName, VlanEdits, VlanId, VlanSet};
 use netpipe_sys::lock::{self, FileLock};
-use netpipe_tenants::users::{self, ObjectUsageQuery, ObjectUser, SharedObject};
+use netpipe_tenants::object_claims::{self, NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser};
 
 /// Keeps one project from removing a peer or a VLAN while another begins to use it.
 pub(super) fn lock_objects(ctx: &Context) -> Result<FileLock> {
@@ -53,7 +53,9 @@ pub(super) fn filter_existing(
                 .tunnel(tunnel)?
                 .is_some_and(|it| it.has_remote(*address)),
             HookHostObject::Network(name) => registry.network(name)?.is_some(),
-            HookHostObject::Bridge(name) => netpipe_host::bridge::owner::find(ctx, name)?.is_some(),
+            HookHostObject::Bridge(name) => {
+                netpipe_host::bridge::bridge_record::find(ctx, name)?.is_some()
+            }
             HookHostObject::Port { bridge, nic } => {
                 let netlink = &mut ctx.open_host_netlink()?;
                 let master = links::find(netlink, nic)?.and_then(|it| it.master);
@@ -63,7 +65,7 @@ pub(super) fn filter_existing(
                         .any(|it| it.nic == *nic)
             }
             HookHostObject::Vlans { bridge, port, ids } => {
-                *ids = ids.without(&ids.without(&read_vlans(ctx, bridge, port)?));
+                *ids = ids.without(&ids.without(&read_port_vlans(ctx, bridge, port)?));
                 !ids.is_empty()
             }
         };
@@ -73,8 +75,8 @@ pub(super) fn filter_existing(
 }
 
 /// The VLANs in a port's record, and those that another program has given it.
-fn read_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanSet> {
-    let mut ids = vlan::read_recorded_edits(ctx, bridge, port)?
+fn read_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanSet> {
+    let mut ids = vlan::read_recorded_edits_of_port(ctx, bridge, port)?
         .added
         .all_vlans();
     for listed in vlan::list(ctx, None)? {
@@ -90,7 +92,7 @@ pub fn disown_objects(ctx: &Context, requested: &[HookHostObject]) -> Result<()>
     let parts = Vec::from_iter(
         requested
             .iter()
-            .filter(|it| to_shared_object(it).is_none())
+            .filter(|it| to_network_bridge_or_tunnel(it).is_none())
             .cloned(),
     );
     if parts.is_empty() {
@@ -109,7 +111,7 @@ pub fn disown_objects(ctx: &Context, requested: &[HookHostObject]) -> Result<()>
 
 impl LockedProject {
     /// Fails for an unreadable record, which may name any object.
-    pub fn list_other_projects(&self) -> Result<Vec<HookRecord>> {
+    pub fn list_other_projects(&self) -> Result<Vec<ProjectHooksRecord>> {
         let mut records = self
             .ctx
             .registry()?
@@ -135,7 +137,7 @@ impl LockedProject {
 
     /// Whether hooks have created the object, and only this project's use it.
     pub fn is_only_user(&self, object: &HookHostObject) -> Result<bool> {
-        match to_shared_object(object) {
+        match to_network_bridge_or_tunnel(object) {
             Some(shared) => Ok(ObjectUsageQuery::new(&self.ctx)
                 .read_usage(&shared)?
                 .users()
@@ -150,7 +152,7 @@ impl LockedProject {
         let mut query = ObjectUsageQuery::new(&self.ctx);
         let mut held = Vec::new();
         for object in filter_existing(&self.ctx, &self.record.objects)? {
-            let usage = to_shared_object(&object)
+            let usage = to_network_bridge_or_tunnel(&object)
                 .map(|shared| query.read_usage(&shared))
                 .transpose()?;
             if usage.is_none_or(|usage| usage.users().contains(&self.as_object_user())) {
@@ -168,49 +170,55 @@ impl LockedProject {
     /// Ends the project's use of an object. Returns whether that has removed it. The caller holds [`lock_objects`].
     pub fn release_object(&self, object: &HookHostObject) -> Result<bool> {
         let ctx = &self.ctx;
-        if let Some(shared) = to_shared_object(object) {
+        if let Some(shared) = to_network_bridge_or_tunnel(object) {
             return self.release_shared(&shared);
         }
 
         match filter_existing(ctx, &self.filter_unshared(from_ref(object))?)?.pop() {
-            Some(HookHostObject::DirectRoute(subnet)) => direct_route::delete(ctx, subnet),
+            Some(HookHostObject::DirectRoute(subnet)) => {
+                direct_route::delete_route_to_host_subnet(ctx, subnet)
+            }
             Some(HookHostObject::Port { bridge, nic }) => port::delete(ctx, &bridge, &nic),
-            Some(HookHostObject::Peer { tunnel, address }) if !has_engine_user(ctx, &tunnel)? => {
+            Some(HookHostObject::Peer { tunnel, address })
+                if !is_tunnel_used_by_engine(ctx, &tunnel)? =>
+            {
                 let is_last = ctx
                     .registry()?
                     .tunnel(&tunnel)?
                     .is_some_and(|it| it.encap.remote == Some(address) && it.peers.is_empty());
                 Ok(!is_last && netpipe_tenants::tunnel::delete_peer(ctx, &tunnel, address)?)
             }
-            Some(HookHostObject::Vlans { bridge, port, ids }) if !has_engine_user(ctx, &port)? => {
-                remove_vlans(ctx, &bridge, &port, &ids).map(|()| true)
+            Some(HookHostObject::Vlans { bridge, port, ids })
+                if !is_tunnel_used_by_engine(ctx, &port)? =>
+            {
+                remove_port_vlans(ctx, &bridge, &port, &ids).map(|()| true)
             }
             _ => Ok(false),
         }
     }
 
-    fn release_shared(&self, object: &SharedObject) -> Result<bool> {
+    fn release_shared(&self, object: &NetworkBridgeOrTunnel) -> Result<bool> {
         let user = self.as_object_user();
-        let _lock = users::lock_object_users(&self.ctx)?;
+        let _lock = object_claims::lock_object_users(&self.ctx)?;
         let usage = ObjectUsageQuery::new(&self.ctx).read_usage(object)?;
         if !usage.users().contains(&user) {
             return Ok(false);
         }
 
         let is_creator = usage.recorded.owner.as_ref() == Some(&self.record.topology);
-        if let SharedObject::Network(name) = object
+        if let NetworkBridgeOrTunnel::Network(name) = object
             && usage.is_removed_when_released_by(&user, is_creator)
         {
-            stray::reject_strays_in_networks(&self.ctx, |other, _| other == name)?;
+            stray_links::reject_strays_in_networks(&self.ctx, |other, _| other == name)?;
         }
-        users::release_object(&self.ctx, object, &user, is_creator)
+        object_claims::release_object(&self.ctx, object, &user, is_creator)
     }
 }
 
 /// The records of providers and of Docker's networks do not say which peers and VLANs of a tunnel they need.
-fn has_engine_user(ctx: &Context, tunnel: &IfName) -> Result<bool> {
+fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
     let users = ObjectUsageQuery::new(ctx)
-        .read_usage(&SharedObject::Tunnel(tunnel.clone()))?
+        .read_usage(&NetworkBridgeOrTunnel::Tunnel(tunnel.clone()))?
         .users();
     Ok(users
         .iter()
@@ -218,8 +226,8 @@ fn has_engine_user(ctx: &Context, tunnel: &IfName) -> Result<bool> {
 }
 
 /// A port that loses its PVID gets the default one back, if it has never left that VLAN.
-fn remove_vlans(ctx: &Context, bridge: &IfName, port: &IfName, ids: &VlanSet) -> Result<()> {
-    let mut edits: VlanEdits = vlan::read_recorded_edits(ctx, bridge, port)?;
+fn remove_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName, ids: &VlanSet) -> Result<()> {
+    let mut edits: VlanEdits = vlan::read_recorded_edits_of_port(ctx, bridge, port)?;
     let loses_pvid = edits.added.pvid.is_some_and(|id| ids.contains(id));
     edits.added.remove(ids);
 

@@ -1,11 +1,11 @@
 //! A project's record of hooks under its lock, with the project's containers.
 
-use super::runs::supersedes;
+use super::runs::does_run_supersede;
 use netpipe_base::Result;
 use netpipe_containers::compose::ProjectContainer;
-use netpipe_context::targets::services::ServiceContainers;
+use netpipe_context::targets::compose_services::ServiceContainers;
 use netpipe_context::{Context, RequestOrigin};
-use netpipe_registry::hooks::{HookRecord, RecordedHook};
+use netpipe_registry::compose_hooks::{ProjectHooksRecord, RecordedHook};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{ComposeName, IfName, Target, TopologyName};
 use netpipe_sys::lock::{self, FileLock};
@@ -13,18 +13,18 @@ use netpipe_sys::lock::{self, FileLock};
 pub(super) struct LockedProject {
     /// Whatever is created with this context belongs to the project's hooks.
     pub ctx: Context,
-    pub record: HookRecord,
+    pub record: ProjectHooksRecord,
     pub containers: Vec<ProjectContainer>,
     /// The attachments that have been created, changed or removed under the lock, for a rollback.
     pub touched: Vec<AttachmentId>,
     /// Those of them that are new.
     pub created: Vec<AttachmentId>,
-    stored: Option<HookRecord>,
+    stored: Option<ProjectHooksRecord>,
     _lock: FileLock,
 }
 
 /// The part of a project's topology name that is the same on all hosts. A hash tells long names apart.
-fn derive_topology_stem(project: &ComposeName) -> Result<String> {
+fn derive_topology_name_prefix(project: &ComposeName) -> Result<String> {
     let name = project.as_str();
     if name.len() <= 40 {
         return Ok(format!("compose.{name}"));
@@ -38,12 +38,12 @@ fn derive_topology_stem(project: &ComposeName) -> Result<String> {
 /// The hash tells the hosts of a shared network apart.
 fn derive_topology_name(host: &str, project: &ComposeName) -> Result<TopologyName> {
     let hash = IfName::with_hash_suffix("h", 4, &format!("{host} {project}"))?;
-    format!("{}.{hash}", derive_topology_stem(project)?).parse()
+    format!("{}.{hash}", derive_topology_name_prefix(project)?).parse()
 }
 
-fn is_topology_of(project: &ComposeName, topology: &TopologyName) -> bool {
+fn is_topology_of_project(project: &ComposeName, topology: &TopologyName) -> bool {
     let stem = topology.as_str().rsplit_once('.').map(|(stem, _)| stem);
-    derive_topology_stem(project).is_ok_and(|own| stem == Some(&own))
+    derive_topology_name_prefix(project).is_ok_and(|own| stem == Some(&own))
 }
 
 /// The regular containers of each service.
@@ -65,7 +65,7 @@ impl LockedProject {
         let stored = ctx.registry()?.find_hooks(name)?;
         let record = match &stored {
             Some(record) => record.clone(),
-            None => HookRecord::new(
+            None => ProjectHooksRecord::new(
                 &ctx.host,
                 name.clone(),
                 String::new(),
@@ -123,7 +123,7 @@ impl LockedProject {
 
     /// Whether a topology stands for this project, on any host.
     pub fn is_same_project(&self, topology: &TopologyName) -> bool {
-        is_topology_of(&self.record.project, topology)
+        is_topology_of_project(&self.record.project, topology)
     }
 
     pub fn owns_attachment(&self, attachment: &AttachmentRecord) -> bool {
@@ -148,7 +148,7 @@ impl LockedProject {
             .filter(move |(other, _)| *other != position);
         others
             .map(|(_, hook)| hook)
-            .filter(|hook| !hook.expired && !supersedes(run, &hook.run, &self.containers))
+            .filter(|hook| !hook.expired && !does_run_supersede(run, &hook.run, &self.containers))
     }
 
     /// Has all hooks of an interface applied to it again.
@@ -166,7 +166,7 @@ impl LockedProject {
 
 #[cfg(test)]
 mod tests {
-    use super::{ComposeName, derive_topology_name, is_topology_of};
+    use super::{ComposeName, derive_topology_name, is_topology_of_project};
 
     #[test]
     fn a_topology_names_its_project_at_any_length() {
@@ -175,8 +175,8 @@ mod tests {
                 ["1", "2"].map(|end| ("a".repeat(length) + end).parse().unwrap());
             let topology = derive_topology_name("h1", &own).unwrap();
 
-            assert!(is_topology_of(&own, &topology), "{topology}");
-            assert!(!is_topology_of(&other, &topology), "{topology}");
+            assert!(is_topology_of_project(&own, &topology), "{topology}");
+            assert!(!is_topology_of_project(&other, &topology), "{topology}");
         }
     }
 }

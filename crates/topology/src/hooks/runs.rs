@@ -1,11 +1,14 @@
 //! Decides which hooks a sidecar's run replaces. No I/O.
 
 use netpipe_containers::compose::{ComposeSidecar, ProjectContainer};
-use netpipe_registry::hooks::{HookRequest, RecordedHook, SidecarRun};
+use netpipe_registry::compose_hooks::{HookRequest, RecordedHook, SidecarRun};
 use netpipe_spec::ComposeName;
 
 /// The run of a sidecar: the one that its earlier hooks have recorded, or else the next.
-pub(super) fn identify_run(hooks: &[RecordedHook], sidecar: &ComposeSidecar) -> SidecarRun {
+pub(super) fn current_or_next_sidecar_run(
+    hooks: &[RecordedHook],
+    sidecar: &ComposeSidecar,
+) -> SidecarRun {
     let runs = || hooks.iter().map(|hook| &hook.run);
     // `docker compose run` may end before its last hook, so it only adds to the latest run.
     let is_same = |run: &&SidecarRun| {
@@ -28,7 +31,7 @@ pub(super) fn identify_run(hooks: &[RecordedHook], sidecar: &ComposeSidecar) -> 
 
 /// Whether a hook of `run` wins a conflict with a hook of `earlier`. A service without containers may be the
 /// sidecar's former name.
-pub(super) fn supersedes(
+pub(super) fn does_run_supersede(
     run: &SidecarRun,
     earlier: &SidecarRun,
     containers: &[ProjectContainer],
@@ -86,12 +89,12 @@ fn list_former_sidecar_names(
 
     let replaced = hooks
         .iter()
-        .filter(|hook| supersedes(run, &hook.run, containers) && has_successor(hook));
+        .filter(|hook| does_run_supersede(run, &hook.run, containers) && has_successor(hook));
     replaced.map(|hook| hook.run.service.clone()).collect()
 }
 
 /// Marks the hooks that a complete `run` has not repeated.
-pub(super) fn expire_hooks(
+pub(super) fn mark_unrepeated_hooks_expired(
     hooks: &mut [RecordedHook],
     run: &SidecarRun,
     containers: &[ProjectContainer],
@@ -115,9 +118,12 @@ pub(super) fn expire_hooks(
 
 #[cfg(test)]
 mod tests {
-    use netpipe_registry::hooks::HookHostObject;
+    use netpipe_registry::compose_hooks::HookHostObject;
 
-    use super::{HookRequest, RecordedHook, SidecarRun, expire_hooks, supersedes, upsert_hook};
+    use super::{
+        HookRequest, RecordedHook, SidecarRun, does_run_supersede, mark_unrepeated_hooks_expired,
+        upsert_hook,
+    };
 
     fn build_run(number: u64, service: &str, hash: &str) -> SidecarRun {
         SidecarRun {
@@ -141,7 +147,7 @@ mod tests {
                 },
             );
         }
-        expire_hooks(hooks, run, &[]);
+        mark_unrepeated_hooks_expired(hooks, run, &[]);
 
         let describe = |hook: &RecordedHook| match &hook.request {
             HookRequest::Host { words, .. } if hook.expired => words[0].to_uppercase(),
@@ -178,8 +184,8 @@ mod tests {
     #[test]
     fn only_a_later_run_wins_a_conflict() {
         let [first, second] = [1, 2].map(|number| build_run(number, "net", "x"));
-        assert!(supersedes(&second, &first, &[]));
-        assert!(!supersedes(&first, &second, &[]));
-        assert!(!supersedes(&second, &second, &[]));
+        assert!(does_run_supersede(&second, &first, &[]));
+        assert!(!does_run_supersede(&first, &second, &[]));
+        assert!(!does_run_supersede(&second, &second, &[]));
     }
 }

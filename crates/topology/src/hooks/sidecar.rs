@@ -3,22 +3,22 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::containers::HookOutcome;
+use super::attach_hook::detach_link;
+use super::containers::AttachOrShapeOutcome;
 use super::displaced::restore_displaced;
-use super::links::detach_link;
 use super::object_set::HostObjectRequest;
 use super::objects::lock_objects;
 use super::project::{LockedProject, group_by_service};
-use super::runs::{expire_hooks, identify_run, upsert_hook};
+use super::runs::{current_or_next_sidecar_run, mark_unrepeated_hooks_expired, upsert_hook};
 use super::sync::SyncReport;
 use netpipe_base::{Error, Result, file};
 use netpipe_containers::compose::{ComposeSidecar, HooksOutcome};
-use netpipe_context::targets::services::ServiceContainers;
+use netpipe_context::targets::compose_services::ServiceContainers;
 use netpipe_context::{Context, agent};
-use netpipe_registry::hooks::{HookRecord, HookRequest, HookTarget, RecordedHook};
-use netpipe_spec::topology::ComposeOutline;
+use netpipe_registry::compose_hooks::{HookRequest, HookTarget, ProjectHooksRecord, RecordedHook};
+use netpipe_spec::topology::ServiceHookCounts;
 use netpipe_spec::{Target, escape_truncated};
-use netpipe_sys::host_mounts::locate_container_file;
+use netpipe_sys::host_mount_namespace::path_into_own_container_root;
 
 /// A sidecar that has run this long without a hook has had its last one.
 const HOOK_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,19 +38,19 @@ const SHORT_ID_LEN: usize = 12;
 /// This process as a part of a Compose sidecar.
 pub struct HookSession {
     sidecar: ComposeSidecar,
-    outline: ComposeOutline,
+    outline: ServiceHookCounts,
 }
 
 /// A locked project, whose record has got one more hook.
 struct HookInProgress {
     project: LockedProject,
-    before: HookRecord,
+    before: ProjectHooksRecord,
     position: usize,
     is_repeat: bool,
 }
 
 /// None unless all files are on this host. Compose may have read its input, or have run on another machine.
-fn read_compose_outline(files: &[PathBuf]) -> Option<ComposeOutline> {
+fn read_service_hook_counts(files: &[PathBuf]) -> Option<ServiceHookCounts> {
     let mut texts = Vec::new();
     for path in files {
         if !path.is_absolute() || !path.is_file() {
@@ -59,7 +59,7 @@ fn read_compose_outline(files: &[PathBuf]) -> Option<ComposeOutline> {
         let bytes = file::read_first_bytes(path, MAX_COMPOSE_FILE_BYTES).ok()?;
         texts.push(String::from_utf8(bytes).ok()?);
     }
-    ComposeOutline::parse(&texts)
+    ServiceHookCounts::parse(&texts)
 }
 
 impl HookSession {
@@ -69,7 +69,7 @@ impl HookSession {
             .connect_engine()?
             .find_own_sidecar(&ctx.interrupt)?
             .map(|sidecar| Self {
-                outline: read_compose_outline(&sidecar.files).unwrap_or_default(),
+                outline: read_service_hook_counts(&sidecar.files).unwrap_or_default(),
                 sidecar,
             }))
     }
@@ -147,7 +147,7 @@ impl HookSession {
     ) -> Result<HookInProgress> {
         let mut project = self.lock_project(ctx)?;
         let before = project.record.clone();
-        let run = identify_run(&before.hooks, &self.sidecar);
+        let run = current_or_next_sidecar_run(&before.hooks, &self.sidecar);
         if before.hooks.iter().filter(|hook| hook.run == run).count() >= MAX_HOOKS {
             return Err(
                 Error::usage(format!("a sidecar can have at most {MAX_HOOKS} hooks"))
@@ -171,7 +171,7 @@ impl HookSession {
         &self,
         ctx: &Context,
         request: HookRequest,
-    ) -> Result<Vec<HookOutcome>> {
+    ) -> Result<Vec<AttachOrShapeOutcome>> {
         let HookInProgress {
             mut project,
             before,
@@ -244,7 +244,7 @@ impl HookSession {
             return Ok(false);
         }
 
-        let has_hooks = locate_container_file(Path::new(HOOKS_RAN_MARKER_FILE));
+        let has_hooks = path_into_own_container_root(Path::new(HOOKS_RAN_MARKER_FILE));
         let note_hook = || drop(std::fs::File::create(&has_hooks));
         match ctx.connect_engine()?.wait_for_compose_hooks(
             &self.sidecar,
@@ -310,8 +310,8 @@ impl HookSession {
         }
 
         let mut project = self.lock_project(ctx)?;
-        let run = identify_run(&project.record.hooks, &self.sidecar);
-        expire_hooks(&mut project.record.hooks, &run, &project.containers);
+        let run = current_or_next_sidecar_run(&project.record.hooks, &self.sidecar);
+        mark_unrepeated_hooks_expired(&mut project.record.hooks, &run, &project.containers);
         // From here on, the agent finishes the work if this process cannot.
         project.record.prunes = true;
         project.save()?;
@@ -322,7 +322,7 @@ impl HookSession {
 }
 
 impl LockedProject {
-    fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<HookOutcome>> {
+    fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<AttachOrShapeOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
         let mut effects = Vec::new();
         for target in &targets.served {
@@ -366,7 +366,7 @@ impl LockedProject {
 
     fn roll_back_after_error(
         &mut self,
-        before: HookRecord,
+        before: ProjectHooksRecord,
         position: usize,
         error: Error,
     ) -> Error {
@@ -379,7 +379,7 @@ impl LockedProject {
     }
 
     /// Undoes the hook at `position` by applying the earlier hooks again to the interfaces that it has changed.
-    fn roll_back(&mut self, before: HookRecord, position: usize) -> Result<()> {
+    fn roll_back(&mut self, before: ProjectHooksRecord, position: usize) -> Result<()> {
         self.ctx.interrupt.clear_received_signal();
         let failed = std::mem::replace(&mut self.record, before)
             .hooks

@@ -2,18 +2,18 @@
 
 use std::slice::from_ref;
 
-use super::containers::HookOutcome;
-use super::links::detach_link;
-use super::object_set::{describe_object, removal_order, subtract_objects};
+use super::attach_hook::detach_link;
+use super::containers::AttachOrShapeOutcome;
+use super::object_set::{describe_object, removal_order_rank, subtract_objects};
 use super::objects::{list_objects_of_hooks, lock_objects};
 use super::project::LockedProject;
 use netpipe_attach::attach::AttachChangeKind;
-use netpipe_attach::{amend, shape};
+use netpipe_attach::{record_update, shape};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::compose::ProjectContainer;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_registry::hooks::{HookHostObject, HookLink, HookRequest, RecordedHook};
+use netpipe_registry::compose_hooks::{HookHostObject, HookRequest, HookedInterface, RecordedHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{ComposeName, Target};
 
@@ -49,12 +49,12 @@ pub fn sync_project(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
 
 /// [`sync_project`] for all projects on this host.
 pub fn sync_projects(ctx: &Context) -> Result<SyncReport> {
-    visit_projects(ctx, LockedProject::sync)
+    for_each_locked_project(ctx, LockedProject::sync)
 }
 
 /// The part of [`sync_projects`] that cleans up after `docker compose down`.
 pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
-    visit_projects(ctx, |project, report| {
+    for_each_locked_project(ctx, |project, report| {
         if project.containers.is_empty() {
             project.sync(report)
         } else {
@@ -63,7 +63,7 @@ pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
     })
 }
 
-fn visit_projects(
+fn for_each_locked_project(
     ctx: &Context,
     visit: impl Fn(&mut LockedProject, &mut SyncReport) -> Result<()>,
 ) -> Result<SyncReport> {
@@ -119,7 +119,7 @@ impl LockedProject {
                     continue;
                 }
                 match self.apply_hook(position, &target) {
-                    Ok(Some(HookOutcome::Attached(outcome)))
+                    Ok(Some(AttachOrShapeOutcome::Attached(outcome)))
                         if outcome.change != AttachChangeKind::Unchanged =>
                     {
                         let record = &outcome.record;
@@ -198,7 +198,7 @@ impl LockedProject {
             &self.record.objects,
             &list_objects_of_hooks(&self.record.hooks),
         );
-        unnamed.sort_by_key(removal_order);
+        unnamed.sort_by_key(removal_order_rank);
 
         for object in unnamed {
             let _lock = lock_objects(&self.ctx)?;
@@ -221,7 +221,11 @@ impl LockedProject {
     }
 
     /// Ends the shaping of an interface, unless one of the `valid` hooks shapes it.
-    pub fn remove_traffic_shaping(&self, link: &HookLink, valid: &[RecordedHook]) -> Result<()> {
+    pub fn remove_traffic_shaping(
+        &self,
+        link: &HookedInterface,
+        valid: &[RecordedHook],
+    ) -> Result<()> {
         let owner = self.ctx.attachment_id(&link.target, &link.ifname);
         let shaping = valid
             .iter()
@@ -240,14 +244,16 @@ impl LockedProject {
             }
             // A stopped container gets its link from the record.
             Err(error) if matches!(error.kind(), ErrorKind::Failed | ErrorKind::NotFound) => {
-                amend::write_without_applying(&self.ctx, &owner, |record| record.shape = None)
-                    .map(drop)
+                record_update::write_without_applying(&self.ctx, &owner, |record| {
+                    record.shape = None;
+                })
+                .map(drop)
             }
             Err(error) => Err(error),
         }
     }
 
-    pub fn has_interface(&self, link: &HookLink) -> Result<bool> {
+    pub fn has_interface(&self, link: &HookedInterface) -> Result<bool> {
         let registry = self.ctx.registry()?;
         Ok(registry
             .attachment(&self.ctx.attachment_id(&link.target, &link.ifname))?

@@ -1,6 +1,6 @@
 //! The drawings of `netpipe graph --access`: services, with arrows for the allowed and the denied paths.
 
-mod layers;
+mod layered_layout;
 mod svg;
 #[cfg(test)]
 mod tests;
@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 use super::colour::{ERROR_RED, NEUTRAL_GREY, OK_GREEN, WARNING_AMBER};
 use super::{dot, mermaid};
 use netpipe_observe::access::AccessVerdict;
-use netpipe_observe::access::paths::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
+use netpipe_observe::access::access_graph::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
 
 /// The most ports that are written at an arrow.
 const MAX_PORTS_PER_LABEL: usize = 4;

@@ -3,13 +3,13 @@
 use std::fmt::Write as _;
 
 use super::super::colour::NEUTRAL_GREY;
-use super::super::picture::Rect;
+use super::super::shapes::Rect;
 use super::super::svg::{escape_xml, wrap_in_svg_document};
-use super::super::text::FontStyle;
-use super::layers::{self, ArrowGeometry, LayeredLayout, LayoutEdge, LayoutNode};
+use super::super::text_metrics::FontStyle;
+use super::layered_layout::{self, ArrowGeometry, LayeredLayout, LayoutEdge, LayoutNode};
 use super::{edge_colour, edge_dash_pattern, format_edge_label, format_node_details};
 use netpipe_observe::access::AccessVerdict;
-use netpipe_observe::access::paths::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
+use netpipe_observe::access::access_graph::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
 
 const MARGIN_PX: i32 = 20;
 
@@ -73,7 +73,7 @@ fn draw_legend(out: &mut String, all: &[AccessGraph]) -> i32 {
 }
 
 /// The edges between different nodes. Allowed ones come first, so that they lead from left to right.
-fn sorted_edges_without_loops(paths: &AccessGraph) -> Vec<&AccessEdge> {
+fn sorted_edges_without_self_loops(paths: &AccessGraph) -> Vec<&AccessEdge> {
     let mut all = Vec::from_iter(paths.edges.iter().filter(|edge| edge.from != edge.to));
     all.sort_by_key(|edge| edge.state);
     all
@@ -116,14 +116,18 @@ pub(super) fn compute_layout(paths: &AccessGraph) -> LayeredLayout {
         w: FontStyle::Code.text_width(&format_edge_label(edge)) + 12,
     };
     let items = Vec::from_iter(paths.nodes.iter().enumerate().map(item));
-    layers::compute_layout(
+    layered_layout::compute_layout(
         &items,
-        &Vec::from_iter(sorted_edges_without_loops(paths).into_iter().map(arrow)),
+        &Vec::from_iter(
+            sorted_edges_without_self_loops(paths)
+                .into_iter()
+                .map(arrow),
+        ),
     )
 }
 
 fn draw_tenant_graph(out: &mut String, paths: &AccessGraph, layout: &LayeredLayout) {
-    for (edge, route) in sorted_edges_without_loops(paths)
+    for (edge, route) in sorted_edges_without_self_loops(paths)
         .into_iter()
         .zip(&layout.routes)
     {

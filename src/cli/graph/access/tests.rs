@@ -1,9 +1,9 @@
 use std::path::Path;
 
-use super::super::picture::Rect;
+use super::super::shapes::Rect;
 use super::{render_dot, render_mermaid, render_svg};
 use netpipe_observe::access::AccessVerdict;
-use netpipe_observe::access::paths::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
+use netpipe_observe::access::access_graph::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
 
 /// Paths from lines `FROM TO PORTS STATE`. A client begins with `<`, and a destination with `>`.
 fn parse_access_graph(lines: &str) -> AccessGraph {

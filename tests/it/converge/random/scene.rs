@@ -18,7 +18,7 @@ use crate::converge::holder;
 use crate::dhcp::server::{LoggingProcess, start_dnsmasq};
 use crate::docker::engine::{Container, Engine};
 use crate::support::poll::until;
-use crate::support::{Host, Namespaces, RunOutput, Snapshot, has_feature, routers, scene};
+use crate::support::{Host, Namespaces, RunOutput, Snapshot, fixtures, has_feature, routers};
 
 const HOST: &[&str] = &[
     "bridge add br0 --address 10.0.0.1/24 --address fd00::1/64 --port nic0",
@@ -162,7 +162,7 @@ impl<'a> ConvergeFixture<'a> {
 
 /// Makes all that is not netpipe's: the LAN, the far ends of port, tunnel and route, and a firewall that drops.
 fn surround(host: &Host) {
-    scene::create_lan(host);
+    fixtures::create_lan(host);
     for name in [
         "blue", "red", "green", "leased", "printer", "front", "back", "hidden",
     ] {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::project::{Project, import_image};
 use crate::docker::engine::{Engine, PrivateEngine};
-use crate::support::{Host, Namespaces, needs_no, ovs, stream};
+use crate::support::{Host, Namespaces, needs_no, ovs, tcp_transfer};
 
 /// The way between two hosts, which goes with the value.
 pub struct Underlay<'a>(&'a Host);
@@ -106,7 +106,7 @@ fn two_hosts_share_a_subnet() {
     let link = here.exec("node", "ip -o link show eth1").status(0).out;
     assert!(link.contains("mtu 1454 "), "{link}");
     let (first, last) = (place(&here, &engine), place(&there, &other));
-    stream::assert_transfers(&first, &last, "10.70.0.2");
+    tcp_transfer::assert_transfers(&first, &last, "10.70.0.2");
     for project in [&here, &there] {
         project.compose_ok("down -t 1");
         project.assert_gone();

@@ -8,7 +8,7 @@ use super::HookFixture;
 use crate::checkout::repo_root;
 use crate::support::Host;
 use crate::support::poll::until;
-use crate::support::root::create;
+use crate::support::rootfs::create;
 
 /// Makes a root file system for both stages of the build: a shell, and programs in place of those that
 /// would take a quarter of an hour or need a registry. `cargo` gives what is built already.

@@ -101,7 +101,7 @@ impl PrivateHookFixture {
 
     /// The host starts anew: its links are gone, and the kernel has another boot id.
     fn reboot(&self) {
-        crate::support::scene::simulate_reboot(&self.host);
+        crate::support::fixtures::set_stale_boot_id_in_records(&self.host);
         self.host.sh("ip link del br7");
         // What netpipe-boot.service runs.
         self.netpipe("check --host --repair").status(0);

@@ -26,9 +26,13 @@ fn circles_in(files: &Files) -> Vec<String> {
         library.add_file(name, text);
     }
     let mut imports = library.imports();
-    // A subject's `admit` calls `converge`, which calls the subject's other files. So it counts as a folder of its own.
+    // A subject's `validate` or `allocate` calls `converge`, which calls the subject's other files.
+    // So it counts as a folder of its own.
     for path in imports.iter_mut().flat_map(|it| [&mut it.from, &mut it.to]) {
-        if path.get(1).is_some_and(|name| name == "admit") {
+        let may_call_converge = path
+            .get(1)
+            .is_some_and(|name| name == "validate" || name == "allocate");
+        if may_call_converge && files.contains_key("converge.rs") {
             *path = vec![path[..2].join("::")];
         }
     }
@@ -62,7 +66,7 @@ fn sample(files: &[(&str, &str)]) -> Vec<String> {
 fn only_admit_may_call_the_caller_of_its_folder() {
     let converge = ("converge.rs", "use crate::room::a;");
     let call = "use crate::converge;";
-    assert_eq!(sample(&[converge, ("room/admit.rs", call)]), [""; 0]);
+    assert_eq!(sample(&[converge, ("room/validate.rs", call)]), [""; 0]);
     assert_eq!(sample(&[converge, ("room/table.rs", call)]).len(), 1);
 }
 

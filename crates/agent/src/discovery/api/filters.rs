@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
-use super::answers::{DOCKER_SCOPE, NETWORK_DRIVER_NAME, health_status, network_id};
-use super::refusal::DiscoveryApiError;
+use super::error::DiscoveryApiError;
+use super::responses::{DOCKER_SCOPE, NETWORK_DRIVER_NAME, health_status, network_id};
 use crate::discovery::view::{DiscoveredContainer, DiscoveredLink};
 use netpipe_spec::escape_truncated;
 

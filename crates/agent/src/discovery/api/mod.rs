@@ -2,12 +2,12 @@
 //!
 //! Lists and events are rendered as the client reads them, so a client that does not read costs little memory.
 
-mod answers;
+mod error;
 mod filters;
 #[cfg(test)]
 mod properties;
-mod refusal;
 mod request;
+mod responses;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,12 +29,12 @@ use tokio::time::timeout;
 use super::DiscoveryServer;
 use super::index::MISSING_LISTING_TIMEOUT;
 use super::view::{ContainerChange, DiscoveredContainer, DiscoveredLink, DiscoveryClientView};
-use answers::network_id;
+use error::DiscoveryApiError;
 use netpipe_base::{lock_ignoring_poison, since_epoch};
 use netpipe_spec::escape_truncated;
-use netpipe_sys::unanswered::RestartSafeStream;
-use refusal::DiscoveryApiError;
+use netpipe_sys::fd_store_connection::ConnectionKeptAcrossRestart;
 use request::{DiscoveryRequest, MAX_URI_BYTES};
+use responses::network_id;
 
 /// The connections of one asker, and the further ones that are being refused.
 const MAX_CONNECTIONS_PER_CLIENT: usize = 64;
@@ -63,14 +63,14 @@ impl DiscoveryClientHandler {
     /// The connections end with this future.
     pub(super) async fn serve(self, listener: TcpListener) {
         let (mut served, mut refused) = (JoinSet::new(), JoinSet::new());
-        let mut left = RestartSafeStream::claim_inherited(&self.1);
+        let mut left = ConnectionKeptAcrossRestart::claim_inherited(&self.1);
         let mut accept = async || {
             if let Some(stream) = left.next() {
                 return Ok(stream);
             }
             let stream = listener.accept().await?.0.into_std()?;
             let _ = stream.set_nodelay(true);
-            RestartSafeStream::register_in_fd_store(&self.1, stream)
+            ConnectionKeptAcrossRestart::register_in_fd_store(&self.1, stream)
         };
         loop {
             let Ok(stream) = accept().await else {
@@ -134,7 +134,7 @@ impl DiscoveryClientHandler {
             Err(DiscoveryApiError(status, text)) => (status, json_body(&json!({"message": text}))),
         };
         let head = Response::builder().header("content-type", kind);
-        let head = head.header("api-version", answers::API_VERSION);
+        let head = head.header("api-version", responses::API_VERSION);
         head.header("ostype", "linux").status(status).body(body)
     }
 
@@ -144,8 +144,8 @@ impl DiscoveryClientHandler {
     ) -> Result<ResponseBody, DiscoveryApiError> {
         Ok(match request {
             DiscoveryRequest::Ping => Full::from("OK").boxed_unsync(),
-            DiscoveryRequest::Version => json_body(&answers::version_json()),
-            DiscoveryRequest::Info => json_body(&answers::system_info_json(
+            DiscoveryRequest::Version => json_body(&responses::version_json()),
+            DiscoveryRequest::Info => json_body(&responses::system_info_json(
                 self.read_view_when_ready(|it| it.listed.len()).await?,
             )),
             DiscoveryRequest::Containers(filters, limit, all) => {
@@ -160,7 +160,7 @@ impl DiscoveryClientHandler {
                     let separator = if nth > 0 { "," } else { "" };
                     format!(
                         "{separator}{}",
-                        answers::container_summary_json(&container, now)
+                        responses::container_summary_json(&container, now)
                     )
                 });
                 let [start, end] = ["[", "]\n"].map(|text| std::iter::once(text.to_owned()));
@@ -170,12 +170,12 @@ impl DiscoveryClientHandler {
                 let found = self
                     .read_view_when_ready(|view| find_container(view, &name))
                     .await??;
-                json_body(&answers::container_inspect_json(&found))
+                json_body(&responses::container_inspect_json(&found))
             }
             DiscoveryRequest::Image(name) => {
                 let image = |view: &mut DiscoveryClientView| {
                     view.all_containers()
-                        .find_map(|it| answers::image_json_if_matching(it, &name))
+                        .find_map(|it| responses::image_json_if_matching(it, &name))
                 };
                 let found = self.read_view_when_ready(image).await?;
                 json_body(&found.ok_or_else(|| DiscoveryApiError::not_found("image", &name))?)
@@ -185,7 +185,7 @@ impl DiscoveryClientHandler {
                     .read_view_when_ready(|view| view.networks.clone())
                     .await?;
                 let all = all.values().filter(|link| filters.matches_network(link));
-                json_body(&all.map(|link| answers::network_json(link, &[])).collect())
+                json_body(&all.map(|link| responses::network_json(link, &[])).collect())
             }
             DiscoveryRequest::Network(name) => {
                 let (all, containers) = self
@@ -198,7 +198,7 @@ impl DiscoveryClientHandler {
                 };
                 let found = all.values().filter(is_it).max_by_key(|it| it.name == name);
                 let found = found.ok_or_else(|| DiscoveryApiError::not_found("network", &name))?;
-                json_body(&answers::network_json(found, &containers))
+                json_body(&responses::network_json(found, &containers))
             }
             DiscoveryRequest::Events(filters, [since, until]) => {
                 let first = self
@@ -206,10 +206,10 @@ impl DiscoveryClientHandler {
                     .await?;
                 let next = move |nth| self.clone().wait_for_change(nth, until);
                 streaming_body(stream::unfold(first, next).map(move |change| {
-                    let all = answers::change_to_docker_actions(&change).iter();
+                    let all = responses::change_to_docker_actions(&change).iter();
                     let all = all.filter(|action| filters.matches_event(&change.container, action));
                     String::from_iter(
-                        all.map(|it| format!("{}\n", answers::event_json(&change, it))),
+                        all.map(|it| format!("{}\n", responses::event_json(&change, it))),
                     )
                 }))
             }

@@ -9,9 +9,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::refusal::DiscoveryApiError;
+use super::error::DiscoveryApiError;
 use super::request::{DiscoveryRequest, MAX_URI_BYTES};
-use super::{answers, find_container};
+use super::{find_container, responses};
 use crate::discovery::tests::build_index;
 use crate::discovery::view::{ContainerChange, ContainerChangeKind};
 
@@ -28,7 +28,7 @@ const SAMPLE_REQUESTS: [&str; 9] = [
 ];
 
 #[test]
-fn requests() {
+fn fuzz_request_parser_and_filters() {
     let mut index = build_index(&["h1 a shop healthy", "h2 b shop healthy"]);
     let view = &*index
         .try_mark_view_complete("aaaaaaaaaaaa", Instant::now())
@@ -114,13 +114,15 @@ fn the_answers_are_those_of_the_specification() {
         .try_mark_view_complete("aaaaaaaaaaaa", Instant::now())
         .unwrap()
         .list_and_save_cursor(false);
-    assert_matches_docker_schema::<SystemVersion>(&answers::version_json());
-    assert_matches_docker_schema::<SystemInfo>(&answers::system_info_json(1));
-    assert_matches_docker_schema::<ContainerSummary>(&answers::container_summary_json(&all[0], 0));
-    assert_matches_docker_schema::<ContainerInspectResponse>(&answers::container_inspect_json(
+    assert_matches_docker_schema::<SystemVersion>(&responses::version_json());
+    assert_matches_docker_schema::<SystemInfo>(&responses::system_info_json(1));
+    assert_matches_docker_schema::<ContainerSummary>(&responses::container_summary_json(
+        &all[0], 0,
+    ));
+    assert_matches_docker_schema::<ContainerInspectResponse>(&responses::container_inspect_json(
         &all[0],
     ));
-    assert_matches_docker_schema::<NetworkInspect>(&answers::network_json(
+    assert_matches_docker_schema::<NetworkInspect>(&responses::network_json(
         &all[0].links["shop"],
         &all,
     ));
@@ -129,7 +131,7 @@ fn the_answers_are_those_of_the_specification() {
         step: ContainerChangeKind::Joined,
         container: all[0].clone(),
     };
-    let mut event = answers::event_json(&change, "start");
+    let mut event = responses::event_json(&change, "start");
     // Version 1.52 has dropped these, which earlier clients read.
     event
         .as_object_mut()

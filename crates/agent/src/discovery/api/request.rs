@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 
+use super::error::DiscoveryApiError;
 use super::filters::{
     CONTAINER_FILTER_NAMES, DockerFilters, EVENT_FILTER_NAMES, NETWORK_FILTER_NAMES,
 };
-use super::refusal::DiscoveryApiError;
 use netpipe_spec::escape_truncated;
 
 /// The most bytes of a path with its query.

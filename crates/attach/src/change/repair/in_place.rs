@@ -1,14 +1,14 @@
 //! The steps that repair an attachment whose link exists.
 
 use crate::inspect::drift::Drift;
-use crate::inspect::{HostSideState, chain, find_missing_connected_routes};
+use crate::inspect::{HostSideState, cni_chain, find_missing_connected_routes};
 use crate::link::{ovs_side, steps};
 use netpipe_base::Result;
-use netpipe_context::targets::site::OpenTarget;
-use netpipe_host::bridge::host_bridge::read_default_accept_ra;
-use netpipe_plan::kind::bridge;
-use netpipe_plan::nic_step::NicSubinterfaceStep;
-use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shape, update, veth_step};
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_host::bridge::linux_bridge::read_default_accept_ra;
+use netpipe_plan::link_kind::bridge;
+use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shaping, update, veth_step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::NetnsSnapshot;
 use netpipe_sys::route::RouteWithIfName;
@@ -89,7 +89,7 @@ fn drift_to_repair_steps(
         }
         Drift::Shape(name, differ) => {
             let (root, wanted) = &**differ;
-            vec![shape::set_qdiscs_step(
+            vec![shaping::set_qdiscs_step(
                 name,
                 *wanted,
                 root.netpipe_shaping(),
@@ -192,14 +192,14 @@ fn plan_ip_config_steps(
         one => matches!(one, Drift::NoRoute(..) | Drift::Overtaken(_)),
     });
     let index = inside.link(dev).map(|link| link.index);
-    let left = chain::copy_record_with_plugin_changes(record, inside);
+    let left = cni_chain::copy_record_with_plugin_changes(record, inside);
     let defaults = default_routes::list_not_displaced(&left, all);
     let configure = steps::plan_addresses_and_routes(&left, &defaults, &addresses, inside)?;
     let wanted = configure.into_iter().filter(|step| match step {
         Step::AddRoute(wanted) => routes && !inside.has_route(dev, &wanted.route),
         Step::DelRoute(rival) => routes && rival.dev != *dev,
         // A later plugin may have set it. No IPv6 address can be added while IPv6 is off.
-        Step::SetSysctl { setting, .. } if chain::is_chained(record) => {
+        Step::SetSysctl { setting, .. } if cni_chain::is_chained(record) => {
             setting.key.ends_with("/disable_ipv6") && !addresses.is_empty()
         }
         // Skip a sysctl for which another attachment of the target wants a different value.

@@ -5,32 +5,32 @@ mod name_clash;
 
 use std::net::IpAddr;
 
-use super::transaction::{self, RecordReservation};
+use super::transaction::{self, PendingRecordAndNewIps};
 use crate::access::labels;
 use crate::inspect::drift::{Drift, needs_new_link};
 use crate::inspect::{
     HostSideState, find_drift, find_link_ignoring_name, find_missing_firewall_rules,
     read_host_side, self_managed,
 };
-use crate::link::{displaced, names, nic, phys, steps, veth};
+use crate::link::{displaced_config, names, nic, physical_nic, steps, veth};
 use crate::services::{backend, health};
-use crate::{dhcp, inherited};
+use crate::{dhcp, inherited_settings};
 use in_place::{plan_peer_repair_steps, plan_repair_steps};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::old_netns;
-use netpipe_context::targets::site::{OpenPeer, OpenTarget};
-use netpipe_context::undo::commit_or_roll_back;
-use netpipe_host::address::neighbours;
-use netpipe_host::bridge::filtering;
-use netpipe_host::dns::guard;
-use netpipe_host::firewall;
-use netpipe_plan::kind::ovs;
+use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
+use netpipe_context::undo::keep_or_roll_back_steps;
+use netpipe_host::address::neighbour_probe;
+use netpipe_host::bridge::vlan_filtering;
+use netpipe_host::dns::bypass_guard;
+use netpipe_host::firewall_check;
+use netpipe_plan::link_kind::ovs;
 use netpipe_plan::update::find_freed_addresses;
-use netpipe_plan::{Step, default_routes, lease, policy_step, port_security, teardown};
+use netpipe_plan::{Step, default_routes, lease, policy_routing_step, port_security, teardown};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::host::AttachPoint;
+use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::LinkKind;
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_tenants::ConvergeScope;
@@ -39,7 +39,7 @@ use netpipe_tenants::ConvergeScope;
 /// packets.
 fn warn_if_firewall_blocks(ctx: &Context, found: &[Drift]) {
     if let Some(Drift::NoRule(rule)) = found.iter().find(|one| matches!(one, Drift::NoRule(_))) {
-        firewall::warn_of_blocking_rules(ctx, |survey| {
+        firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_bridge(rule.bridge.as_str(), &[])
         });
     }
@@ -73,7 +73,7 @@ impl NetAdminRepairMode {
 
         let processes = site.place.container_processes();
         let inside = &mut site.inside;
-        let found = self_managed::find_drift_in_managed_parts(
+        let found = self_managed::find_drift_unless_self_managed(
             ctx,
             processes.as_ref(),
             record,
@@ -121,28 +121,28 @@ pub fn repair_attachment(
     let record = labelled.as_ref().unwrap_or(record);
     let claimed = record.backend.is_some();
     let claimed = claimed
-        .then(|| backend::republish_services(ctx, &record.owner))
+        .then(|| backend::restore_lost_service_records(ctx, &record.owner))
         .transpose()?;
     let record = claimed.as_ref().unwrap_or(record);
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
     let is_in_place =
         !record.awaits_engine_move() && record.is_in_netns(ctx.boot_id()?, site.inside.cookie);
-    if is_in_place && guard::sync_docker_dns_block(ctx, record, &site.place.netns)? {
-        guard::sync_hidden_nameservers(ctx, record);
+    if is_in_place && bypass_guard::sync_docker_dns_block(ctx, record, &site.place.netns)? {
+        bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
     }
     let repaired = loop {
         let outcome = try_repair_once(ctx, site, record, all, inside_repair);
         // What the caller goes on to do is a user's request, which applies in any container.
         site.inside.is_self_managed = false;
         match outcome {
-            Err(_) if neighbours::send_probes(ctx)? => {}
+            Err(_) if neighbour_probe::send_probes(ctx)? => {}
             done => break done?,
         }
     };
     if repaired.is_some() {
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
         // Check this last, since the attachment is useful without that route.
-        policy_step::reject_route_conflict(record, &site.inside)?;
+        policy_routing_step::reject_route_conflict(record, &site.inside)?;
     }
     Ok(repaired)
 }
@@ -162,7 +162,7 @@ fn try_repair_once(
     }
     warn_if_firewall_blocks(ctx, &found);
     if site.far.is_none() {
-        site.far = OpenPeer::open_for_record(ctx, record)?;
+        site.far = OpenVethPeerTarget::open_for_record(ctx, record)?;
     }
     if needs_new_link(record, &found) {
         let renamed = name_clash::rename_if_ifname_taken(ctx, site, record, all)?;
@@ -179,7 +179,7 @@ fn try_repair_once(
     }
     if found.iter().any(|one| matches!(one, Drift::NoFiltering(_))) {
         let bridge = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
-        filtering::check_can_enable(&mut site.host, &bridge, record.filters)?;
+        vlan_filtering::check_can_enable(&mut site.host, &bridge, record.filters)?;
     }
     check_lost_addresses_free(ctx, site, record, &found)?;
     let mut steps = plan_repair_steps(record, all, &found, &host, &site.inside)?;
@@ -207,7 +207,7 @@ fn check_lost_addresses_free(
         return Ok(());
     }
     let on = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
-    neighbours::check_before_restore(ctx, &mut site.host, record, &on, lacks)
+    neighbour_probe::reject_ips_taken_before_restore(ctx, &mut site.host, record, &on, lacks)
 }
 
 /// Repairs an attachment in place, atomically. Returns its record with what the steps displaced.
@@ -217,7 +217,7 @@ fn apply_repair_steps(
     record: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<AttachmentRecord> {
-    let mut displaced = displaced::collect_from_steps(record, steps);
+    let mut displaced = displaced_config::collect_from_steps(record, steps);
     // A changed route of the link itself is not put back.
     displaced
         .routes
@@ -225,19 +225,19 @@ fn apply_repair_steps(
     // Save what is displaced before running the steps. After a crash in between, a detach finds it
     // still in place and leaves it alone.
     let mut mended = AttachmentRecord {
-        saved: displaced::merge_configs(&record.saved, displaced),
+        saved: displaced_config::merge_configs(&record.saved, displaced),
         ..record.clone()
     };
     if let Some(peer) = &mut mended.peer {
-        let displaced = displaced::collect_peer_sysctls(peer, steps);
-        displaced::merge_sysctls(&mut peer.saved, displaced);
+        let displaced = displaced_config::collect_peer_sysctls(peer, steps);
+        displaced_config::merge_sysctls(&mut peer.saved, displaced);
     }
     if mended != *record {
         ctx.registry()?.update_attachment(record, &mended)?;
     }
     let mut executor = site.executor(ctx);
     let outcome = executor.run_steps(steps);
-    commit_or_roll_back(executor, outcome, || match mended == *record {
+    keep_or_roll_back_steps(executor, outcome, || match mended == *record {
         true => Ok(()),
         false => ctx.registry()?.update_attachment(&mended, record),
     })?;
@@ -261,7 +261,7 @@ fn reacquire_leases(
         return Ok(record);
     }
     let mut questions = lease::request_steps(&record, &kinds, &site.inside);
-    dhcp::silence::allow_fallback_in_steps(ctx, &record, &mut questions);
+    dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut questions);
     dhcp::update_leases(ctx, site, &record, &questions, None)
 }
 
@@ -288,7 +288,7 @@ fn remove_link_from_snapshot(
 }
 
 /// Resolves and prepares the bridge or NIC for the recreated link.
-fn prepare_attach_point(
+fn resolve_and_check_attach_point(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
@@ -296,15 +296,15 @@ fn prepare_attach_point(
 ) -> Result<AttachPoint> {
     let mut found = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
     nic::refresh_record_parent_and_mac(pending, &found)?;
-    nic::validate_and_find_shim(ctx, &mut site.host, &mut found, pending)?;
+    nic::validate_parent_and_load_shim(ctx, &mut site.host, &mut found, pending)?;
     if record.vlan.is_some() {
-        filtering::check_can_enable(&mut site.host, &found, record.filters)?;
+        vlan_filtering::check_can_enable(&mut site.host, &found, record.filters)?;
     }
     Ok(found)
 }
 
 /// Returns the missing firewall rules, and adds them to the pending record.
-fn add_missing_rules_to_record(
+fn add_firewall_rules_to_record(
     record: &AttachmentRecord,
     found: &AttachPoint,
     pending: &mut AttachmentRecord,
@@ -330,10 +330,10 @@ fn plan_teardown_and_return_nic(
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::from_iter(ovs::delete_port_step(record));
     match record.kind {
-        LinkKind::Phys => phys::return_nic_to_host(ctx, site, record, pending)?,
+        LinkKind::Phys => physical_nic::return_nic_to_host(ctx, site, record, pending)?,
         _ => steps.push(teardown::delete_link_step(record)),
     }
-    steps.extend(port_security::delete_table_step(record));
+    steps.extend(port_security::delete_nft_table_step(record));
     Ok(steps)
 }
 
@@ -347,9 +347,9 @@ fn recreate_link(
     let lock = ctx.lock_bridge(&record.link)?;
     let mut pending = build_record_for_current_netns(ctx, site, record)?;
     // The network may have changed while the container was stopped.
-    inherited::merge_network_for_link_rebuild(ctx, &mut pending)?;
+    inherited_settings::merge_network_for_link_rebuild(ctx, &mut pending)?;
     let mut steps = plan_teardown_and_return_nic(ctx, site, record, &mut pending)?;
-    let found = prepare_attach_point(ctx, site, record, &mut pending)?;
+    let found = resolve_and_check_attach_point(ctx, site, record, &mut pending)?;
     let same_netns = record.is_in_netns(ctx.boot_id()?, site.inside.cookie);
     let mut unheld = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
     if same_netns {
@@ -357,21 +357,30 @@ fn recreate_link(
         let held = remove_link_from_snapshot(site, record)?;
         unheld.retain(|ip| !held.contains(ip));
     }
-    neighbours::check_before_restore(ctx, &mut site.host, record, &found, unheld.into_iter())?;
+    neighbour_probe::reject_ips_taken_before_restore(
+        ctx,
+        &mut site.host,
+        record,
+        &found,
+        unheld.into_iter(),
+    )?;
     for address in &pending.addresses {
         site.inside
             .check_address_free(*address, &record.owner.ifname, record.same_subnet)?;
     }
-    let rules = add_missing_rules_to_record(record, &found, &mut pending)?;
+    let rules = add_firewall_rules_to_record(record, &found, &mut pending)?;
     // First remove what is left of the link: one end of a broken pair is useless.
     steps.extend(plan_peer_cleanup(site, record)?);
     let defaults = default_routes::list_not_displaced(&pending, all);
-    let (inside, far) = (&site.inside, site.far.as_ref().map(OpenPeer::as_peer_end));
+    let (inside, far) = (
+        &site.inside,
+        site.far.as_ref().map(OpenVethPeerTarget::as_peer_end),
+    );
     let anew = steps::plan_attachment(&pending, &defaults, &found, &rules, inside, far)?;
     steps.extend(anew);
-    dhcp::silence::allow_fallback_in_steps(ctx, record, &mut steps);
+    dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
     add_displaced_config_to_record(&mut pending, record, same_netns, &steps);
-    let reservation = RecordReservation {
+    let reservation = PendingRecordAndNewIps {
         pending: &pending,
         known: Some(record),
         // Lost addresses are reserved again, which fails if another attachment has them by now.
@@ -416,18 +425,18 @@ fn add_displaced_config_to_record(
     same_netns: bool,
     steps: &[Step],
 ) {
-    pending.saved = displaced::collect_from_steps(pending, steps);
+    pending.saved = displaced_config::collect_from_steps(pending, steps);
     if same_netns {
         let now = std::mem::take(&mut pending.saved);
-        pending.saved = displaced::merge_configs(&record.saved, now);
+        pending.saved = displaced_config::merge_configs(&record.saved, now);
     }
     if let (Some(peer), Some(before)) = (&mut pending.peer, &record.peer) {
-        let displaced = displaced::collect_peer_sysctls(peer, steps);
+        let displaced = displaced_config::collect_peer_sysctls(peer, steps);
         peer.saved = match peer.netns_cookie == before.netns_cookie {
             true => before.saved.clone(),
             false => Vec::new(),
         };
-        displaced::merge_sysctls(&mut peer.saved, displaced);
+        displaced_config::merge_sysctls(&mut peer.saved, displaced);
     }
 }
 

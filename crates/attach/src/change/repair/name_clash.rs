@@ -8,8 +8,8 @@ use crate::link::names;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::old_netns;
-use netpipe_context::targets::site::OpenTarget;
-use netpipe_context::undo::first_error;
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_context::undo::first_failed_step_error;
 use netpipe_exec::Executor;
 use netpipe_plan::teardown;
 use netpipe_registry::record::AttachmentRecord;
@@ -47,7 +47,9 @@ pub fn rename_if_ifname_taken(
         }
         let link = teardown::detach_link_steps(record)?;
         let mut host = ctx.open_host_netlink()?;
-        first_error(Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&link))?;
+        first_failed_step_error(
+            Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&link),
+        )?;
     } else {
         old_netns::delete_stale_link(ctx, record)?;
     }

@@ -14,15 +14,15 @@ use super::super::{DockerDriver, ifname, pool};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_containers::StartingContainer;
 use netpipe_context::Context;
-use netpipe_context::targets::site::OpenTarget;
-use netpipe_context::undo::first_error;
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_context::undo::first_failed_step_error;
 use netpipe_exec::dns::hosts_file;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::pool::AddressPool;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, subnets_overlap};
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::services::admit::retry_after_reclaiming_addresses;
+use netpipe_tenants::services::allocate::retry_after_reclaiming_addresses;
 
 /// Chooses a container's addresses, given those that Docker has `offered`, after so many were `lost` to others.
 pub fn choose_or_reclaim_addresses(
@@ -137,7 +137,7 @@ pub fn replace_docker_addresses(
     if steps.is_empty() {
         return Ok(());
     }
-    first_error(site.executor(ctx).run_steps_best_effort(&steps))?;
+    first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))?;
     let starting = StartingContainer::find_by_netns_or_none(&Netns::open(sandbox)?);
     let Some(file) = starting.map(|found| found.docker_hosts_file()) else {
         return Ok(());

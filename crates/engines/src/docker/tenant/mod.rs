@@ -4,13 +4,13 @@
 //! Docker's API once the network exists: at Docker's event, or for the first container if that comes earlier.
 
 pub(super) mod addresses;
+mod default_pools;
 pub(super) mod pending;
-mod pools;
 
 use ipnetwork::IpNetwork;
 
 use super::{DockerDriver, network, records};
-use crate::builtin;
+use crate::builtin_driver_options;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, agent::AgentProblem};
 use netpipe_registry::docker::{
@@ -20,7 +20,7 @@ use netpipe_spec::{
     AccessLists, AddressRange, NetworkName, NetworkSpec, TenantName, escape_truncated,
 };
 use netpipe_tenants::exit;
-use netpipe_tenants::ipam::{self, declared};
+use netpipe_tenants::ipam::{self, docker_declared};
 
 /// `CreateNetwork`: records what the network asks for.
 pub(super) fn handle_create_network(
@@ -40,16 +40,16 @@ pub(super) fn handle_create_network(
         })?;
         // The tenant keeps an exit whose link is down or missing at the moment.
         if let Some(exit) = &wanted.exit
-            && exit::admit::read_tenant_exit(ctx, &tenant)?.as_ref() != Some(exit)
+            && exit::validate::read_tenant_exit(ctx, &tenant)?.as_ref() != Some(exit)
         {
-            exit::admit::reject_conflicting_exit(ctx, &tenant, Some(exit))?;
-            exit::admit::require_exit_on_host(ctx, exit)?;
+            exit::validate::reject_conflicting_exit(ctx, &tenant, Some(exit))?;
+            exit::validate::require_exit_on_host(ctx, exit)?;
         }
-        let _lock = network::lock_and_delete_unfinished(ctx)?;
+        let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
         let declaration = TenantNetworkDeclaration {
             lists: wanted.lists.clone(),
             exit: wanted.exit.clone(),
-            ..build_declaration(driver, ctx, tenant, request, others)?
+            ..build_declaration_taking_pool_tokens(driver, ctx, tenant, request, others)?
         };
         let network = DockerNetworkRecord {
             declaration: Some(declaration),
@@ -68,7 +68,7 @@ pub(super) fn handle_create_network(
 
 /// Builds the declaration from the subnets in `CreateNetwork`. `others` counts the other networks that Docker is creating
 /// at the same time.
-fn build_declaration(
+fn build_declaration_taking_pool_tokens(
     driver: &DockerDriver,
     ctx: &Context,
     tenant: TenantName,
@@ -98,7 +98,7 @@ fn build_declaration(
                 .push(driver.pending.take_pool_token(gateway)?);
         } else if let Some(pool) = pool {
             declaration.pools.push(pool);
-            if pools::is_subnet_chosen_by_docker(ctx, pool, others)? {
+            if default_pools::is_subnet_chosen_by_docker(ctx, pool, others)? {
                 continue;
             }
         }
@@ -116,11 +116,14 @@ fn build_declaration(
 }
 
 fn reject_host_subnet_overlap(ctx: &Context, subnets: &[IpNetwork]) -> Result<()> {
-    builtin::find_host_subnet_overlap(ctx, subnets)?.map_or(Ok(()), |(subnet, link)| {
-        let link = escape_truncated(&link.name);
-        let why = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
-        Err(Error::conflict(why).with_hint("specify another subnet, or none"))
-    })
+    builtin_driver_options::find_host_subnet_overlap(ctx, subnets)?.map_or(
+        Ok(()),
+        |(subnet, link)| {
+            let link = escape_truncated(&link.name);
+            let why = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
+            Err(Error::conflict(why).with_hint("specify another subnet, or none"))
+        },
+    )
 }
 
 /// Creates or joins the tenant's network for a Docker network, and updates `network` with the name. Returns none
@@ -146,7 +149,7 @@ pub(super) fn create_or_join_network(
     let Some(name) = network.tenant_network_name() else {
         return Ok(None);
     };
-    let spec = declared::create_or_join_network(ctx, &name, network)?;
+    let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
     let is_first = |it: &TenantNetworkDeclaration| {
         (!it.lists.is_empty() || it.exit.is_some()) && !it.has_had_lists
     };
@@ -166,7 +169,7 @@ fn update_docker_network_record(
     change: impl FnOnce(&mut DockerNetworkRecord),
 ) -> Result<DockerNetworkRecord> {
     // The network may be in removal, and its record must then not return.
-    let _lock = network::lock_and_delete_unfinished(ctx)?;
+    let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
     let mut network = records::load_network(ctx, id)?;
     change(&mut network);
     records::write_network(ctx, &network).map(|()| network)
@@ -202,7 +205,7 @@ pub fn sync_networks_with_docker(ctx: &Context) -> Result<Vec<AgentProblem>> {
                 }
             }
             (None, Some(_)) => {
-                let _lock = network::lock_and_delete_unfinished(ctx)?;
+                let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
                 network::delete(ctx, &network.id)?;
             }
             _ => {}

@@ -12,7 +12,7 @@ use ipnetwork::IpNetwork;
 
 use super::super::options::DockerNetworkOptions;
 use super::super::pool::DockerPool;
-use crate::builtin::first_host_address;
+use crate::builtin_driver_options::first_usable_ip_of_subnet;
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_context::Context;
 use netpipe_registry::docker::DockerNetworkRecord;
@@ -70,7 +70,7 @@ impl PendingTenantNetworks {
         let is_free = |ip: &IpAddr| gateways.iter().all(|(other, _)| other != ip);
         let usual = match pool.subnet.prefix() {
             0 => (1..=u16::MAX).map(nth).find(is_free),
-            _ => first_host_address(pool.subnet),
+            _ => first_usable_ip_of_subnet(pool.subnet),
         };
         let gateway = wanted.or(usual);
         let gateway = gateway.and_then(|ip| IpNetwork::new(ip, pool.subnet.prefix()).ok());
@@ -109,7 +109,7 @@ impl PendingTenantNetworks {
 }
 
 /// The Docker network that has a pool without a name.
-fn find_docker_network_of_pool(
+fn find_docker_network_by_pool_token(
     ctx: &Context,
     pool: &DockerPool,
 ) -> Result<Option<DockerNetworkRecord>> {
@@ -134,7 +134,7 @@ pub fn resolve_or_create_pool_network(
         Error::not_found("netpipe has no record of this network's addresses")
             .with_hint("remove it and create it again: docker network rm, docker network create")
     };
-    let mut owner = find_docker_network_of_pool(ctx, pool)?.ok_or_else(lost)?;
+    let mut owner = find_docker_network_by_pool_token(ctx, pool)?.ok_or_else(lost)?;
     if joins {
         super::create_or_join_network(ctx, &mut owner)?;
     }

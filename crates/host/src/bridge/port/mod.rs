@@ -1,31 +1,31 @@
 //! Adds host NICs to bridges, and optionally moves their addresses to the bridge.
 
-mod facts;
-mod firewall;
-mod managers;
-mod resource;
+mod firewall_check;
+mod network_managers;
+mod preconditions;
+mod repair;
 
-pub use facts::port_removal_hint;
+pub use preconditions::port_removal_hint;
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::{host_bridge, owner};
-use crate::address::of_link::{self, AddressCheckStage};
+use super::{bridge_record, linux_bridge};
+use crate::address::host_link::{self, AddressCheckStage};
 use crate::lifecycle::{self, install_resource};
-use crate::manager::NetworkManagerAdvice;
+use crate::network_manager::NetworkManagerAdvice;
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::{plan_to_commands, with_error_context};
+use netpipe_context::messages::{plan_to_shell_commands, with_error_context};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_plan::port::{BridgeAndNicSnapshot, add_nic_to_bridge_steps, restore_nic_steps};
-use netpipe_plan::{HostNetworkStep, Step};
+use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, add_nic_to_bridge_steps, restore_nic_steps};
+use netpipe_plan::{HostIpConfigStep, Step};
+use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::keys;
-use netpipe_registry::port::{MovedNicConfig, PortRecord};
-use netpipe_registry::single::KeyedRecord as _;
+use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
 use netpipe_spec::IfName;
+use netpipe_sys::arp_probe::{self, NeighbourQuery};
 use netpipe_sys::link::Link;
-use netpipe_sys::neighbour::{self, NeighbourQuery};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::process;
 
@@ -52,7 +52,7 @@ pub struct PortAddOutcome {
 #[derive(Debug)]
 pub struct HostBridgePort {
     pub link: Link,
-    pub record: Option<PortRecord>,
+    pub record: Option<NicPortRecord>,
 }
 
 impl HostBridgePort {
@@ -104,15 +104,15 @@ fn lock_and_add(ctx: &Context, request: &BridgePortRequest) -> Result<PortAddOut
 /// What the user has to change so that the host's network manager agrees with a port.
 pub fn build_network_manager_advice(
     ctx: &Context,
-    record: &PortRecord,
+    record: &NicPortRecord,
 ) -> Result<Option<NetworkManagerAdvice>> {
-    let facts = facts::read_bridge_and_nic(
+    let facts = preconditions::read_bridge_and_nic(
         ctx,
         &mut ctx.open_host_netlink()?,
         &record.bridge,
         &record.nic,
     )?;
-    Ok(managers::build_port_advice(record, &facts))
+    Ok(network_managers::build_port_advice(record, &facts))
 }
 
 /// The same for a port that has no record of its own.
@@ -122,7 +122,7 @@ pub fn build_unrecorded_port_advice(
     nic: &IfName,
 ) -> Option<NetworkManagerAdvice> {
     let link = links::find(&mut ctx.open_host_netlink().ok()?, nic).ok()?;
-    managers::build_unmanage_nic_advice(&link?, bridge, nic)
+    network_managers::build_unmanage_nic_advice(&link?, bridge, nic)
 }
 
 /// Adds an unrecorded port, or recreates one from an earlier boot.
@@ -130,13 +130,13 @@ fn create_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &BridgePortRequest,
-    earlier: Option<&PortRecord>,
+    earlier: Option<&NicPortRecord>,
     is_repair: bool,
 ) -> Result<PortAddOutcome> {
-    let facts = facts::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
-    let mut record = facts::build_port_record(ctx, request, &facts, is_repair)?;
+    let facts = preconditions::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
+    let mut record = preconditions::build_port_record(ctx, request, &facts, is_repair)?;
     if is_repair && request.take {
-        managers::require_nic_configured(&record, &facts)?;
+        network_managers::require_manager_done_with_nic(&record, &facts)?;
     }
     record.lifecycle.restoring = earlier.is_some();
     // Restoring a port gives it no new owner.
@@ -148,7 +148,7 @@ fn create_port(
         earlier.map_or(Ok(()), |earlier| ctx.registry()?.delete_record(earlier))?;
         return Ok(PortAddOutcome::default());
     }
-    firewall::require_same_verdicts(request, &record, earlier)?;
+    firewall_check::require_same_verdicts(request, &record, earlier)?;
     let confirm = probe_gateways_before_move(ctx, request, &record, &facts)?;
     let confirmed = confirm.iter().flat_map(|(questions, _)| questions);
     let confirmed = confirmed.map(|question| question.neighbour).collect();
@@ -175,12 +175,12 @@ fn recover_and_reuse_existing(
     else {
         return Ok(None);
     };
-    let facts = facts::read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)?;
+    let facts = preconditions::read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)?;
     check_matches_request(&record, request, &facts)?;
 
     // A command makes a topology's port permanent.
     if record.topology.is_some() && ctx.origin.topology_name().is_none() {
-        let permanent = PortRecord {
+        let permanent = NicPortRecord {
             topology: None,
             ..record.clone()
         };
@@ -194,7 +194,7 @@ fn recover_and_reuse_existing(
 
 /// Refuses a record that differs from the request or from the kernel.
 fn check_matches_request(
-    record: &PortRecord,
+    record: &NicPortRecord,
     request: &BridgePortRequest,
     facts: &BridgeAndNicSnapshot,
 ) -> Result<()> {
@@ -219,7 +219,7 @@ fn check_matches_request(
 }
 
 fn plan_add(
-    record: &PortRecord,
+    record: &NicPortRecord,
     facts: &BridgeAndNicSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
 ) -> Vec<Step> {
@@ -227,7 +227,7 @@ fn plan_add(
     if record.moved.is_some() {
         // Not all that are recorded: an address whose lease has ended may be another host's now.
         let new = steps.iter().filter_map(|step| match step {
-            Step::Lan(HostNetworkStep::AddAddress { address, .. }) => Some(address),
+            Step::Lan(HostIpConfigStep::AddAddress { address, .. }) => Some(address),
             _ => None,
         });
         let held = facts.addresses_on_link(facts.bridge.as_ref());
@@ -248,7 +248,7 @@ fn plan_address_announcement(
     addresses: Vec<IpAddr>,
 ) -> Option<Step> {
     let (dev, mac) = (dev.clone(), mac?);
-    let step = HostNetworkStep::Announce {
+    let step = HostIpConfigStep::Announce {
         dev,
         mac,
         addresses,
@@ -260,13 +260,13 @@ fn plan_address_announcement(
 fn probe_gateways_before_move(
     ctx: &Context,
     request: &BridgePortRequest,
-    record: &PortRecord,
+    record: &NicPortRecord,
     facts: &BridgeAndNicSnapshot,
 ) -> Result<Option<(Vec<NeighbourQuery>, u32)>> {
     let (Some(seconds), Some(moved)) = (request.confirm, &record.moved) else {
         return Ok(None);
     };
-    let mut questions = facts::build_gateway_probes(moved, facts);
+    let mut questions = preconditions::build_gateway_probes(moved, facts);
     let (Some(nic), Some(mac)) = (&facts.nic, record.nic_mac) else {
         return Ok(None);
     };
@@ -278,8 +278,8 @@ fn probe_gateways_before_move(
         return Ok(None);
     }
     let end = Instant::now() + GATEWAY_PROBE_TIMEOUT.min(Duration::from_secs(seconds.into()));
-    let by = neighbour::ProbeLink::new(nic.index, mac);
-    let answers = neighbour::query_neighbours(by, &questions, end, &ctx.interrupt)?;
+    let by = arp_probe::ProbeSourceInterface::new(nic.index, mac);
+    let answers = arp_probe::query_neighbours(by, &questions, end, &ctx.interrupt)?;
     process::close_sockets_in_background(answers.spent);
     for question in &questions {
         let gateway = question.neighbour;
@@ -297,29 +297,30 @@ fn probe_gateways_before_move(
 pub fn dry_run_add(ctx: &Context, request: &BridgePortRequest) -> Result<Vec<String>> {
     let (bridge, nic) = (&request.bridge, &request.nic);
     let doing = format!("cannot make `{nic}` a port of `{bridge}`");
-    plan_to_commands(&doing, || {
-        let facts = facts::read_bridge_and_nic(ctx, &mut ctx.open_host_netlink()?, bridge, nic)?;
+    plan_to_shell_commands(&doing, || {
+        let facts =
+            preconditions::read_bridge_and_nic(ctx, &mut ctx.open_host_netlink()?, bridge, nic)?;
         let earlier = find_record(ctx, bridge, nic)?;
         if let Some(record) = &earlier
             && lifecycle::is_active_in_this_boot(ctx, record)?
         {
             return check_matches_request(record, request, &facts).map(|()| Vec::new());
         }
-        let record = facts::build_port_record(ctx, request, &facts, false)?;
-        firewall::require_same_verdicts(request, &record, earlier.as_ref())?;
+        let record = preconditions::build_port_record(ctx, request, &facts, false)?;
+        firewall_check::require_same_verdicts(request, &record, earlier.as_ref())?;
         if earlier.is_none() {
-            of_link::reclaim_and_check_record_ips(
+            host_link::reclaim_and_check_record_ips(
                 ctx,
                 &record.host_addresses(),
                 AddressCheckStage::Planned,
             )?;
         }
-        if let Some(advice) = managers::build_port_advice(&record, &facts) {
+        if let Some(advice) = network_managers::build_port_advice(&record, &facts) {
             ctx.warn(advice.to_string());
         }
         let confirm = record.moved.as_ref().zip(request.confirm);
-        let confirm =
-            confirm.map(|(moved, seconds)| (facts::build_gateway_probes(moved, &facts), seconds));
+        let confirm = confirm
+            .map(|(moved, seconds)| (preconditions::build_gateway_probes(moved, &facts), seconds));
         Ok(plan_add(
             &record,
             &facts,
@@ -364,7 +365,7 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
 fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     super::recorded_vlans::remove_port(ctx, bridge, nic)?;
     let mut was_one = false;
-    owner::update_options(ctx, bridge, |made| {
+    bridge_record::update_options(ctx, bridge, |made| {
         was_one = made.ports.contains(nic);
         made.ports.retain(|port| port != nic);
     })?;
@@ -373,12 +374,12 @@ fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Re
 
 pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<String>> {
     let doing = format!("cannot take `{nic}` out of `{bridge}`");
-    plan_to_commands(&doing, || {
+    plan_to_shell_commands(&doing, || {
         let mut netlink = ctx.open_host_netlink()?;
         match find_record(ctx, bridge, nic)? {
             None => plan_unrecorded_port_removal(ctx, &mut netlink, bridge, nic),
             Some(record) => {
-                let facts = facts::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
+                let facts = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
                 check_addresses_can_move_back(ctx, &record)?;
                 Ok(plan_nic_restore(&record, &facts, true))
             }
@@ -386,22 +387,26 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
     })
 }
 
-fn check_addresses_can_move_back(ctx: &Context, record: &PortRecord) -> Result<()> {
+fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Result<()> {
     if record.moved.is_none() || record.lifecycle.leaving {
         return Ok(());
     }
-    let facts = facts::read_bridge_and_nic(
+    let facts = preconditions::read_bridge_and_nic(
         ctx,
         &mut ctx.open_host_netlink()?,
         &record.bridge,
         &record.nic,
     )?;
-    managers::check_removal_keeps_host_online(record, &facts)?;
-    facts::reject_pinned_direct_routes(ctx, &record.bridge)
+    network_managers::check_removal_keeps_host_online(record, &facts)?;
+    preconditions::reject_pinned_direct_routes(ctx, &record.bridge)
 }
 
 /// The steps that restore the NIC, and announce the addresses that the bridge keeps.
-fn plan_nic_restore(record: &PortRecord, facts: &BridgeAndNicSnapshot, leave: bool) -> Vec<Step> {
+fn plan_nic_restore(
+    record: &NicPortRecord,
+    facts: &BridgeAndNicSnapshot,
+    leave: bool,
+) -> Vec<Step> {
     let mut steps = restore_nic_steps(record, facts, leave);
     let Some(moved) = &record.moved else {
         return steps;
@@ -426,7 +431,7 @@ fn plan_unrecorded_port_removal(
     bridge: &IfName,
     nic: &IfName,
 ) -> Result<Vec<Step>> {
-    let facts = facts::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
+    let facts = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
     let absent = |what: &str, name: &IfName| {
         Error::not_found(format!("there is no {what} `{name}` on this host"))
             .with_hint("see `ip link`")
@@ -453,7 +458,7 @@ fn plan_unrecorded_port_removal(
 }
 
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<HostBridgePort>> {
-    let found = host_bridge::require_bridge(ctx, name)?;
+    let found = linux_bridge::require_bridge(ctx, name)?;
     let mut records = list_records(ctx, name)?;
     let ports = found.ports.into_iter().map(|link| {
         let own = records
@@ -467,12 +472,12 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<HostBridgePort>> {
     Ok(ports.collect())
 }
 
-fn find_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<PortRecord>> {
+fn find_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<NicPortRecord>> {
     ctx.registry()?
         .get_record(&keys::bridge_port_key(&ctx.host, bridge, nic))
 }
 
-pub fn list_records(ctx: &Context, bridge: &IfName) -> Result<Vec<PortRecord>> {
+pub fn list_records(ctx: &Context, bridge: &IfName) -> Result<Vec<NicPortRecord>> {
     let all = ctx
         .registry()?
         .list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
@@ -491,7 +496,7 @@ pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> 
     let all = list_records(ctx, bridge)?;
     match all.iter().find(|record| record.moved.is_some()) {
         None => Ok(()),
-        Some(PortRecord { nic, .. }) => Err(Error::conflict(format!(
+        Some(NicPortRecord { nic, .. }) => Err(Error::conflict(format!(
             "it has the addresses of `{nic}`"
         ))
         .with_hint(format!(

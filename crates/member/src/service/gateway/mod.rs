@@ -2,9 +2,9 @@
 //! process (grpc-gateway).
 
 mod codec;
+mod request_body;
+mod response_stream;
 mod routes;
-mod source;
-mod stream;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -21,9 +21,9 @@ use tonic::{Code, Request, Status};
 
 pub use self::codec::DynamicCodec;
 use self::codec::message_to_json;
-use self::source::JsonMessageReader;
-use self::stream::JsonLinesBody;
-use super::front::ServiceResponse;
+use self::request_body::JsonMessageReader;
+use self::response_stream::JsonLinesBody;
+use super::request_router::RouterHttpResponse;
 use netpipe_base::ResultExt as _;
 use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 
@@ -44,7 +44,7 @@ impl JsonGateway {
         service: &S,
         longest: usize,
         request: http::Request<Body>,
-    ) -> ServiceResponse {
+    ) -> RouterHttpResponse {
         let Some(call) = routes::http_path_to_grpc_method(request.uri().path()) else {
             return error_response(&Status::not_found("Not Found"));
         };
@@ -69,7 +69,7 @@ impl JsonGateway {
 
 /// Whoever answers calls of gRPC in this process.
 pub trait InProcessGrpcService:
-    Service<http::Request<Body>, Response = ServiceResponse, Error = Infallible, Future: Send>
+    Service<http::Request<Body>, Response = RouterHttpResponse, Error = Infallible, Future: Send>
     + Clone
     + Send
     + Sync
@@ -77,8 +77,12 @@ pub trait InProcessGrpcService:
 }
 
 impl<S> InProcessGrpcService for S where
-    S: Service<http::Request<Body>, Response = ServiceResponse, Error = Infallible, Future: Send>
-        + Clone
+    S: Service<
+            http::Request<Body>,
+            Response = RouterHttpResponse,
+            Error = Infallible,
+            Future: Send,
+        > + Clone
         + Send
         + Sync
 {
@@ -90,7 +94,7 @@ async fn forward_to_grpc<S: InProcessGrpcService>(
     call: &'static str,
     method: &MethodDescriptor,
     request: http::Request<Body>,
-) -> Result<ServiceResponse, Status> {
+) -> Result<RouterHttpResponse, Status> {
     let (head, body) = request.into_parts();
     // In base64, and with names around it.
     let most = 2 * longest;
@@ -143,13 +147,13 @@ fn build_grpc_request<T>(message: T, head: &http::request::Parts) -> Request<T> 
 /// The head of the answer comes with the first message, and tells if that is an error.
 async fn build_streaming_response(
     mut answers: tonic::Streaming<DynamicMessage>,
-) -> ServiceResponse {
+) -> RouterHttpResponse {
     let first = answers.message().await;
     let status = match &first {
         Err(refused) => grpc_code_to_http_status(refused.code()),
         Ok(_) => StatusCode::OK,
     };
-    let mut answer = ServiceResponse::new(Body::new(JsonLinesBody::new(first, answers)));
+    let mut answer = RouterHttpResponse::new(Body::new(JsonLinesBody::new(first, answers)));
     *answer.status_mut() = status;
     let json = header::HeaderValue::from_static("application/json");
     answer.headers_mut().insert(header::CONTENT_TYPE, json);
@@ -165,7 +169,7 @@ struct JsonErrorBody<'a> {
     message: &'a str,
 }
 
-fn error_response(status: &Status) -> ServiceResponse {
+fn error_response(status: &Status) -> RouterHttpResponse {
     let body = serde_json::to_string(&JsonErrorBody {
         error: status.message(),
         code: status.code() as i32,
@@ -197,17 +201,21 @@ fn grpc_code_to_http_status(code: Code) -> StatusCode {
     }
 }
 
-pub fn json_response(status: StatusCode, body: String) -> ServiceResponse {
-    build_response(status, "application/json", body)
+pub fn json_response(status: StatusCode, body: String) -> RouterHttpResponse {
+    response_with_content_type(status, "application/json", body)
 }
 
-pub fn text_response(status: StatusCode, body: impl Into<String>) -> ServiceResponse {
-    build_response(status, "text/plain; charset=utf-8", body.into())
+pub fn text_response(status: StatusCode, body: impl Into<String>) -> RouterHttpResponse {
+    response_with_content_type(status, "text/plain; charset=utf-8", body.into())
 }
 
 /// An answer whose body is there as a whole.
-pub fn build_response(status: StatusCode, kind: &'static str, body: String) -> ServiceResponse {
-    let mut answer = ServiceResponse::new(Body::new(body));
+pub fn response_with_content_type(
+    status: StatusCode,
+    kind: &'static str,
+    body: String,
+) -> RouterHttpResponse {
+    let mut answer = RouterHttpResponse::new(Body::new(body));
     *answer.status_mut() = status;
     let kind = header::HeaderValue::from_static(kind);
     answer.headers_mut().insert(header::CONTENT_TYPE, kind);

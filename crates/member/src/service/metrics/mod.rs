@@ -1,9 +1,9 @@
 //! The metrics of a member, with etcd's names.
 
-mod calls;
-mod counts;
+mod grpc_calls;
 mod process;
+mod server;
 mod text;
 
-pub use calls::{GrpcCallCounters, GrpcMethodCounters};
-pub use counts::HealthCheckCounters;
+pub use grpc_calls::{GrpcCallCounters, GrpcMethodCounters};
+pub use server::HealthCheckCounters;

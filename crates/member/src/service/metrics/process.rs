@@ -6,7 +6,7 @@ use std::fs;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{SysconfVar, sysconf};
 
-use netpipe_store::prometheus::MetricsText;
+use netpipe_store::prometheus::MetricsTextBuilder;
 
 use super::text::write_scalar_metrics;
 
@@ -18,7 +18,7 @@ const STAT_VSIZE_INDEX: usize = 20;
 const STAT_RSS_INDEX: usize = 21;
 
 /// Writes the metrics; what the kernel does not tell is left out.
-pub fn write_metrics(text: &mut MetricsText) {
+pub fn write_metrics(text: &mut MetricsTextBuilder) {
     write_cpu_and_memory_metrics(text);
     write_fd_metrics(text);
 }
@@ -30,7 +30,7 @@ fn read_proc_self_stat() -> Vec<u64> {
     fields.map(|field| field.parse().unwrap_or(0)).collect()
 }
 
-fn write_cpu_and_memory_metrics(text: &mut MetricsText) {
+fn write_cpu_and_memory_metrics(text: &mut MetricsTextBuilder) {
     let fields = read_proc_self_stat();
     let field = |place: usize| fields.get(place).copied().unwrap_or(0);
     let ticks = sysconf(SysconfVar::CLK_TCK)
@@ -61,7 +61,7 @@ fn write_cpu_and_memory_metrics(text: &mut MetricsText) {
     }
 }
 
-fn write_fd_metrics(text: &mut MetricsText) {
+fn write_fd_metrics(text: &mut MetricsTextBuilder) {
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
         // Reading the directory has it open as well.
         text.write_gauge(

@@ -1,8 +1,8 @@
 //! Shorthands for a member's metrics.
 
-use netpipe_store::prometheus::{MetricLabels, MetricsText};
+use netpipe_store::prometheus::{MetricLabels, MetricsTextBuilder};
 
-use crate::figures::LatencyHistogram;
+use crate::stats::LatencyHistogram;
 
 /// Writes metrics of one value each: `Gauge NAME = VALUE, HELP;`, or `Counter`.
 macro_rules! write_scalar_metrics {
@@ -15,7 +15,7 @@ pub(super) use write_scalar_metrics;
 
 /// Writes the samples of a histogram.
 pub fn write_histogram(
-    text: &mut MetricsText,
+    text: &mut MetricsTextBuilder,
     name: &str,
     labels: &MetricLabels,
     times: &LatencyHistogram,

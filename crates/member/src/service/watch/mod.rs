@@ -1,19 +1,19 @@
 //! The service `Watch`.
 
-mod hub;
+mod dispatcher;
 mod index;
-mod output;
-mod stream;
+mod response_stream;
+mod stream_state;
 
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status, Streaming};
 
-pub use self::hub::WatchDispatcher;
+pub use self::dispatcher::WatchDispatcher;
 use self::index::WatchedKeyRange;
-pub use self::output::{WatchResponseStream, split_into_fragments};
-use self::stream::{SharedWatchStream, WatchSpec};
-use super::front::translate_too_large_error;
+pub use self::response_stream::{WatchResponseStream, split_into_fragments};
+use self::stream_state::{SharedWatchStream, WatchSpec};
+use super::request_router::too_large_error_to_grpc_go;
 use super::{EtcdServices, GrpcResult};
 use crate::EtcdError;
 use crate::auth::{PermissionType, RequestCredentials};
@@ -62,7 +62,7 @@ impl WatchRequestHandler {
             let asked = match requests.message().await {
                 Ok(Some(request)) => self.handle_request(request).await,
                 Ok(None) => return,
-                Err(status) => Err(translate_too_large_error(&status).unwrap_or(status)),
+                Err(status) => Err(too_large_error_to_grpc_go(&status).unwrap_or(status)),
             };
             if let Err(status) = asked {
                 return self.shared.end_with_error(status);

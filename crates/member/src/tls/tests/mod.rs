@@ -18,7 +18,7 @@ use tokio_stream::Stream;
 use tonic::transport::server::Connected as _;
 
 use super::*;
-use crate::certs::{self, CertRequest};
+use crate::certs::{self, CertGenerationOptions};
 
 fn block_on_with_timeout<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -32,7 +32,7 @@ fn block_on_with_timeout<T>(work: impl Future<Output = T>) -> T {
 }
 
 fn create_certs(directory: &Path, users: &[&str]) {
-    let request = CertRequest {
+    let request = CertGenerationOptions {
         directory: directory.to_owned(),
         hosts: vec!["db1.example.net".to_owned()],
         users: users.iter().map(|user| (*user).to_owned()).collect(),
@@ -43,12 +43,12 @@ fn create_certs(directory: &Path, users: &[&str]) {
 }
 
 /// The files of one certificate of a directory; the CA is trusted.
-fn build_tls_options(directory: &Path, name: &str) -> TlsLoadOptions {
-    TlsLoadOptions {
+fn build_tls_options(directory: &Path, name: &str) -> TlsPathsAndPolicy {
+    TlsPathsAndPolicy {
         cert: directory.join(format!("{name}.crt")),
         key: directory.join(format!("{name}.key")),
         trusted_ca: Some(directory.join("ca.crt")),
-        ..TlsLoadOptions::default()
+        ..TlsPathsAndPolicy::default()
     }
 }
 
@@ -76,7 +76,10 @@ impl TestTlsServer {
 
     /// Connects with these files, and returns who the server says it is; none if one side
     /// refused the other.
-    async fn try_connect_client(&mut self, client: TlsLoadOptions) -> Option<PeerInfo> {
+    async fn try_connect_client(
+        &mut self,
+        client: TlsPathsAndPolicy,
+    ) -> Option<RemoteAddrAndTlsInfo> {
         let connector = PeerConnector::new(Some(ReloadingTls::load(client).unwrap()));
         let mut opened = connector.connect("127.0.0.1", self.port).await.ok()?;
         // A client of TLS 1.3 is told only afterwards that it is refused.
@@ -116,25 +119,25 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
             .await
             .unwrap();
         assert_eq!(root.common_name.as_deref(), Some("root"));
-        let only_13 = TlsLoadOptions {
+        let only_13 = TlsPathsAndPolicy {
             terms: TlsPolicy::new("TLS1.3", "", &[]).unwrap(),
             ..build_tls_options(ours, "peer")
         };
         assert!(server.try_connect_client(only_13).await.is_some());
         // One of another CA, that trusts this one.
-        let stranger = TlsLoadOptions {
+        let stranger = TlsPathsAndPolicy {
             trusted_ca: Some(ours.join("ca.crt")),
             ..build_tls_options(others, "client")
         };
         assert!(server.try_connect_client(stranger).await.is_none());
         // And one that does not trust this server.
-        let wary = TlsLoadOptions {
+        let wary = TlsPathsAndPolicy {
             trusted_ca: Some(others.join("ca.crt")),
             ..build_tls_options(ours, "client")
         };
         assert!(server.try_connect_client(wary.clone()).await.is_none());
         // Unless it trusts anybody.
-        let trusting = TlsLoadOptions {
+        let trusting = TlsPathsAndPolicy {
             unchecked: true,
             ..wary
         };
@@ -279,7 +282,7 @@ fn a_certificate_may_be_its_own_ca() {
     write_self_signed_cert(directory, "expired", |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
-    let trusting = |name: &str, ca: &str| TlsLoadOptions {
+    let trusting = |name: &str, ca: &str| TlsPathsAndPolicy {
         trusted_ca: Some(directory.join(format!("{ca}.crt"))),
         ..build_tls_options(directory, name)
     };
@@ -338,7 +341,7 @@ fn revoked_certificates_are_refused() {
             ("list.der", list.der().to_vec()),
         ] {
             std::fs::write(pki.join(file), bytes).unwrap();
-            let with_list = TlsLoadOptions {
+            let with_list = TlsPathsAndPolicy {
                 revoked: Some(pki.join(file)),
                 ..build_tls_options(pki, "server")
             };
@@ -374,14 +377,14 @@ fn certificates_are_read_again_when_they_change() {
             .unwrap();
         assert!(first.encrypted);
         // Half of the new pair, or nothing that makes sense: the former pair stays.
-        let good = tls.server_config();
+        let good = tls.reload_and_get_server_config();
         let new = other.path().join("server.crt");
         std::fs::copy(&new, pki.join("server.crt")).unwrap();
-        assert!(Arc::ptr_eq(&tls.server_config(), &good));
+        assert!(Arc::ptr_eq(&tls.reload_and_get_server_config(), &good));
         std::fs::write(pki.join("server.crt"), "broken").unwrap();
-        assert!(Arc::ptr_eq(&tls.server_config(), &good));
+        assert!(Arc::ptr_eq(&tls.reload_and_get_server_config(), &good));
         std::fs::remove_file(pki.join("server.crt")).unwrap();
-        assert!(Arc::ptr_eq(&tls.server_config(), &good));
+        assert!(Arc::ptr_eq(&tls.reload_and_get_server_config(), &good));
         assert!(
             server
                 .try_connect_client(build_tls_options(pki, "client"))
@@ -396,7 +399,7 @@ fn certificates_are_read_again_when_they_change() {
         for file in ["server.crt", "server.key", "ca.crt"] {
             std::fs::copy(other.path().join(file), pki.join(file)).unwrap();
         }
-        assert!(!Arc::ptr_eq(&tls.server_config(), &good));
+        assert!(!Arc::ptr_eq(&tls.reload_and_get_server_config(), &good));
         assert!(
             server
                 .try_connect_client(build_tls_options(stranger.path(), "client"))
@@ -427,7 +430,7 @@ fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
         let [own, new] = [pki, other.path()].map(|it| std::fs::read(it.join("ca.crt")).unwrap());
         for (trusted, stays) in [([own, new.clone()].concat(), true), (new, false)] {
             std::fs::write(pki.join("ca.crt"), trusted).unwrap();
-            tls.server_config();
+            tls.reload_and_get_server_config();
             assert_eq!(connection.write_all(b"x").await.is_ok(), stays);
         }
     });
@@ -437,7 +440,7 @@ fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
 fn names_can_be_asked_for() {
     let pki = create_temp_pki();
     let pki = pki.path();
-    let named = |name: &str, cn: &[&str], hosts: &[&str]| TlsLoadOptions {
+    let named = |name: &str, cn: &[&str], hosts: &[&str]| TlsPathsAndPolicy {
         allowed_cn: cn.iter().map(|name| (*name).to_owned()).collect(),
         allowed_hostname: hosts.iter().map(|name| (*name).to_owned()).collect(),
         ..build_tls_options(pki, name)
@@ -500,7 +503,7 @@ fn broken_files_are_named_at_the_start() {
     let pki = create_temp_pki();
     let pki = pki.path();
     let error = |files| ReloadingTls::load(files).unwrap_err().to_string();
-    let crossed = TlsLoadOptions {
+    let crossed = TlsPathsAndPolicy {
         key: pki.join("peer.key"),
         ..build_tls_options(pki, "server")
     };
@@ -509,16 +512,21 @@ fn broken_files_are_named_at_the_start() {
     std::fs::write(pki.join("empty.crt"), "").unwrap();
     std::fs::write(pki.join("empty.key"), "").unwrap();
     assert!(error(build_tls_options(pki, "empty")).contains("no certificate in"));
-    let no_ca = TlsLoadOptions {
+    let no_ca = TlsPathsAndPolicy {
         trusted_ca: Some(pki.join("empty.crt")),
         ..build_tls_options(pki, "server")
     };
     assert!(error(no_ca).contains("empty.crt"));
-    let alone = TlsLoadOptions {
+    let alone = TlsPathsAndPolicy {
         trusted_ca: None,
         ..build_tls_options(pki, "server")
     };
-    assert!(ReloadingTls::load(alone).unwrap().client_config().is_err());
+    assert!(
+        ReloadingTls::load(alone)
+            .unwrap()
+            .reload_and_get_client_config()
+            .is_err()
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use netpipe_member::machine::{StateMachine, StateMachineOptions};
+use netpipe_member::state_machine::{StateMachine, StateMachineOptions};
 use netpipe_store::RangeRequest;
 
 use super::support::{

@@ -1,7 +1,7 @@
 //! From an embedded store to a cluster's first member, and back.
 
 use netpipe_member::TypeConfig;
-use netpipe_member::machine::{
+use netpipe_member::state_machine::{
     AppliedPosition, StateMachine, StateMachineOptions, export_to_embedded_store,
     import_embedded_store,
 };

@@ -1,7 +1,7 @@
 //! Large reads are made in pieces, and answered as if they were not.
 
 use netpipe_member::StateChange;
-use netpipe_member::machine::StateMachine;
+use netpipe_member::state_machine::StateMachine;
 use netpipe_store::{
     KvError, Op, OpResponse, RangeRequest, RangeResponse, SortOrder, SortTarget, Txn,
 };

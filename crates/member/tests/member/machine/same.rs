@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use netpipe_member::StateChange;
-use netpipe_member::machine::ApplyObserver;
-use netpipe_store::state::{EventsRequest, KvEvent};
+use netpipe_member::state_machine::ApplyObserver;
+use netpipe_store::state::{EventHistoryRequest, KvEvent};
 use netpipe_store::{KvError, Op, RangeRequest, Revision, Txn};
 
 use super::support::{
@@ -136,7 +136,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
     let told = told.0.lock().unwrap();
     let live: Vec<_> = told.iter().flat_map(|(_, events)| events.clone()).collect();
     assert!(live.len() > 100);
-    let mut request = EventsRequest {
+    let mut request = EventHistoryRequest {
         key: vec![0],
         range_end: vec![0],
         from: 2,
@@ -158,7 +158,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
                 .all(|event| event.kv.mod_revision == *revision)
         );
     }
-    let some = machine.read_events(&EventsRequest {
+    let some = machine.read_events(&EventHistoryRequest {
         key: b"kkey/3".to_vec(),
         range_end: b"kkey/4".to_vec(),
         from: 2,
@@ -193,7 +193,7 @@ async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
     }
     machine.write_checkpoint().await.unwrap();
     let events = |from| {
-        machine.read_events(&EventsRequest {
+        machine.read_events(&EventHistoryRequest {
             key: b"key".to_vec(),
             range_end: Vec::new(),
             from,

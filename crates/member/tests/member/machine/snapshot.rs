@@ -1,7 +1,7 @@
 //! States on their way to other members and into files.
 
 use netpipe_member::TypeConfig;
-use netpipe_member::machine::{AppliedPosition, StateMachine, restore_from_snapshot};
+use netpipe_member::state_machine::{AppliedPosition, StateMachine, restore_from_snapshot};
 use netpipe_store::bolt::{BoltReader, verify_checksum};
 use openraft::alias::SnapshotMetaOf;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine as _};

@@ -2,7 +2,7 @@
 
 use netpipe_member::TypeConfig;
 use netpipe_member::log::RaftLog;
-use netpipe_member::machine::StateMachine;
+use netpipe_member::state_machine::StateMachine;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::stream;
-use netpipe_member::machine::{
+use netpipe_member::state_machine::{
     AlarmKind, AlarmRequest, MemberAlarm, StateMachine, StateMachineOptions,
 };
 use netpipe_member::{ApplyOutcome, RaftCommand, StateChange, TypeConfig};
-use netpipe_store::state::{EventsRequest, StoreHash};
+use netpipe_store::state::{EventHistoryRequest, StoreHash};
 use netpipe_store::{Compare, Op, PutRequest, RangeRequest, Txn};
 use openraft::alias::EntryOf;
 use openraft::entry::RaftEntry as _;
@@ -201,7 +201,7 @@ pub fn format_full_state(machine: &StateMachine) -> String {
             told.push(format!("{:?}", reader.range(&request)?));
             told.push(format!("{:?}", reader.hash_kv(revision)?));
         }
-        let request = EventsRequest {
+        let request = EventHistoryRequest {
             key: vec![0],
             range_end: vec![0],
             from: reader.compacted_revision(),

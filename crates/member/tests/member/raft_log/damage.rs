@@ -1,7 +1,7 @@
 //! Logs that are not what was written, or not for this member: each is refused with words and a
 //! hint, and nothing of it is ever taken for true.
 
-use netpipe_member::log::{LogOwner, RaftLog};
+use netpipe_member::log::{ClusterAndMemberId, RaftLog};
 use openraft::storage::RaftLogReader;
 
 use super::files::{DirectoryImage, FaultyFileSystem};
@@ -163,7 +163,7 @@ fn a_bit_that_flips_while_it_is_open_is_never_served() {
 #[test]
 fn another_members_log_is_refused() {
     let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-    let owner = LogOwner {
+    let owner = ClusterAndMemberId {
         cluster: 0xc1,
         member: 0xa1,
     };
@@ -177,11 +177,11 @@ fn another_members_log_is_refused() {
     let log = open_log(&files).unwrap();
     assert_eq!(log.owner(), Some(owner));
     let others = [
-        LogOwner {
+        ClusterAndMemberId {
             cluster: 0xc2,
             ..owner
         },
-        LogOwner {
+        ClusterAndMemberId {
             member: 0xa2,
             ..owner
         },

@@ -4,8 +4,8 @@ use procfs::DiskStat;
 
 use super::{CgroupMeasurements, IntegerMetricDef, metric_kind_from_name};
 use crate::stats::{FilesystemStats, HostStats};
-use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
-use netpipe_sys::usage::BlockDeviceIo;
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
+use netpipe_sys::cgroup_stats::BlockDeviceIo;
 
 /// The size of a container's own files is not reported: that would need a walk over all of them.
 const FS_SPACE_METRICS: [IntegerMetricDef<FilesystemStats>; 4] = [
@@ -95,7 +95,7 @@ fn millis_to_cadvisor_seconds(milliseconds: u64) -> f64 {
 pub(super) fn append_metrics(
     host: Option<&HostStats>,
     all: &[(MetricLabels, CgroupMeasurements<'_>)],
-    text: &mut MetricsText,
+    text: &mut MetricsTextBuilder,
 ) {
     let mounted = host.iter().flat_map(|host| &host.disks);
     let mounted = mounted.map(|disk| {
@@ -121,7 +121,7 @@ pub(super) fn append_metrics(
 fn append_io_metrics(
     mounted: &[(MetricLabels, &FilesystemStats)],
     all: &[(MetricLabels, CgroupMeasurements<'_>)],
-    text: &mut MetricsText,
+    text: &mut MetricsTextBuilder,
 ) {
     let disks = procfs::diskstats().unwrap_or_default();
     let find = |number| disks.iter().find(|one| (one.major, one.minor) == number);

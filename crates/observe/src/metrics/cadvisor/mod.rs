@@ -10,10 +10,10 @@ use std::path::Path;
 
 use crate::stats::{ContainerStats, HostStats, InterfaceStats, StatsReport, TrafficStats};
 use netpipe_base::{Result, ResultExt as _, unix_now_secs};
-use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_sys::boot;
+use netpipe_sys::cgroup_stats::{CgroupControllerMounts, CgroupDetailedStats, CgroupUsage};
 use netpipe_sys::procfile::OpenFileCache;
-use netpipe_sys::usage::{CgroupControllerMounts, CgroupDetailedStats, CgroupUsage};
 
 /// The measurements of one cgroup.
 struct CgroupMeasurements<'a> {
@@ -226,7 +226,7 @@ const CGROUP_METRICS: [CgroupMetricDef; 22] = [
 pub(super) fn append_metrics(
     stats: &StatsReport,
     files: &OpenFileCache,
-    text: &mut MetricsText,
+    text: &mut MetricsTextBuilder,
 ) -> Result<()> {
     let controllers =
         CgroupControllerMounts::find().or_fail_with(|| "cannot read what is mounted".into())?;
@@ -258,7 +258,10 @@ pub(super) fn append_metrics(
     Ok(())
 }
 
-fn append_cpu_metrics(all: &[(MetricLabels, CgroupMeasurements<'_>)], text: &mut MetricsText) {
+fn append_cpu_metrics(
+    all: &[(MetricLabels, CgroupMeasurements<'_>)],
+    text: &mut MetricsTextBuilder,
+) {
     let name = "container_cpu_usage_seconds_total";
     let help = "Cumulative cpu time consumed in seconds.";
     text.write_header(MetricKind::Counter, name, help);
@@ -278,7 +281,7 @@ fn append_cpu_metrics(all: &[(MetricLabels, CgroupMeasurements<'_>)], text: &mut
 
 fn append_page_fault_metrics(
     all: &[(MetricLabels, CgroupMeasurements<'_>)],
-    text: &mut MetricsText,
+    text: &mut MetricsTextBuilder,
 ) {
     let name = "container_memory_failures_total";
     let help = "Cumulative count of memory allocation failures.";
@@ -303,7 +306,10 @@ fn append_page_fault_metrics(
 /// Interfaces that cAdvisor leaves out.
 const IGNORED_IFNAME_PREFIXES: [&str; 3] = ["lo", "veth", "docker"];
 
-fn append_network_metrics(all: &[(MetricLabels, CgroupMeasurements<'_>)], text: &mut MetricsText) {
+fn append_network_metrics(
+    all: &[(MetricLabels, CgroupMeasurements<'_>)],
+    text: &mut MetricsTextBuilder,
+) {
     let values: [IntegerMetricDef<TrafficStats>; 4] = [
         ("bytes", "bytes", |flow| flow.bytes),
         ("errors", "errors encountered while", |flow| flow.errors),
@@ -354,7 +360,7 @@ fn read_physical_cores() -> BTreeSet<(String, String)> {
 }
 
 /// `machine_…`: the host's hardware.
-fn append_machine_metrics(host: &HostStats, text: &mut MetricsText) {
+fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
     let machine = read_trimmed_file("/etc/machine-id");
     let firmware = read_trimmed_file("/sys/class/dmi/id/product_uuid");
     let own = if firmware.is_empty() {

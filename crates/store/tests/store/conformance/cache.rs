@@ -95,7 +95,7 @@ fn test_paged_listing(location: StoreLocation, store: &dyn Kv) {
     assert_eq!(
         followed
             .cache
-            .with_contents(|all| all.iter_prefix(b"a/").count()),
+            .read_contents(|all| all.iter_prefix(b"a/").count()),
         1100
     );
 }

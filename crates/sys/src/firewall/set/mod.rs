@@ -2,13 +2,13 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; nft's include/datatype.h for the numbers of the types.
 
-mod notes;
+mod userdata;
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::bridge::IFNAMSIZ;
-use super::rule::IpFamily;
+use super::accept_rule::IpFamily;
+use super::bridge_name::IFNAMSIZ;
 use super::uapi::*;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes, parse_ip};
 use netpipe_spec::Mac;
@@ -199,7 +199,7 @@ impl NftSet {
         if let Some(size) = self.size {
             body.put_nested(NFTA_SET_DESC, |it| it.put_be32(NFTA_SET_DESC_SIZE, size));
         }
-        let notes = notes::encode_for_set(self);
+        let notes = userdata::encode_byteorder_and_typeof(self);
         if !notes.is_empty() {
             body.put(NFTA_SET_USERDATA, &notes);
         }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
 use super::{NfHook, NftChain, NftFamily};
-use crate::firewall::expr::encode_comment;
-use crate::firewall::nfsock::{self, NfnetlinkSocket};
+use crate::firewall::accept_rule_codec::encode_comment;
+use crate::firewall::nfnetlink::{self, NfnetlinkSocket};
+use crate::firewall::nft_expr::NftExpr;
 use crate::firewall::set::{NftSet, SetElement};
-use crate::firewall::term::NftExpr;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::AttributeWriter;
 use crate::netlink::{KernelResult, NetlinkRequest};
@@ -155,7 +155,7 @@ impl<'a> TableBatch<'a> {
         flags: u16,
         rest: impl FnOnce(&mut AttributeWriter),
     ) {
-        let request = nfsock::build_change_request(kind, flags, self.layer as u8, |body| {
+        let request = nfnetlink::build_change_request(kind, flags, self.layer as u8, |body| {
             body.put_str(NFTA_TABLE, self.table);
             rest(body);
         });

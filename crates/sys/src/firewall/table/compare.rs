@@ -48,7 +48,7 @@ impl NftTableSnapshot {
 
 /// Some wanted chains and elements of a large table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ChainsAndElements {
+pub struct DesiredChainsAndElements {
     pub chains: BTreeMap<String, Vec<NftRule>>,
     pub elements: BTreeSet<SetElement>,
 }
@@ -75,7 +75,7 @@ pub struct NftTablePatch {
 impl NftTablePatch {
     /// Creates or replaces a small table.
     pub(super) fn from_whole_table(table: NftTable) -> Self {
-        let mut patch = Self::new_replacement(table, ChainsAndElements::default());
+        let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
         let chains = patch.table.chains.iter_mut();
         patch.written = Vec::from_iter(chains.map(|it| (it.name.into(), take(&mut it.rules))));
         patch.edit.new.extend(take(&mut patch.table.elements));
@@ -83,7 +83,7 @@ impl NftTablePatch {
     }
 
     /// Creates or replaces a large table.
-    pub fn new_replacement(layout: NftTable, wanted: ChainsAndElements) -> Self {
+    pub fn new_replacement(layout: NftTable, wanted: DesiredChainsAndElements) -> Self {
         Self {
             is_anew: true,
             ..Self::from_diff(layout, &NftTableSnapshot::default(), wanted)
@@ -94,7 +94,7 @@ impl NftTablePatch {
     pub fn from_diff(
         layout: NftTable,
         seen: &NftTableSnapshot,
-        mut wanted: ChainsAndElements,
+        mut wanted: DesiredChainsAndElements,
     ) -> Self {
         let mut deleted = BTreeSet::from_iter(seen.chains.keys().cloned());
         deleted.retain(|name| !wanted.chains.contains_key(name));

@@ -9,10 +9,10 @@ use netlink_packet_core::NLM_F_CREATE;
 
 use super::batch::TableBatch;
 use super::{NfHook, NftChain, NftFamily};
-use crate::firewall::nfchain;
-use crate::firewall::nfsock::{self, NfnetlinkSocket};
-use crate::firewall::rule::IpFamily;
-use crate::firewall::term::{self, L4Protocol, NftExpr, PacketSide};
+use crate::firewall::accept_rule::IpFamily;
+use crate::firewall::base_chains;
+use crate::firewall::nfnetlink::{self, NfnetlinkSocket};
+use crate::firewall::nft_expr::{self, L4Protocol, NftExpr, PacketSide};
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 use crate::netlink::{KernelResult, NetlinkRequest};
@@ -58,8 +58,8 @@ fn read_rules_state_on_socket(nf: &mut NfnetlinkSocket) -> KernelResult<DockerDn
     let is_plain = rules.len() == 6 && rules.iter().filter(|it| **it).count() == 4;
     Ok(
         match (
-            nfchain::list_foreign_tables(nf)?.len(),
-            has_table(nf, RULES_REMOVED_MARKER_TABLE)?,
+            base_chains::list_foreign_tables(nf)?.len(),
+            has_inet_table_named(nf, RULES_REMOVED_MARKER_TABLE)?,
         ) {
             (1, _) if is_plain => DockerDnsRulesState::Alone,
             (0, true) => DockerDnsRulesState::Removed,
@@ -82,11 +82,13 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
         found,
         DockerDnsRulesState::Alone | DockerDnsRulesState::Removed
     );
-    deleted.extend((is_gone && has_table(&mut nf, guard)?).then_some((NFPROTO_INET, guard)));
+    deleted.extend(
+        (is_gone && has_inet_table_named(&mut nf, guard)?).then_some((NFPROTO_INET, guard)),
+    );
     let changes = deleted
         .iter()
-        .map(|(family, name)| build_table_request(NFT_MSG_DELTABLE, *family, name));
-    let changes = changes.chain([build_table_request(
+        .map(|(family, name)| build_new_or_del_table_request(NFT_MSG_DELTABLE, *family, name));
+    let changes = changes.chain([build_new_or_del_table_request(
         NFT_MSG_NEWTABLE,
         NFPROTO_INET,
         RULES_REMOVED_MARKER_TABLE,
@@ -99,24 +101,24 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
 /// Puts the rules back, for a server with these ports of UDP and TCP.
 pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
-    if !has_table(&mut nf, RULES_REMOVED_MARKER_TABLE)? {
+    if !has_inet_table_named(&mut nf, RULES_REMOVED_MARKER_TABLE)? {
         return Ok(());
     }
     let address = std::net::IpAddr::from(server).into();
     let both = |(transport, port)| {
         let rule = |chain, end, from, (target, revision, range): XtTarget| {
             let expressions = |list: &mut AttributeWriter| {
-                term::emit_subnet_match(list, end, address);
+                nft_expr::emit_subnet_match(list, end, address);
                 NftExpr::Port(transport, end, from).encode(list);
                 NftExpr::Count.encode(list);
                 // A target has the attributes of a match.
-                term::emit_expression(list, "target", |data| {
+                nft_expr::emit_named_expr_element(list, "target", |data| {
                     data.put_str(NFTA_TARGET_NAME, target);
                     data.put_be32(NFTA_MATCH_REV, revision);
                     data.put(NFTA_MATCH_INFO, &range);
                 });
             };
-            nfsock::build_change_request(NFT_MSG_NEWRULE, NLM_F_CREATE, NFPROTO_IPV4, |it| {
+            nfnetlink::build_change_request(NFT_MSG_NEWRULE, NLM_F_CREATE, NFPROTO_IPV4, |it| {
                 it.put_str(NFTA_TABLE, "nat");
                 it.put_str(NFTA_RULE_CHAIN, chain);
                 it.put_nested(NFTA_RULE_EXPRESSIONS, expressions);
@@ -137,7 +139,7 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
             ),
         ]
     };
-    let mut changes = vec![build_table_request(
+    let mut changes = vec![build_new_or_del_table_request(
         NFT_MSG_DELTABLE,
         NFPROTO_INET,
         RULES_REMOVED_MARKER_TABLE,
@@ -148,7 +150,11 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
         .get_chain(DOCKER_DNS_CHAINS[0], &|_| Some(()))?
         .is_none()
     {
-        changes.push(build_table_request(NFT_MSG_NEWTABLE, NFPROTO_IPV4, "nat"));
+        changes.push(build_new_or_del_table_request(
+            NFT_MSG_NEWTABLE,
+            NFPROTO_IPV4,
+            "nat",
+        ));
         for (chain, (base, at, priority)) in DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS) {
             let mut batch = TableBatch::new(NftFamily::Ip, "nat");
             let like = NftChain {
@@ -213,11 +219,11 @@ fn build_snat_target(port: u16) -> XtTarget {
     )
 }
 
-fn build_table_request(kind: u16, family: u8, name: &str) -> NetlinkRequest {
-    nfsock::build_change_request(kind, 0, family, |body| body.put_str(NFTA_TABLE, name))
+fn build_new_or_del_table_request(kind: u16, family: u8, name: &str) -> NetlinkRequest {
+    nfnetlink::build_change_request(kind, 0, family, |body| body.put_str(NFTA_TABLE, name))
 }
 
-fn has_table(nf: &mut NfnetlinkSocket, name: &str) -> KernelResult<bool> {
+fn has_inet_table_named(nf: &mut NfnetlinkSocket, name: &str) -> KernelResult<bool> {
     Ok(nf
         .table_reader(NFPROTO_INET, name)
         .get_table(&|_| Some(()))?

@@ -3,7 +3,7 @@
 //! | Table | Is read by | Is compared by | Is written by |
 //! |---|---|---|---|
 //! | small | [`NftTableSnapshot::read`] | [`NftTableSnapshot::diff_against_desired`] | [`NftTable::create_or_replace`], [`SetElementChanges::apply`](super::SetElementChanges::apply) |
-//! | large | [`OpenNftTable`], in parts | [`NftTablePatch::from_diff`] | [`NftTablePatch::apply`] |
+//! | large | [`NftTableConnection`], in parts | [`NftTablePatch::from_diff`] | [`NftTablePatch::apply`] |
 //! | owned by a socket | | | [`SocketOwnedTable`] |
 //! | of one port | | [`PortIngressTable::has_exact_rules`] | [`PortIngressTable::create_or_replace`] |
 //!
@@ -12,12 +12,12 @@
 
 mod batch;
 mod compare;
+mod connmark_cache;
 pub mod docker_dns;
-mod generation;
-mod owned;
-mod port;
+mod expiring_elements;
+mod port_ingress;
 mod read;
-mod timed;
+mod socket_owned;
 mod write;
 
 use std::collections::BTreeSet;
@@ -25,17 +25,17 @@ use std::fmt;
 
 use sha2::{Digest, Sha256};
 
+use super::nft_expr::NftExpr;
 use super::set::{NftSet, SetElement};
-use super::term::NftExpr;
 use super::uapi::*;
 use crate::netlink::attribute::AttributeWriter;
 
-pub use compare::{ChainsAndElements, NftTableDiff, NftTablePatch};
-pub use generation::build_connmark_cache_rules;
-pub use owned::SocketOwnedTable;
-pub use port::PortIngressTable;
-pub use read::{NftTableSnapshot, OpenNftTable};
-pub use timed::CountedSetElement;
+pub use compare::{DesiredChainsAndElements, NftTableDiff, NftTablePatch};
+pub use connmark_cache::build_connmark_cache_rules;
+pub use expiring_elements::CountedSetElement;
+pub use port_ingress::PortIngressTable;
+pub use read::{NftTableConnection, NftTableSnapshot};
+pub use socket_owned::SocketOwnedTable;
 
 /// The start of the names of netpipe's tables. A search for obstacles skips these tables, because they stop only what
 /// netpipe wants stopped.
@@ -135,7 +135,7 @@ pub struct NftTable {
     /// The table's comment.
     pub owner: String,
     /// Whether the table is too large to be replaced at each change. Then this value is only its layout: the sets,
-    /// and the base chains, which have no rules but those of [`build_connmark_cache_rules`]. [`ChainsAndElements`] have all rules.
+    /// and the base chains, which have no rules but those of [`build_connmark_cache_rules`]. [`DesiredChainsAndElements`] have all rules.
     pub is_patched: bool,
     pub chains: Vec<NftChain>,
     pub sets: Vec<NftSet>,

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{NftFamily, NftTable};
-use crate::firewall::expr::parse_comment;
-use crate::firewall::nfsock::{NfnetlinkSocket, is_nftables_unsupported};
-use crate::firewall::query::TableReader;
+use crate::firewall::accept_rule_codec::parse_comment;
+use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
 use crate::firewall::set::{NftSet, NftValue, SetElement, encode_values};
+use crate::firewall::table_reader::NftTableReader;
 use crate::firewall::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
@@ -32,7 +32,7 @@ impl NftTableSnapshot {
         name: &'static str,
         with_sets: bool,
     ) -> KernelResult<Option<Self>> {
-        let Some(mut table) = OpenNftTable::open_in_family(layer, name, false)? else {
+        let Some(mut table) = NftTableConnection::open_in_family(layer, name, false)? else {
             return Ok(None);
         };
         let mut seen = Self::default();
@@ -62,7 +62,7 @@ impl NftTableSnapshot {
 }
 
 /// An existing table, in the network namespace of the thread that opened it.
-pub struct OpenNftTable {
+pub struct NftTableConnection {
     pub(super) nf: NfnetlinkSocket,
     pub(super) layer: NftFamily,
     pub(super) name: &'static str,
@@ -72,7 +72,7 @@ pub struct OpenNftTable {
     pub size: usize,
 }
 
-impl OpenNftTable {
+impl NftTableConnection {
     /// Opens a table of the family `inet`. None if the table is missing, or the kernel has no nf_tables.
     pub fn open(name: &'static str) -> KernelResult<Option<Self>> {
         Self::open_in_family(NftFamily::Inet, name, true)
@@ -83,31 +83,32 @@ impl OpenNftTable {
         name: &'static str,
         is_quiet: bool,
     ) -> KernelResult<Option<Self>> {
-        let found = NfnetlinkSocket::open_optionally_unwatched(is_quiet).and_then(|mut nf| {
-            let head = nf.table_reader(layer as u8, name).get_table(&|table| {
-                let owner = table.find(NFTA_TABLE_USERDATA).and_then(parse_comment);
-                let (flags, size) = (
-                    table.find_be32(NFTA_TABLE_FLAGS)?,
-                    table.find_be32(NFTA_TABLE_USE)?,
-                );
-                Some((owner.map(str::to_owned), flags, size))
-            })?;
-            Ok(head.map(|(owner, flags, size)| Self {
-                nf,
-                layer,
-                name,
-                owner,
-                is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
-                size: size as usize,
-            }))
-        });
+        let found =
+            NfnetlinkSocket::open_optionally_ignored_by_agent(is_quiet).and_then(|mut nf| {
+                let head = nf.table_reader(layer as u8, name).get_table(&|table| {
+                    let owner = table.find(NFTA_TABLE_USERDATA).and_then(parse_comment);
+                    let (flags, size) = (
+                        table.find_be32(NFTA_TABLE_FLAGS)?,
+                        table.find_be32(NFTA_TABLE_USE)?,
+                    );
+                    Some((owner.map(str::to_owned), flags, size))
+                })?;
+                Ok(head.map(|(owner, flags, size)| Self {
+                    nf,
+                    layer,
+                    name,
+                    owner,
+                    is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
+                    size: size as usize,
+                }))
+            });
         match found {
             Err(error) if is_nftables_unsupported(&error) => Ok(None),
             found => found,
         }
     }
 
-    pub(super) fn reader(&mut self) -> TableReader<'_> {
+    pub(super) fn reader(&mut self) -> NftTableReader<'_> {
         self.nf.table_reader(self.layer as u8, self.name)
     }
 

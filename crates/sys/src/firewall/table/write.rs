@@ -7,11 +7,11 @@ use netlink_packet_core::NLM_F_CREATE;
 
 use super::batch::TableBatch;
 use super::compare::NftTablePatch;
-use super::read::OpenNftTable;
+use super::read::NftTableConnection;
 use super::{NfHook, NftChain, NftFamily, NftRule, NftTable};
-use crate::firewall::nfsock::{NfnetlinkSocket, is_nftables_unsupported};
+use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
+use crate::firewall::nft_expr::NftExpr;
 use crate::firewall::set::{NftSet, SetElementChanges};
-use crate::firewall::term::NftExpr;
 use crate::firewall::uapi::NFT_MSG_NEWOBJ;
 use crate::netlink::KernelResult;
 
@@ -27,7 +27,7 @@ const OPTIONAL_KERNEL_FEATURES: [NeedsFeatureFn; 4] = [
 ];
 
 /// Whether an error may mean that the kernel lacks a feature. It refuses rewrites with `EPERM`.
-fn may_mean_missing_feature(errno: i32, rewrites: bool) -> bool {
+fn errno_may_mean_missing_feature(errno: i32, rewrites: bool) -> bool {
     matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || errno == libc::EPERM && rewrites
 }
 
@@ -50,7 +50,7 @@ impl NftTablePatch {
             let lacking = Vec::from_iter(chosen.map(|bit| used[bit]));
             self.apply_without_features(&lacking).is_ok()
         };
-        let works = may_mean_missing_feature(
+        let works = errno_may_mean_missing_feature(
             error.errno,
             !self.table.is_patched || is_used(&(NftExpr::is_header_rewrite as NeedsFeatureFn)),
         ) && (1..1 << used.len()).any(works_without);
@@ -62,7 +62,7 @@ impl NftTablePatch {
     }
 
     fn apply_without_features(&self, lacking: &[NeedsFeatureFn]) -> KernelResult<()> {
-        let mut nf = NfnetlinkSocket::open_optionally_unwatched(!self.is_anew)?;
+        let mut nf = NfnetlinkSocket::open_optionally_ignored_by_agent(!self.is_anew)?;
         let next = self.with_next_generation(&mut nf)?;
         let patch = next.as_ref().unwrap_or(self);
         if patch.is_empty() && !patch.is_anew {
@@ -155,7 +155,7 @@ impl NftTable {
     }
 
     pub fn delete_in_family(layer: NftFamily, name: &'static str) -> KernelResult<bool> {
-        let Some(mut table) = OpenNftTable::open_in_family(layer, name, false)? else {
+        let Some(mut table) = NftTableConnection::open_in_family(layer, name, false)? else {
             return Ok(false);
         };
         let mut batch = TableBatch::new(layer, name);
@@ -183,7 +183,9 @@ impl SetElementChanges {
         let mut batch = TableBatch::new(layer, table);
         batch.delete_elements(&self.gone);
         batch.add_elements(&self.new, None);
-        batch.commit(&mut NfnetlinkSocket::open_optionally_unwatched(is_quiet)?)
+        batch.commit(&mut NfnetlinkSocket::open_optionally_ignored_by_agent(
+            is_quiet,
+        )?)
     }
 }
 
@@ -210,11 +212,12 @@ impl NftFamily {
 
 #[cfg(test)]
 mod tests {
-    use super::may_mean_missing_feature;
+    use super::errno_may_mean_missing_feature;
 
     #[test]
     fn only_a_rewrite_is_left_out_because_it_is_forbidden() {
-        let of = |errno| [false, true].map(|rewrites| may_mean_missing_feature(errno, rewrites));
+        let of =
+            |errno| [false, true].map(|rewrites| errno_may_mean_missing_feature(errno, rewrites));
         assert_eq!(of(libc::EPERM), [false, true]);
         assert_eq!(of(libc::ENOENT), [true, true]);
         assert_eq!(of(libc::ENOMEM), [false, false]);

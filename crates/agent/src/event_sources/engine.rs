@@ -1,0 +1,137 @@
+//! The events of Docker and Podman.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+
+use crate::inbox::{ContainerStateHint, REMOVED_CONTAINER_GRACE, WorkInbox, WorkKey};
+use crate::status::AgentReporter;
+use netpipe_containers::events::{self, EngineEvent};
+use netpipe_containers::{engine_socket, engine_status};
+use netpipe_context::agent::{self, AgentEventKind};
+use netpipe_engines::docker::{API_UNREACHABLE_WARNING, DockerDriver};
+use netpipe_reconcile::WatchKey;
+use netpipe_spec::Target;
+
+/// Services are listed after this time, because containers come several at once.
+pub const SERVICE_LIST_DELAY: Duration = Duration::from_millis(300);
+
+/// The time that Compose or a script gets to create its own network in place of a kept one that it has removed.
+const NETWORK_REPLACEMENT_GRACE: Duration = Duration::from_secs(3);
+
+/// Labels are looked at after this time, in which the agent records a container's links.
+const LABEL_CHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// `first` gets each event before the queue does.
+pub fn spawn_watcher(
+    socket: PathBuf,
+    docker: Arc<DockerDriver>,
+    inbox: Arc<WorkInbox>,
+    reporter: Arc<AgentReporter>,
+    first: impl Fn(&Path, &EngineEvent) + Send + 'static,
+) {
+    thread::spawn(move || {
+        let mut each = |event| {
+            first(&socket, &event);
+            if event == EngineEvent::Connected {
+                reporter.emit_event(&agent::AgentEvent {
+                    engine: Some(socket.display().to_string()),
+                    ..agent::AgentEvent::new(AgentEventKind::Connected, "")
+                });
+            }
+            queue_work_for_event(&socket, event, &docker, &inbox);
+            true
+        };
+        if let Err(error) =
+            events::watch_events(&engine_status::resolve_socket_symlink(&socket), &mut each)
+        {
+            inbox.request_shutdown(Err(error));
+        }
+    });
+}
+
+/// A container waits for its links, so its keys run at once.
+fn queue_work_for_event(
+    socket: &Path,
+    event: EngineEvent,
+    docker: &DockerDriver,
+    inbox: &WorkInbox,
+) {
+    if matches!(event, EngineEvent::Health { .. }) {
+        return;
+    }
+    if !engine_socket::is_default_podman_socket_path(socket) {
+        let responds = event != EngineEvent::Gone;
+        docker.api_responds.store(responds, Ordering::Relaxed);
+        agent::replace_active_warnings(API_UNREACHABLE_WARNING, None);
+    }
+    inbox.add(WorkKey::Services(socket.into()), SERVICE_LIST_DELAY);
+    let endpoints = |id: String, hint| {
+        inbox.set_container_hint(&id, hint);
+        inbox.add(WorkKey::Endpoints(socket.into(), id), Duration::ZERO);
+    };
+    let labels = |id: Option<&String>| {
+        inbox.add(
+            WorkKey::Labels(socket.into(), id.cloned()),
+            LABEL_CHECK_DELAY,
+        );
+    };
+    match &event {
+        EngineEvent::Connected => labels(None),
+        EngineEvent::Started { id, .. } | EngineEvent::Joined { id } => labels(Some(id)),
+        _ => {}
+    }
+    if let EngineEvent::Started { project, .. }
+    | EngineEvent::Stopped { project, .. }
+    | EngineEvent::Removed { project, .. } = &event
+        && let Some(project) = project
+    {
+        inbox.add_urgent(WorkKey::Hooks(project.clone()));
+    }
+    match event {
+        EngineEvent::Connected => {
+            inbox.add(WorkKey::Connected(socket.into()), Duration::ZERO);
+            inbox.add(WorkKey::All, Duration::ZERO);
+        }
+        EngineEvent::Started { id, name, .. } => {
+            let name = WatchKey::Target(Target::Container(name));
+            let topics = BTreeSet::from([name, WatchKey::Container(id.clone())]);
+            inbox.enqueue_subscribers(&topics);
+            endpoints(id, ContainerStateHint::Started);
+        }
+        EngineEvent::Changed { id } => endpoints(id, ContainerStateHint::Changed),
+        EngineEvent::Joined { id } if docker.has_addresses_without_owner() => {
+            endpoints(id, ContainerStateHint::Changed);
+        }
+        EngineEvent::Left { id }
+            if docker.is_serving && !engine_socket::is_default_podman_socket_path(socket) =>
+        {
+            endpoints(id, ContainerStateHint::Changed);
+        }
+        EngineEvent::Removed { id, .. } => {
+            let topics = BTreeSet::from([WatchKey::Container(id.clone())]);
+            inbox.enqueue_subscribers(&topics);
+            inbox.add(WorkKey::Removed(socket.into(), id), REMOVED_CONTAINER_GRACE);
+        }
+        EngineEvent::Created { asks: true, .. } => {
+            inbox.add(WorkKey::Askers(socket.into()), Duration::ZERO);
+        }
+        EngineEvent::NetworkCreated => inbox.add(WorkKey::DeclaredNetworks, Duration::ZERO),
+        EngineEvent::NetworkRemoved { name } => {
+            inbox.add(WorkKey::DeclaredNetworks, NETWORK_REPLACEMENT_GRACE);
+            if let Ok(name) = name.parse() {
+                inbox.add(WorkKey::KeptNetwork(name), NETWORK_REPLACEMENT_GRACE);
+            }
+        }
+        // The kernel reports the end of a container's namespace.
+        EngineEvent::Joined { .. }
+        | EngineEvent::Created { .. }
+        | EngineEvent::Left { .. }
+        | EngineEvent::Stopped { .. }
+        | EngineEvent::Health { .. }
+        | EngineEvent::Gone => {}
+    }
+}

@@ -1,0 +1,243 @@
+//! The kernel's events: links, addresses, routes and firewall of the host, everything in the
+//! namespaces of targets, and files.
+
+use std::collections::{BTreeSet, HashMap};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::{io, thread};
+
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
+
+use crate::inbox::{WorkInbox, WorkKey};
+use crate::queue::EVENT_COALESCE_DELAY;
+use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison};
+use netpipe_plan::router::names;
+use netpipe_reconcile::WatchKey;
+use netpipe_spec::TenantName;
+use netpipe_sys::events::{FirewallSubscription, RtnetlinkEvent, RtnetlinkSubscription};
+use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netns::Netns;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{link, other_netns, watch};
+
+/// The namespaces and directories that are watched.
+pub struct WatchedNamespacesAndFiles {
+    /// By the numbers that the namespaces have on the host: the cookie, and the tenant if it is a router.
+    namespaces: Mutex<HashMap<i32, (u64, Option<TenantName>)>>,
+    inotify: Inotify,
+    directories: Mutex<HashMap<WatchDescriptor, PathBuf>>,
+}
+
+impl WatchedNamespacesAndFiles {
+    pub fn has_namespace(&self, cookie: u64) -> bool {
+        lock_ignoring_poison(&self.namespaces)
+            .values()
+            .any(|one| one.0 == cookie)
+    }
+
+    /// Has a namespace's events published. The agent holds nothing open that would keep it alive.
+    pub fn add_namespace(
+        &self,
+        netlink: &mut NetlinkSocket,
+        netns: &Netns,
+        router: Option<TenantName>,
+    ) -> Result<()> {
+        let number = other_netns::ensure_nsid(netlink, netns.as_fd());
+        let number = number.or_fail_with(|| "cannot watch a network namespace".into())?;
+        let cookie = netns.cookie()?;
+        lock_ignoring_poison(&self.namespaces)
+            .extend(number.map(|number| (number, (cookie, router))));
+        Ok(())
+    }
+
+    /// Watches a file. If its directory is missing, the topic is the first missing one above it.
+    pub fn add_file(&self, path: &Path) -> Option<WatchKey> {
+        path.ancestors().find_map(|path| {
+            let directory = path.parent()?.canonicalize().ok()?;
+            let topic = WatchKey::File(directory.join(path.file_name()?));
+            let mut directories = lock_ignoring_poison(&self.directories);
+            let watch = self
+                .inotify
+                .add_watch(&directory, watch::DIRECTORY_CHANGE_MASK)
+                .ok()?;
+            directories.insert(watch, directory);
+            Some(topic)
+        })
+    }
+
+    /// Watches all files of a directory that exists.
+    pub fn add_directory(&self, path: &Path) -> Option<WatchKey> {
+        let directory = path.canonicalize().ok()?;
+        let watch = self
+            .inotify
+            .add_watch(&directory, watch::DIRECTORY_CHANGE_MASK)
+            .ok()?;
+        lock_ignoring_poison(&self.directories).insert(watch, directory.clone());
+        Some(WatchKey::Directory(directory))
+    }
+}
+
+struct KernelEventSource {
+    inbox: Arc<WorkInbox>,
+    watches: Arc<WatchedNamespacesAndFiles>,
+    routes: RtnetlinkSubscription,
+    firewall: FirewallSubscription,
+    /// The host's links as they were last, by index.
+    links: HashMap<u32, Link>,
+    changed: BTreeSet<WatchKey>,
+    /// The kernel has dropped events.
+    overflowed: bool,
+}
+
+pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFiles>> {
+    let cannot = || "cannot subscribe to the kernel's events".to_owned();
+    let flags = InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK;
+    let watches = Arc::new(WatchedNamespacesAndFiles {
+        namespaces: Mutex::default(),
+        inotify: Inotify::init(flags).or_fail_with(cannot)?,
+        directories: Mutex::default(),
+    });
+    let routes = RtnetlinkSubscription::subscribe().or_fail_with(cannot)?;
+    let what = "cannot watch for changes inside containers, so their repair takes up to 5 minutes";
+    let hint = "give the agent CAP_NET_BROADCAST, as `netpipe setup` does";
+    netpipe_context::agent::set_failure_warning(
+        what,
+        routes.listen_to_all_namespaces().err(),
+        hint,
+    )
+    .inspect(|text| tracing::warn!("{text}"));
+    let mut netlink = NetlinkSocket::open().or_fail_with(cannot)?;
+    let links = link::list(&mut netlink).or_fail_with(cannot)?.into_iter();
+    let mut source = KernelEventSource {
+        inbox: Arc::clone(&inbox),
+        watches: Arc::clone(&watches),
+        routes,
+        firewall: FirewallSubscription::subscribe().or_fail_with(cannot)?,
+        links: links
+            .map(|link| (link.index, without_volatile_bridge_fields(link)))
+            .collect(),
+        changed: BTreeSet::new(),
+        overflowed: false,
+    };
+    thread::spawn(move || {
+        let error = loop {
+            if let Err(error) = source.wait_and_collect_events() {
+                break error;
+            }
+            if !source.changed.is_empty() {
+                inbox.enqueue_subscribers(&std::mem::take(&mut source.changed));
+            }
+            if std::mem::take(&mut source.overflowed) {
+                source.links.clear();
+                lock_ignoring_poison(&source.watches.namespaces).clear();
+                inbox.add(WorkKey::All, EVENT_COALESCE_DELAY);
+            }
+        };
+        inbox
+            .request_shutdown(Err(error).or_fail_with(|| "cannot read the kernel's events".into()));
+    });
+    Ok(watches)
+}
+
+/// A link without the properties that change when a port comes or goes: each attach would otherwise
+/// have all attachments of its bridge compared.
+fn without_volatile_bridge_fields(mut link: Link) -> Link {
+    if link.is_bridge() {
+        (link.mac, link.running, link.carrier) = (None, false, false);
+    }
+    link
+}
+
+/// A [`Link`] does not have the ends of a tunnel, so any notification about one may be a change.
+fn is_tunnel(link: &Link) -> bool {
+    let kind = link.kind.as_deref().unwrap_or_default();
+    ["gre", "vxlan", "geneve"]
+        .iter()
+        .any(|it| kind.contains(it))
+}
+
+impl KernelEventSource {
+    /// Waits for events, and notes their topics.
+    fn wait_and_collect_events(&mut self) -> io::Result<()> {
+        let mut all = vec![self.routes.as_fd(), self.watches.inotify.as_fd()];
+        all.extend(self.firewall.fds());
+        Interrupt::default().wait_any_readable(&all, self.firewall.next_poll_deadline())?;
+        for event in self.routes.read_pending_events()? {
+            self.handle_netlink_event(event);
+        }
+        for number in self.firewall.take_changed_namespaces()? {
+            if let Some(number) = number.filter(|it| !self.routes.is_host_nsid(*it)) {
+                let cookie = lock_ignoring_poison(&self.watches.namespaces)
+                    .get(&number)
+                    .map(|it| it.0);
+                self.changed.extend(cookie.map(WatchKey::FirewallOf));
+            } else {
+                self.changed.insert(WatchKey::Firewall);
+            }
+        }
+        for event in self.watches.inotify.read_events().unwrap_or_default() {
+            self.overflowed |= event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW);
+            let directories = lock_ignoring_poison(&self.watches.directories);
+            if let Some((directory, name)) = directories.get(&event.wd).zip(event.name) {
+                self.changed.insert(WatchKey::File(directory.join(name)));
+                self.changed.insert(WatchKey::Directory(directory.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_netlink_event(&mut self, event: RtnetlinkEvent) {
+        let mut namespaces = lock_ignoring_poison(&self.watches.namespaces);
+        let links = match event {
+            RtnetlinkEvent::Link(link) => {
+                let link = without_volatile_bridge_fields(*link);
+                match self.links.insert(link.index, link.clone()) {
+                    Some(before) if before == link && !is_tunnel(&link) => return,
+                    before => [before, Some(link)],
+                }
+            }
+            RtnetlinkEvent::LinkGone(link) => [self.links.remove(&link.index), Some(*link)],
+            RtnetlinkEvent::Port(link) => {
+                self.changed.insert(WatchKey::BridgePorts);
+                [None, Some(*link).filter(|it| it.master != Some(it.index))]
+            }
+            RtnetlinkEvent::Forwarding => return self.changed.extend([WatchKey::Routing]),
+            RtnetlinkEvent::Routing => {
+                return self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
+            }
+            RtnetlinkEvent::AddressGone(index) => {
+                self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
+                // Routers follow their own uplinks, and not all routing.
+                let link = self.links.get(&index).cloned();
+                let prefix = names::UPLINK_IFNAME_PATTERN.trim_end_matches('*');
+                [None, link.filter(|it| it.name.starts_with(prefix))]
+            }
+            RtnetlinkEvent::Inside(number, link) => {
+                match (namespaces.get(&number).cloned(), link) {
+                    (Some((cookie, Some(tenant))), Some(link)) => {
+                        return self.inbox.add(
+                            WorkKey::RouterPort(tenant, cookie, link),
+                            EVENT_COALESCE_DELAY,
+                        );
+                    }
+                    (found, _) => {
+                        return self
+                            .changed
+                            .extend(found.map(|it| WatchKey::Namespace(it.0)));
+                    }
+                }
+            }
+            RtnetlinkEvent::NamespaceGone(number) => {
+                let cookie = namespaces.remove(&number).map(|it| it.0);
+                return self.changed.extend(cookie.map(WatchKey::Namespace));
+            }
+            RtnetlinkEvent::Overflow => return self.overflowed = true,
+        };
+        for link in links.into_iter().flatten() {
+            let names = link.other_names.into_iter().chain([link.name]);
+            self.changed.extend(names.map(WatchKey::Link));
+        }
+    }
+}

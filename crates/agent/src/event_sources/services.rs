@@ -1,0 +1,133 @@
+//! Tells from the records when a backend of any host changes its state, and when a host is drained.
+
+use std::collections::BTreeSet;
+
+use netpipe_context::agent::{AgentEvent, AgentEventKind};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record_change::RecordBeforeAndAfter;
+use netpipe_registry::service::BackendState;
+use netpipe_spec::ServiceName;
+
+/// The state of a backend that has left its service.
+const REMOVED_BACKEND_STATE: &str = "removed";
+
+/// The event for a drain that begins or ends.
+pub fn drain_change_to_event(
+    host: &str,
+    drain: &RecordBeforeAndAfter<'_, ()>,
+) -> Option<AgentEvent> {
+    let what = match (drain.before.exists(), drain.now.exists()) {
+        (false, true) => AgentEventKind::HostDrained,
+        (true, false) => AgentEventKind::HostUndrained,
+        _ => return None,
+    };
+    Some(AgentEvent {
+        host: Some(host.to_owned()),
+        ..AgentEvent::new(what, "")
+    })
+}
+
+/// The events for a change of an attachment, on the host `own`.
+pub fn backend_change_to_events(
+    own: &str,
+    record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
+) -> Vec<AgentEvent> {
+    // Until Docker has started a container, its record has the name of an endpoint.
+    let [before, now] = record
+        .backend_before_and_after()
+        .map(|it| it.filter(|it| !it.awaits_engine_move()));
+    let Some(record) = now.or(before) else {
+        return Vec::new();
+    };
+    let services = before
+        .into_iter()
+        .chain(now)
+        .flat_map(AttachmentRecord::services);
+    let event = |name: &ServiceName| {
+        let state = backend_state_in_service(now, name);
+        let detail = match state {
+            REMOVED_BACKEND_STATE => format!("has left service {name}"),
+            _ => format!("is {state} in service {name}"),
+        };
+        (state != backend_state_in_service(before, name)).then(|| AgentEvent {
+            host: Some(record.owner.host.clone()).filter(|host| host != own),
+            tenant: record.tenant.as_ref().map(ToString::to_string),
+            service: Some(name.to_string()),
+            state: Some(state.to_owned()),
+            ..AgentEvent::for_attachment(AgentEventKind::Backend, &record.owner, &detail)
+        })
+    };
+    let names = BTreeSet::from_iter(services.map(|service| &service.name));
+    names.into_iter().filter_map(event).collect()
+}
+
+/// The state of the container itself: a drain is one event for the whole host.
+fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceName) -> &'static str {
+    let record = record.filter(|it| it.services().any(|service| service.name == *name));
+    let state = record.and_then(|it| BackendState::from_attachment(it, false, false));
+    state.map_or(REMOVED_BACKEND_STATE, BackendState::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{RecordBeforeAndAfter, backend_change_to_events, drain_change_to_event};
+    use netpipe_registry::keys;
+    use netpipe_registry::record_change::RecordChange;
+
+    /// The details of the events for a backend that goes from one health to another.
+    fn event_details_for_transition(healths: [Option<&str>; 2]) -> Vec<String> {
+        let values = healths.map(|health| {
+            let record = json!({
+                "version": 1, "host": "h", "target": "web", "ifname": "eth1", "boot_id": "b", "kind": "bridge",
+                "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+                "backend": {"services": [{"name": "api"}], "health": health?},
+            });
+            Some(record.to_string())
+        });
+        let [before, now] = [0, 1].map(|nth| values[nth].as_ref().map(String::as_bytes));
+        let all = backend_change_to_events(
+            "h",
+            &RecordBeforeAndAfter::for_attachment(
+                b"/netpipe/v1/attachments/h/web/eth1",
+                before,
+                now,
+            ),
+        );
+        all.into_iter().filter_map(|it| it.detail).collect()
+    }
+
+    #[test]
+    fn only_a_change_of_state_is_an_event() {
+        let (healthy, paused) = (Some("healthy"), Some("paused"));
+        assert_eq!(
+            event_details_for_transition([None, healthy]),
+            ["is healthy in service api"]
+        );
+        assert_eq!(
+            event_details_for_transition([healthy, paused]),
+            ["is paused in service api"]
+        );
+        assert_eq!(
+            event_details_for_transition([paused, None]),
+            ["has left service api"]
+        );
+        assert!(event_details_for_transition([healthy, healthy]).is_empty());
+    }
+
+    #[test]
+    fn a_drain_is_an_event_when_it_begins_and_when_it_ends() {
+        let key = keys::drained_host_key("h2");
+        let name = |[before, now]: [_; 2]| match RecordChange::new("h", &key, before, now) {
+            RecordChange::Drain(host, drain) => {
+                drain_change_to_event(&host, &drain).map(|it| it.event)
+            }
+            _ => panic!("no drain"),
+        };
+        let set = Some(&b"{}"[..]);
+        assert_eq!(name([None, set]).as_deref(), Some("host-drained"));
+        assert_eq!(name([set, None]).as_deref(), Some("host-undrained"));
+        assert_eq!(name([set, set]), None);
+    }
+}

@@ -1,0 +1,386 @@
+//! The changes of the records, as the cache of the store reports them.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::attachments::AttachEventTracker;
+use super::engine::SERVICE_LIST_DELAY;
+use super::services;
+use crate::inbox::{IDLE_ROUTER_TIMEOUT, REMOVED_CONTAINER_GRACE, WorkInbox, WorkKey};
+use crate::status::AgentReporter;
+use netpipe_context::agent::{AgentEvent, AgentEventKind};
+use netpipe_context::records::host_query;
+use netpipe_reconcile::{ObjectId, ObjectKind};
+use netpipe_registry::cache::RecordCache;
+use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord};
+use netpipe_registry::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
+use netpipe_registry::service::FabricPortClaims;
+use netpipe_registry::{host_records, keys};
+use netpipe_spec::{NetworkName, Target};
+use netpipe_store::CacheContents;
+use netpipe_tenants::ipam::network_update::affects_members;
+
+/// A command writes its record before and after its work, and has mostly ended after this time.
+const COMMAND_SETTLE_DELAY: Duration = Duration::from_millis(100);
+
+/// The delay of a comparison that many changes in a row may ask for, so that one run covers them all.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+
+struct StoreEventSource {
+    host: String,
+    engines: Vec<PathBuf>,
+    inbox: Arc<WorkInbox>,
+    reporter: Arc<AgentReporter>,
+    /// The other hosts that have an agent; `None` until the first list.
+    agents: Option<BTreeSet<String>>,
+    attachments: AttachEventTracker,
+}
+
+pub fn subscribe_to_cache(
+    cache: &RecordCache,
+    host: String,
+    engines: Vec<PathBuf>,
+    inbox: Arc<WorkInbox>,
+    reporter: Arc<AgentReporter>,
+) {
+    let mut source = StoreEventSource {
+        host,
+        engines,
+        inbox,
+        reporter,
+        agents: None,
+        attachments: AttachEventTracker::default(),
+    };
+    cache.subscribe(move |event, contents| match event {
+        RecordCacheEvent::Changed(key, change) => {
+            source.handle_record_change(key, change, contents);
+        }
+        RecordCacheEvent::Listed | RecordCacheEvent::Resumed => {
+            source.report_joined_and_left_hosts(contents);
+            source.inbox.add(WorkKey::All, Duration::ZERO);
+        }
+        RecordCacheEvent::Lost => source.inbox.add(WorkKey::Store, Duration::ZERO),
+    });
+}
+
+impl StoreEventSource {
+    fn handle_record_change(
+        &mut self,
+        key: &[u8],
+        change: &RecordChange<'_>,
+        contents: &CacheContents,
+    ) {
+        match change {
+            RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
+                self.report_joined_and_left_hosts(contents);
+                if *host == self.host && (!now.exists() || now.get().is_some_and(|it| it.asked)) {
+                    self.inbox.add(WorkKey::Presence, Duration::ZERO);
+                    // A wipe of the store deletes this key together with all records.
+                    self.inbox.add(WorkKey::Store, Duration::ZERO);
+                }
+            }
+            RecordChange::Fabric => {
+                for kind in [ObjectKind::Hub, ObjectKind::Router] {
+                    self.inbox.add(WorkKey::Kind(kind), Duration::ZERO);
+                }
+                if key == keys::last_restore_key() {
+                    self.inbox.add(WorkKey::Store, Duration::ZERO);
+                }
+            }
+            RecordChange::Network(name, record) => {
+                self.handle_network_change(name, record, contents);
+            }
+            RecordChange::OwnAttachment(record) => {
+                self.queue_work_for_key(key, !record.now.exists());
+                self.handle_backend_change(record);
+                self.handle_local_attachment_change(key, record);
+            }
+            RecordChange::OtherAttachment(record) => self.handle_backend_change(record),
+            RecordChange::Address(_, _, held) => {
+                self.queue_work_for_key(key, !held.now.exists());
+                self.handle_address_change(held);
+            }
+            RecordChange::Service(_, record) => {
+                self.queue_work_for_key(key, !record.now.exists());
+                // This host may have a backend of the service.
+                if record.before.exists() {
+                    self.inbox
+                        .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
+                }
+            }
+            RecordChange::Drain(host, drain) => {
+                services::drain_change_to_event(host, drain)
+                    .iter()
+                    .for_each(|it| self.reporter.emit_event(it));
+            }
+            RecordChange::FabricPorts => {
+                for key in [
+                    WorkKey::Kind(ObjectKind::Router),
+                    WorkKey::Kind(ObjectKind::Nat),
+                    WorkKey::Ports,
+                ] {
+                    self.inbox.add(key, Duration::ZERO);
+                }
+            }
+            // The local copy has the tenants' numbers that are spent.
+            RecordChange::Other(_) if key == keys::tenant_numbers_key() => {
+                self.inbox.add(WorkKey::Store, Duration::ZERO);
+            }
+            RecordChange::Other(RecordBeforeAndAfter { now, .. }) => {
+                self.queue_work_for_key(key, !now.exists());
+                // A container may have started after the hook listed them.
+                if let Some(project) = keys::parse_compose_hooks(&self.host, key) {
+                    self.inbox
+                        .add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
+                }
+                if let Some(about) = now
+                    .bytes
+                    .and_then(|it| host_query::parse_query_for_host(&self.host, key, it))
+                {
+                    self.inbox.add(WorkKey::Answer(about), Duration::ZERO);
+                }
+            }
+        }
+        // The local copy has all services.
+        if key.starts_with(&keys::service_data_prefix()) {
+            self.inbox.add(WorkKey::Store, BATCH_DELAY);
+        }
+    }
+
+    /// The prefix of the host's own attachments.
+    fn host_attachment_key_prefix(&self) -> Vec<u8> {
+        keys::target_attachments_prefix(&self.host, &Target::Host)
+    }
+
+    fn handle_network_change(
+        &self,
+        name: &NetworkName,
+        record: &RecordBeforeAndAfter<'_, NetworkRecord>,
+        contents: &CacheContents,
+    ) {
+        // The devices and the copy have all networks.
+        self.inbox.add(WorkKey::Store, Duration::ZERO);
+        self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
+        let [before, now] = record
+            .before_and_after()
+            .map(|it| it.map_or((&None, &None), |it| (&it.spec.outbound, &it.spec.exit)));
+        let members_follow = matches!(record.before_and_after(), [Some(old), Some(new)] if affects_members(&old.spec, &new.spec));
+        // The list and the exit decide whether Docker's DNS server is closed in the network's containers.
+        if members_follow || before != now {
+            self.inbox
+                .add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
+        }
+        let specs = record
+            .before_and_after()
+            .into_iter()
+            .flatten()
+            .map(|it| &it.spec);
+        for spec in specs.filter(|it| it.is_managed()) {
+            for id in ObjectId::for_nat_and_router(spec.tenant.clone()) {
+                self.inbox.add(WorkKey::Object(id), COMMAND_SETTLE_DELAY);
+            }
+            if contents
+                .iter_prefix(&self.host_attachment_key_prefix())
+                .next()
+                .is_some()
+            {
+                self.inbox.add(
+                    WorkKey::Object(ObjectId::for_host_member()),
+                    COMMAND_SETTLE_DELAY,
+                );
+            }
+            // Podman has a file for each, which has to be watched.
+            self.inbox
+                .add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
+        }
+        self.inbox
+            .add(WorkKey::KeptNetwork(name.clone()), COMMAND_SETTLE_DELAY);
+    }
+
+    fn queue_work_for_key(&self, key: &[u8], is_deleted: bool) {
+        let has = |kind: &ObjectKind| {
+            kind.store_key_prefix(&self.host)
+                .is_some_and(|it| key.starts_with(&it))
+        };
+        let kind = ObjectKind::ALL.into_iter().find(has);
+        match kind {
+            Some(kind @ ObjectKind::Attachment) => {
+                if key.starts_with(&self.host_attachment_key_prefix()) {
+                    self.inbox.add(
+                        WorkKey::Object(ObjectId::for_host_member()),
+                        COMMAND_SETTLE_DELAY,
+                    );
+                }
+                let key = key.to_vec();
+                self.inbox.add(
+                    WorkKey::Object(ObjectId { kind, key }),
+                    COMMAND_SETTLE_DELAY,
+                );
+                for engine in &self.engines {
+                    self.inbox
+                        .add(WorkKey::Services(engine.clone()), SERVICE_LIST_DELAY);
+                }
+            }
+            Some(kind) => self.inbox.add(WorkKey::Kind(kind), COMMAND_SETTLE_DELAY),
+            None => {}
+        }
+        // A project that is down keeps its record only for the sake of such an object.
+        if is_deleted
+            && matches!(
+                kind,
+                Some(
+                    ObjectKind::Tunnel | ObjectKind::Bridge | ObjectKind::Port | ObjectKind::Route
+                )
+            )
+        {
+            self.inbox.add(WorkKey::HookedProjects, BATCH_DELAY);
+        }
+        let is_below = |prefix: Vec<u8>| key.starts_with(&prefix);
+        if is_deleted
+            && (is_below(keys::all_docker_networks_prefix())
+                || is_below(keys::all_addresses_prefix()))
+        {
+            self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
+        }
+        // It may have been the last user of a bridge or network of a project that is down.
+        if is_deleted && (kind.is_some() || key.starts_with(&keys::all_addresses_prefix())) {
+            self.inbox
+                .add(WorkKey::Kind(ObjectKind::Claim), COMMAND_SETTLE_DELAY);
+        }
+    }
+
+    fn handle_address_change(&self, held: &RecordBeforeAndAfter<'_, AddressRecord>) {
+        let is_disputed =
+            |it: &AddressRecord| it.rival.is_some() && it.has_owner_on_host(&self.host);
+        if held
+            .before_and_after()
+            .into_iter()
+            .flatten()
+            .any(is_disputed)
+        {
+            self.inbox
+                .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
+        }
+        // If another host has freed a reservation of this host, the local copy would still give it out.
+        let is_own = |held: Option<&AddressRecord>| {
+            held.is_some_and(|it| host_records::is_reserved_by_host(&self.host, it))
+        };
+        if held.before_and_after().map(is_own) == [true, false] {
+            self.inbox.add(WorkKey::Store, COMMAND_SETTLE_DELAY);
+        }
+    }
+
+    fn handle_backend_change(&self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
+        // A port outlasts its last backend for a while, because that backend may be about to be replaced.
+        let [before, now] = record
+            .backend_before_and_after()
+            .map(FabricPortClaims::from_backends);
+        if !before.difference(&now).is_empty() {
+            self.inbox
+                .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
+        }
+        for event in services::backend_change_to_events(&self.host, record) {
+            self.reporter.emit_event(&event);
+        }
+    }
+
+    fn handle_local_attachment_change(
+        &mut self,
+        key: &[u8],
+        record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
+    ) {
+        let event = self.attachments.track_record_change(key, record);
+        event.iter().for_each(|it| self.reporter.emit_event(it));
+        let [before, now] = record.before_and_after();
+        let [had, has] = [before, now].map(|it| {
+            it.filter(|it| !it.detaching)
+                .map_or(&[][..], |it| &it.publish)
+        });
+        if had != has || now.is_some_and(AttachmentRecord::is_host_target) {
+            self.inbox.add_urgent(WorkKey::Ports);
+        }
+        if let Some(before) = before.filter(|_| !record.now.exists()) {
+            if let Some(role) = before
+                .compose
+                .as_ref()
+                .filter(|_| before.topology.is_some())
+            {
+                self.inbox
+                    .add(WorkKey::Hooks(role.project.clone()), COMMAND_SETTLE_DELAY);
+            }
+            // Neither a detach nor a rename has deleted the record. Only then are all namespaces searched for its link.
+            if !before.is_unfinished() && event.is_some() {
+                self.inbox
+                    .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
+            }
+            if let Some(tenant) = &before.tenant {
+                self.inbox
+                    .add(WorkKey::Idle(tenant.clone()), IDLE_ROUTER_TIMEOUT);
+            }
+        }
+        // A command records lists, names or health first, and may be killed before the router has them.
+        if let Some(now) = now.filter(|it| it.tenant.is_some() && !it.is_unfinished()) {
+            let differs = |it: &AttachmentRecord| {
+                let is_backend = it.backend.is_some() || now.backend.is_some();
+                is_backend
+                    || it.own_access_lists() != now.own_access_lists()
+                    || it.access_list_names() != now.access_list_names()
+            };
+            if before.is_none_or(differs) {
+                self.inbox
+                    .add(WorkKey::Lists(now.owner.clone()), BATCH_DELAY);
+            }
+        }
+    }
+
+    fn report_joined_and_left_hosts(&mut self, contents: &CacheContents) {
+        let prefix = keys::agents_prefix();
+        let names = contents.iter_prefix(&prefix);
+        let names = names.filter_map(|(key, _)| keys::parse_agent(key));
+        let now: BTreeSet<String> = names.filter(|name| *name != self.host).collect();
+        if let Some(before) = &self.agents {
+            let left = before
+                .difference(&now)
+                .map(|host| (AgentEventKind::HostLeft, host));
+            let joined = now
+                .difference(before)
+                .map(|host| (AgentEventKind::HostJoined, host));
+            for (what, host) in left.chain(joined) {
+                self.reporter.emit_event(&AgentEvent {
+                    host: Some(host.clone()),
+                    ..AgentEvent::new(what, "")
+                });
+            }
+        }
+        self.agents = Some(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::event_loop::WorkQueueMessage;
+
+    #[test]
+    fn spent_tenant_numbers_reach_the_local_copy() {
+        let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
+        let mut source = StoreEventSource {
+            host: "h1".into(),
+            engines: Vec::new(),
+            inbox: Arc::new(WorkInbox::new(queue)),
+            reporter: Arc::new(AgentReporter::new(|_| {})),
+            agents: None,
+            attachments: AttachEventTracker::default(),
+        };
+        let key = keys::tenant_numbers_key();
+        let change = RecordChange::new("h1", &key, None, Some(b"{}"));
+        source.handle_record_change(&key, &change, &CacheContents::default());
+        let first = queued.try_recv();
+        assert!(matches!(
+            first,
+            Ok(WorkQueueMessage::Add(WorkKey::Store, ..))
+        ));
+    }
+}

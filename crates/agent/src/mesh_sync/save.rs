@@ -1,0 +1,85 @@
+//! Saves the mesh for a start without the store.
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::changes::PendingSaveAndResyncFlags;
+use netpipe_base::{Result, lock_ignoring_poison};
+use netpipe_context::Context;
+use netpipe_registry::cache::RecordCache;
+use netpipe_tenants::mesh::restore_pending::HostsPendingRepublish;
+use netpipe_tenants::mesh::{self, UndecodedMesh};
+
+/// The least time between two saves of the mesh for which no other host waits.
+pub(super) const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) struct MeshSaver {
+    state_dir: PathBuf,
+    host: String,
+    cache: RecordCache,
+    shared: Arc<PendingSaveAndResyncFlags>,
+    /// Locked during a save, so that the agent's last one waits for it.
+    last: Mutex<LastSave>,
+}
+
+#[derive(Default)]
+struct LastSave {
+    at: Option<Instant>,
+    awaited: Option<HostsPendingRepublish>,
+}
+
+impl MeshSaver {
+    pub(super) fn new(
+        ctx: &Context,
+        cache: &RecordCache,
+        shared: &Arc<PendingSaveAndResyncFlags>,
+    ) -> Self {
+        Self {
+            state_dir: ctx.state_dir.clone(),
+            host: ctx.host.clone(),
+            cache: cache.clone(),
+            shared: Arc::clone(shared),
+            last: Mutex::default(),
+        }
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        lock_ignoring_poison(&self.last)
+            .at
+            .is_none_or(|at| at.elapsed() >= MIN_SAVE_INTERVAL)
+    }
+
+    /// Saves the mesh, if it has changed. A failure is logged.
+    pub(crate) fn save_if_changed(&self) -> Result<()> {
+        let mut last = lock_ignoring_poison(&self.last);
+        if !self.shared.is_unsaved.swap(false, SeqCst) {
+            return Ok(());
+        }
+        let (state_dir, host) = (&self.state_dir, &self.host);
+        let copied = self.cache.read_contents(|all| {
+            let copied = UndecodedMesh::copy_from_cache(all, state_dir, host, true);
+            let awaits = copied.awaited.as_ref().is_some_and(|it| !it.is_empty());
+            self.shared.awaits_hosts.store(awaits, SeqCst);
+            copied
+        });
+        let attachments = copied.remote_attachments(host);
+        let (saved, awaited) = copied.decode(&self.cache, state_dir, host);
+        last.at = Some(Instant::now());
+        if saved.mesh.hosts.0.contains_key(host) {
+            let new = awaited.as_ref().filter(|_| awaited != last.awaited);
+            let done = mesh::save_to_disk(state_dir, &saved, &attachments, new);
+            let what = "cannot save the list of hosts for a boot without the store";
+            netpipe_context::agent::set_failure_warning(
+                what,
+                done.as_ref().err(),
+                crate::status::DISK_WRITE_HINT,
+            )
+            .inspect(|text| tracing::warn!(target: "netpipe::agent::mesh", "{text}"));
+            done.inspect_err(|_| self.shared.is_unsaved.store(true, SeqCst))?;
+            last.awaited = awaited;
+        }
+        Ok(())
+    }
+}

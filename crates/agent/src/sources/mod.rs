@@ -1,8 +1,0 @@
-//! The sources of events. Each has a thread, and only puts keys into the queue.
-
-mod attachments;
-pub mod engine;
-pub mod kernel;
-mod services;
-pub mod store;
-pub mod switch;

@@ -1,0 +1,344 @@
+//! Compares an attachment with the defaults of the options that a request omits.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::addresses::find_previous_auto_ip;
+use super::compare::{diff_request, format_old_and_new_link};
+use super::managed_network;
+use crate::link::{names, nic};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_host::bridge::mtu::find_default_attachment_mtu;
+use netpipe_plan::link_kind::{self, DEFAULT_MTU};
+use netpipe_registry::lease::LeaseKind;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::segment::NamedNetworkSpecs;
+use netpipe_spec::{AttachRequest, AttachmentDiff, LinkKind, NetworkName, NicMode};
+use netpipe_tenants::ipam::network;
+
+/// Describes what an attachment has beyond a request and its network, apart from access lists, services and shaping.
+pub fn describe_unrequested_settings(
+    ctx: &Context,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    networks: &NamedNetworkSpecs,
+) -> Vec<String> {
+    let own = networks
+        .iter()
+        .find(|(name, _)| Some(name) == record.network.as_ref());
+    let own = own.map(|(_, spec)| spec);
+    let asked = managed_network::copy_without_network_defaults(
+        ctx,
+        record,
+        own,
+        networks.iter().map(|(_, spec)| spec),
+    );
+    let mut diff = AttachmentDiff {
+        extras: diff_request(request, &asked).extras,
+        ..AttachmentDiff::default()
+    };
+
+    let subnets = match own {
+        Some(spec) if request.subnets.is_empty() => &spec.subnets,
+        _ => &request.subnets,
+    };
+    if request.wants_auto_address() && !subnets.is_empty() {
+        let kept = subnets
+            .iter()
+            .filter_map(|subnet| find_previous_auto_ip(request, record, *subnet));
+        let wanted: Vec<IpAddr> = request.static_ips_of_both_ends().chain(kept).collect();
+        let surplus = record
+            .addresses
+            .iter()
+            .filter(|own| !wanted.contains(&own.ip()));
+        diff.extras
+            .extend(surplus.map(|own| format!("it has the address {own}")));
+    }
+    if request.wants_lease() {
+        if !request.default_route {
+            diff.add_unrequested_as_extras(
+                &request.all_gateways(),
+                &asked.gateways,
+                "it has a default route via {}",
+            );
+        }
+        let omits_default = !request.default_route && request.metric.is_none();
+        diff.add_extra_if(
+            asked.default_route && omits_default,
+            "it has a default route",
+        );
+        diff.add_extra_if(
+            asked.metric.is_some() && request.metric.is_none(),
+            "its default route has a metric",
+        );
+    }
+
+    // An error about the link is reported when the attachment is changed or repaired.
+    if request.mtu.is_none() && find_default_mtu(ctx, record).is_ok_and(|mtu| mtu != record.mtu) {
+        diff.extras.push(format!("it has the MTU {}", record.mtu));
+    }
+    let has = record.to_link_config();
+    diff.add_extra_if(
+        has.same_subnet && !request.same_subnet,
+        "it has --same-subnet",
+    );
+    diff.add_extra_if(
+        has.no_announce && !request.no_announce,
+        "it has --no-announce",
+    );
+    diff.add_extra_if(
+        has.dhcp_timeout.is_some() && request.dhcp_timeout.is_none(),
+        "it has a DHCP timeout",
+    );
+    diff.extras
+        .extend(describe_extras_needing_new_link(request, record, networks));
+    diff.extras
+}
+
+/// Describes the requested options that a plain repeat of `attach` does not compare.
+pub fn describe_uncompared_option_diffs(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Vec<String> {
+    let has = record.to_link_config();
+    let mut diff = AttachmentDiff::default();
+    diff.add_conflict_if(
+        request.same_subnet && !has.same_subnet,
+        "it lacks --same-subnet",
+    );
+    diff.add_conflict_if(
+        request.no_announce && record.announce,
+        "it announces its addresses",
+    );
+    diff.add_conflict_if(
+        request.no_firewall && !has.no_firewall,
+        "it lacks --no-firewall",
+    );
+    diff.add_conflict_if(
+        request.no_port_security && record.port_security.is_none(),
+        "it is not exempt from port security",
+    );
+    diff.add_conflict_if(
+        request.dhcp_timeout.is_some() && request.dhcp_timeout != has.dhcp_timeout,
+        "it has another DHCP timeout",
+    );
+    diff.add_conflict_if(
+        !request.requested_reserved_ips().is_empty() && !has.reserved,
+        "it lacks --reserved",
+    );
+    if let Some(inherited) = &record.inherited {
+        diff.add_conflict_if(
+            request.port_security
+                && record.has_port_security()
+                && inherited.settings.port_security
+                && !inherited.own_port_security,
+            "it has port security only from its network",
+        );
+        let is_inherited =
+            |ip| record.gateways.contains(ip) && !inherited.own_gateways.contains(ip);
+        diff.add_conflict_if(
+            inherited.settings.default_route
+                && record.metric.is_none()
+                && request.gateways.iter().any(is_inherited),
+            "it has its gateway only from its network",
+        );
+    }
+    for subnet in request.subnets.iter().filter(|_| record.auto) {
+        let is_in = |own: &IpNetwork| subnet.contains(own.ip()) && subnet.prefix() == own.prefix();
+        diff.add_conflict_if(
+            !record.addresses.iter().any(is_in),
+            &format!("it has no address of {subnet}"),
+        );
+    }
+    diff.conflicts
+}
+
+/// Describes the settings that have the requested value, but differ in whether they follow the bridge or the network.
+pub fn describe_own_vs_inherited_diffs(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Vec<String> {
+    let mut diff = AttachmentDiff::default();
+    diff.add_conflict_if(
+        record.own_mtu == Some(true) && request.mtu.is_none(),
+        "it has an MTU of its own",
+    );
+    diff.add_conflict_if(
+        record.own_mtu == Some(false) && request.mtu.is_some(),
+        "it has no MTU of its own",
+    );
+    diff.add_conflict_if(
+        record.auto && !request.wants_auto_address(),
+        "its address is automatic",
+    );
+    if let Some(inherited) = &record.inherited {
+        diff.add_conflict_if(
+            inherited.own_port_security && !request.port_security,
+            "it has port security of its own",
+        );
+        diff.add_conflict_if(
+            !inherited.own_gateways.is_empty() && request.all_gateways().is_empty(),
+            "it has a gateway of its own",
+        );
+    }
+    diff.conflicts
+}
+
+/// The omitted options whose defaults only a new link can have.
+fn describe_extras_needing_new_link(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    networks: &NamedNetworkSpecs,
+) -> Vec<String> {
+    fn describe_if_unrequested<T: std::fmt::Display, A>(
+        what: &str,
+        has: Option<T>,
+        asked: Option<&A>,
+    ) -> Option<String> {
+        has.filter(|_| asked.is_none())
+            .map(|has| format!("it has the {what} {has}"))
+    }
+
+    let default_mac = record
+        .home
+        .as_ref()
+        .map_or_else(|| names::derive_target_mac(&record.owner), |home| home.mac);
+    let has_own_mac = record.mac != default_mac && !record.shares_parent_mac();
+    let peer = record.peer.as_ref();
+    let far_end = peer.map(|peer| &peer.ifname).filter(|name| {
+        let stem = name
+            .as_str()
+            .trim_end_matches(|it: char| it.is_ascii_digit());
+        !matches!(stem, "eth" | "np")
+    });
+    let peer = peer.filter(|peer| {
+        peer.mac != names::derive_target_mac(&peer.attachment_id(&record.owner.host))
+    });
+    let port = record
+        .host_ifname
+        .as_ref()
+        .filter(|name| !names::is_generated_host_ifname(name.as_str()));
+    let mode = record
+        .nic_mode()
+        .filter(|mode| Some(*mode) != NicMode::default_for_link_kind(record.kind));
+    let told = &record.leasing.told;
+
+    // An attachment may be older than the registered network of its link.
+    let is_default = |name: &NetworkName| {
+        [networks, &[]].iter().any(|all| {
+            network::default_network_for_request(all, request, &record.link)
+                .ok()
+                .is_none_or(|it| it == *name)
+        })
+    };
+    let is_same_vlan = request.port_vlan() == record.vlan && request.link.name == record.link;
+    let network = record
+        .network
+        .as_ref()
+        .filter(|name| is_same_vlan && !is_default(name));
+
+    let all = [
+        describe_if_unrequested(
+            "MAC",
+            has_own_mac.then_some(record.mac),
+            request.mac.as_ref(),
+        ),
+        describe_if_unrequested(
+            "peer MAC",
+            peer.map(|peer| peer.mac),
+            request.peer_mac.as_ref(),
+        ),
+        describe_if_unrequested("peer interface", far_end, request.peer_ifname.as_ref()),
+        describe_if_unrequested("host interface", port, request.host_ifname.as_ref()),
+        describe_if_unrequested("mode", mode, request.mode.as_ref()),
+        describe_if_unrequested("mode", record.ipoib.mode, request.mode.as_ref()),
+        describe_if_unrequested("partition", record.ipoib.pkey, request.pkey.as_ref()),
+        describe_if_unrequested(
+            "DHCP client id",
+            told.client_id.as_ref(),
+            request.dhcp_client_id.as_ref(),
+        ),
+        describe_if_unrequested(
+            "DHCP host name",
+            told.hostname.as_ref(),
+            request.dhcp_hostname.as_ref(),
+        ),
+        describe_if_unrequested("network", network, request.network.as_ref()),
+        (!record.firewall && !request.no_firewall).then(|| "it has --no-firewall".into()),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+/// Whether an attachment can become exactly as requested without a new link.
+pub fn can_change_in_place(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    networks: &NamedNetworkSpecs,
+) -> bool {
+    // Every option that is not copied here needs a new link, also one that is added later.
+    let mut changed = record.clone();
+    changed.mtu = request.mtu.map_or(record.mtu, |mtu| mtu.0);
+    changed.gateways = request.all_gateways();
+    changed.default_route = request.default_route;
+    changed.metric = request.metric;
+    changed.port_security = request.wants_port_security();
+    changed.routes.clone_from(&request.routes);
+    changed.publish.clone_from(&request.publish);
+    changed.aliases.clone_from(&request.aliases);
+    let mut diff = AttachmentDiff::default();
+    diff.add_option_differences(request, &changed.to_link_config());
+
+    let (has_link, link) = format_old_and_new_link(request, record);
+    let asks = Vec::from_iter(
+        request
+            .addresses
+            .iter()
+            .filter_map(LeaseKind::from_address_spec),
+    );
+    let leases = &record.leasing.asks;
+    let network = network::default_network_for_request(networks, request, &record.link).ok();
+    diff == AttachmentDiff::default()
+        && has_link == link
+        && request.link.kind.is_none_or(|kind| kind == record.kind)
+        && (request.network.is_some() || request.no_register || network == record.network)
+        && request.no_firewall != record.firewall
+        && asks.len() == leases.len()
+        && asks.iter().all(|kind| leases.contains(kind))
+        && describe_extras_needing_new_link(request, record, networks).is_empty()
+}
+
+/// The MTU that an attachment would have without `--mtu`.
+pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
+    let may_be_explicit = record.mtu != DEFAULT_MTU && record.asked_mtu.is_none();
+    if !record.own_mtu.unwrap_or(may_be_explicit) {
+        return Ok(record.mtu);
+    }
+    if let Some(home) = &record.home {
+        return Ok(home.mtu);
+    }
+    if record.kind == LinkKind::Veth {
+        return Ok(DEFAULT_MTU);
+    }
+
+    if !record.kind.has_host_end() {
+        let attach_point =
+            nic::resolve_recorded_attach_point(ctx, &mut ctx.open_host_netlink()?, record)?;
+        return Ok(link_kind::choose_link_mtu(&attach_point, None));
+    }
+
+    // The bridge's present MTU says little, because this port may have lowered it.
+    let default = find_default_attachment_mtu(ctx, &record.link)?.unwrap_or(record.mtu);
+    if record.own_mtu.is_none() && default != record.mtu {
+        // The record of an earlier release may have inherited a neighbour's MTU.
+        let neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
+        if neighbours
+            .iter()
+            .any(|it| it.owner != record.owner && it.mtu == record.mtu)
+        {
+            return Ok(record.mtu);
+        }
+    }
+    Ok(default)
+}

@@ -1,0 +1,95 @@
+//! Removes what `pipework` gave to an earlier container of the same name.
+//!
+//! The agent gives a recreated container the links of its predecessor. A script that calls `pipework` again expects a
+//! container without links, as the original tool leaves it.
+
+use super::compare::find_matching_attachment;
+use crate::change::remove;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::targets::target_state::TargetPresence;
+use netpipe_registry::record::{AttachmentRecord, RecordState};
+use netpipe_resolve::ResolvedTarget;
+use netpipe_spec::AttachRequest;
+
+/// Runs `work` with the target's remaining records, and restores the removed links if it fails.
+pub(super) fn run_with_inherited_links_removed<T>(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    request: &AttachRequest,
+    records: Vec<AttachmentRecord>,
+    work: impl FnOnce(&[AttachmentRecord]) -> Result<T>,
+) -> Result<T> {
+    let mut removed = Vec::new();
+    let remaining = remove_inherited_pipework_links(ctx, place, request, records, &mut removed);
+    remaining
+        .and_then(|records| work(&records))
+        .map_err(|mut error| {
+            for record in &removed {
+                if let Err(why) = restore_removed_link(&ctx.to_uninterruptible(), place, record) {
+                    let ifname = &record.owner.ifname;
+                    error = error.with_hint(format!(
+                        "`{ifname}` of the earlier container is removed: {why}"
+                    ));
+                }
+            }
+            error
+        })
+}
+
+fn restore_removed_link(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let pending = AttachmentRecord {
+        state: RecordState::Pending,
+        restoring: true,
+        ..record.clone()
+    };
+    let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
+    ctx.registry()?
+        .reserve_attachment(&pending, None, &addresses)??;
+    super::restore_from_record(ctx, place, record)
+}
+
+/// Returns the target's remaining records. A link that is exactly as requested stays, and so keeps its leases.
+fn remove_inherited_pipework_links(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    request: &AttachRequest,
+    records: Vec<AttachmentRecord>,
+    removed: &mut Vec<AttachmentRecord>,
+) -> Result<Vec<AttachmentRecord>> {
+    let Some(container) = place
+        .container
+        .as_ref()
+        .filter(|_| request.is_from_pipework)
+    else {
+        return Ok(records);
+    };
+    let unchanged = find_matching_attachment(request, &records).filter(|(record, difference)| {
+        difference.is_satisfied()
+            && record.addresses.len() + record.leasing.asks.len() == request.addresses.len()
+    });
+    let unchanged = unchanged.map(|(record, _)| &record.owner);
+
+    for record in &records {
+        let is_inherited = record
+            .pipework_for
+            .as_ref()
+            .is_some_and(|id| id != container);
+        if is_inherited && Some(&record.owner) != unchanged {
+            remove::remove_attachment(ctx, TargetPresence::Here(place), record)?;
+            removed.push(record.clone());
+        }
+    }
+    if removed.is_empty() {
+        return Ok(records);
+    }
+
+    // A removal passes what it has displaced on to the other records.
+    let mut remaining = ctx.registry()?.attachments_of_target(&place.target)?;
+    remaining.retain(|now| records.iter().any(|it| it.owner == now.owner));
+    Ok(remaining)
+}

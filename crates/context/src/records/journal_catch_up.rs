@@ -1,0 +1,271 @@
+//! Keeps the local copy as new as the journal while a request works on it.
+//!
+//! A refresh needs the store, so the copy lacks what was written just before an outage. It also lacks what other
+//! requests write once the store is back. Without those changes, a repair would restore a link that was detached.
+
+use std::sync::Mutex;
+
+use super::journal::{CHANGES_LOST_POSITION, RecordJournal};
+use super::local_copy::{
+    COPY_SOURCE_KEY, put_or_delete_op, read_source_store_info, write_in_batches,
+};
+use super::offline::{OfflineStore, build_previous_value_entry, lock_local_copy};
+use super::replay::{OfflineChange, three_way_merge};
+use netpipe_base::{ResultExt as _, lock_ignoring_poison};
+use netpipe_registry::{host_records, record::encode};
+use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Revision, Txn, TxnResponse};
+
+pub(super) struct JournalSyncedCopy {
+    pub store: OfflineStore,
+    pub journal: RecordJournal,
+    /// The journal's position and length at the last comparison. A late append changes only the length.
+    pub compared: Mutex<(Revision, u64)>,
+}
+
+impl JournalSyncedCopy {
+    /// Runs before each access, because the request may have waited for the lock of another one's change. A failure
+    /// is only logged, so that containers still start with a full disk.
+    fn sync_from_journal(&self) -> &OfflineStore {
+        let mut compared = lock_ignoring_poison(&self.compared);
+        if let Some(head) = self
+            .journal
+            .read_head_blocking()
+            .filter(|it| it.position != CHANGES_LOST_POSITION)
+            && let Ok(length) = self.journal.file_size()
+            && *compared != (head.position, length)
+        {
+            match self.apply_journal_changes(head.position) {
+                Ok(()) => *compared = (head.position, length),
+                Err(error) => {
+                    tracing::info!(%error, "cannot add the last changes to the local copy");
+                }
+            }
+        }
+        &self.store
+    }
+
+    fn apply_journal_changes(&self, position: Revision) -> netpipe_base::Result<()> {
+        // A replay holds the lock while it waits for the store.
+        if self.plan_missing_changes(position)?.is_empty() {
+            return Ok(());
+        }
+        let _lock = lock_local_copy(&self.store.state_dir)?;
+        write_in_batches(&self.store.copy, &self.plan_missing_changes(position)?)
+    }
+
+    /// What the copy lacks of the changes since its refresh. Other hosts may have overwritten earlier ones.
+    fn plan_missing_changes(&self, position: Revision) -> netpipe_base::Result<Vec<Op>> {
+        let (kv, mut ops) = (&self.store.copy, Vec::new());
+        let Some(mut source) =
+            read_source_store_info(kv)?.filter(|it| it.last_complete_revision() < position)
+        else {
+            return Ok(ops);
+        };
+        let changes = self
+            .journal
+            .lock()
+            .and_then(|_lock| self.journal.read_latest_entry_per_key());
+        for (revision, key, value) in changes.or_fail_with(|| "cannot read the journal".into())? {
+            if revision > source.revision
+                || value.is_none() && revision > source.last_complete_revision()
+            {
+                let value = value
+                    .filter(|value| host_records::belongs_in_local_copy(&source.host, &key, value));
+                ops.extend(plan_local_copy_key_update(kv, key, value)?);
+            }
+        }
+        if !ops.is_empty() {
+            source.position = source.position.max(position);
+            ops.push(Op::put(COPY_SOURCE_KEY, encode(&source)?));
+        }
+        Ok(ops)
+    }
+}
+
+/// Gives a key the value that it has in the store. As in a replay, that wins over an offline change.
+fn plan_local_copy_key_update(
+    copy: &dyn Kv,
+    key: Vec<u8>,
+    stored: Option<Vec<u8>>,
+) -> KvResult<Vec<Op>> {
+    let now = copy.get(&key)?.map(|pair| pair.value);
+    let (note_key, new_note) = build_previous_value_entry(&key, stored.as_deref());
+    Ok(match (copy.get(&note_key)?, stored) {
+        (None, stored) => {
+            Vec::from_iter((now != stored).then(|| put_or_delete_op(&key, stored.as_deref())))
+        }
+        (Some(note), _) if note.value == new_note => Vec::new(),
+        (Some(_), None) => [key, note_key].map(Op::delete).into(),
+        (Some(note), Some(stored)) => {
+            let before = note.value.strip_prefix(b"=").map(<[u8]>::to_vec);
+            let change = OfflineChange { key, before, now };
+            let is_undone = change.before == change.now;
+            // A record is created or deleted together with its addresses, so the replay decides for all of them.
+            let Some(both) = three_way_merge(&change, &stored).or(is_undone.then_some(stored))
+            else {
+                return Ok(Vec::new());
+            };
+            vec![Op::put(change.key, both), Op::put(note_key, new_note)]
+        }
+    })
+}
+
+impl Kv for JournalSyncedCopy {
+    fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
+        self.sync_from_journal().range(request)
+    }
+
+    fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
+        self.sync_from_journal().txn(txn)
+    }
+
+    fn wrapped_store(&self) -> KvResult<&dyn Kv> {
+        self.store.wrapped_store()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::super::journal::tests::sample_header;
+    use super::super::local_copy::{LocalStoreCopy, has_offline_changes, tests::local_copy_in};
+    use super::*;
+    use netpipe_registry::keys;
+    use netpipe_store::LocalKv;
+
+    /// A request that works on the copy of the records `a` and `b`, while others reach the store.
+    struct OutageFixture {
+        shared: LocalKv,
+        copy: LocalStoreCopy,
+        request: JournalSyncedCopy,
+        _directory: tempfile::TempDir,
+    }
+
+    fn host_key(name: &str) -> Vec<u8> {
+        [&keys::host_record_prefixes("h")[1], name.as_bytes()].concat()
+    }
+
+    impl OutageFixture {
+        fn begin() -> Self {
+            let directory = tempfile::tempdir().unwrap();
+            let shared = LocalKv::open(&directory.path().join("shared")).unwrap();
+            let puts = ["a", "b"].map(|name| Op::put(host_key(name), "old"));
+            shared.txn(&Txn::unconditional(puts)).unwrap();
+            let copy = local_copy_in(directory.path(), false);
+            copy.refresh(&shared, &BTreeSet::new()).unwrap();
+            let journal = RecordJournal::open_or_create(&directory.path().join("journal")).unwrap();
+            journal
+                .replace_contents(&sample_header(), 0, host_records::KeyValueMap::new())
+                .unwrap();
+            let store = OfflineStore {
+                is_store_full: false,
+                copy: copy.open().unwrap().unwrap().0,
+                state_dir: directory.path().into(),
+                members: String::new(),
+            };
+            let request = JournalSyncedCopy {
+                store,
+                journal,
+                compared: Mutex::default(),
+            };
+            Self {
+                shared,
+                copy,
+                request,
+                _directory: directory,
+            }
+        }
+
+        fn write_to_store(&self, op: Op) {
+            let txn = Txn::unconditional([op]);
+            let at = self.shared.txn(&txn).unwrap().revision;
+            self.request
+                .journal
+                .append(&sample_header(), at, at, &txn.success)
+                .unwrap();
+        }
+
+        fn read_values(&self) -> Vec<String> {
+            let all = self.request.get_prefix(b"/").unwrap().into_iter();
+            all.map(|pair| String::from_utf8(pair.value).unwrap())
+                .collect()
+        }
+    }
+
+    #[test]
+    fn each_read_has_what_the_host_has_written_to_the_store() {
+        let outage = OutageFixture::begin();
+        outage.write_to_store(Op::put(host_key("c"), "new"));
+        outage.write_to_store(Op::put(
+            keys::host_record_prefixes("other")[1].clone(),
+            "foreign",
+        ));
+        assert_eq!(outage.read_values(), ["old", "old", "new"]);
+        outage.write_to_store(Op::delete(host_key("a")));
+        assert_eq!(outage.read_values(), ["old", "new"]);
+        assert!(!has_offline_changes(&outage.request.store.copy));
+    }
+
+    #[test]
+    fn a_change_that_reaches_the_journal_late_is_not_skipped() {
+        let outage = OutageFixture::begin();
+        let late = Txn::unconditional([Op::delete(host_key("a"))]);
+        let at = outage.shared.txn(&late).unwrap().revision;
+        outage.write_to_store(Op::put(host_key("b"), "new"));
+        assert_eq!(outage.read_values(), ["old", "new"]);
+        let journal = &outage.request.journal;
+        journal
+            .append(&sample_header(), at, at, &late.success)
+            .unwrap();
+        assert_eq!(outage.read_values(), ["new"]);
+    }
+
+    #[test]
+    fn offline_changes_stay_unless_the_store_has_later_ones() {
+        let outage = OutageFixture::begin();
+        for name in ["a", "b", "c"] {
+            outage.write_to_store(Op::put(host_key(name), "{}"));
+            let offline = Txn::unconditional([Op::put(host_key(name), r#"{"x":1}"#)]);
+            outage.request.txn(&offline).unwrap();
+        }
+        outage.write_to_store(Op::delete(host_key("a")));
+        outage.write_to_store(Op::put(host_key("b"), r#"{"w":2}"#));
+        assert_eq!(outage.read_values(), [r#"{"w":2,"x":1}"#, r#"{"x":1}"#]);
+        assert_eq!(
+            outage.copy.replay_offline_changes(&outage.shared).unwrap(),
+            Some(0)
+        );
+    }
+
+    #[test]
+    fn an_offline_deletion_of_a_changed_record_is_left_to_the_replay() {
+        let outage = OutageFixture::begin();
+        outage
+            .request
+            .txn(&Txn::unconditional([Op::delete(host_key("a"))]))
+            .unwrap();
+        outage.write_to_store(Op::put(host_key("a"), "new"));
+        assert_eq!(outage.read_values(), ["old"]);
+        assert_eq!(
+            outage.copy.replay_offline_changes(&outage.shared).unwrap(),
+            Some(1)
+        );
+    }
+
+    #[test]
+    fn half_a_refresh_hides_no_deletion_and_keeps_another_hosts_change() {
+        let outage = OutageFixture::begin();
+        outage.write_to_store(Op::delete(host_key("a")));
+        outage.write_to_store(Op::put(host_key("b"), "new"));
+        outage
+            .shared
+            .txn(&Txn::unconditional([Op::put(host_key("b"), "theirs")]))
+            .unwrap();
+        let missed = outage
+            .copy
+            .refresh_incrementally(&outage.shared, &BTreeSet::new());
+        assert_eq!(missed.unwrap(), Some([host_key("a")].into()));
+        assert_eq!(outage.read_values(), ["theirs"]);
+    }
+}

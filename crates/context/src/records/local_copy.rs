@@ -1,0 +1,461 @@
+//! A local copy of this host's records in a shared store, for when that is unreachable: at boot,
+//! before the network or the members are up.
+//!
+//! The copy is an embedded store in the state directory. During an outage [`super::offline`] works on
+//! it, and saves the previous value of each record that it changes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::journal::{CHANGES_LOST_POSITION, JournalPositionAndHeader};
+use super::membership::{FabricFile, FabricMembership, remove_dir_with_retries};
+use super::offline::{PREVIOUS_VALUE_PREFIX, lock_local_copy};
+use super::{RecordStore, SharedStoreConfig, StoreConfig};
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_registry::host_claim::StoredHostState;
+use netpipe_registry::host_records::{self, KeyValueMap, LocalCopyDelta};
+use netpipe_registry::record::{AddressRecord, decode, encode};
+use netpipe_registry::{keys, restore_record};
+use netpipe_spec::HexBytes32;
+use netpipe_store::local::STORE_FILE_NAME;
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{KeyValue, Kv, LocalKv, Op, Revision, Txn};
+
+const LOCAL_COPY_DIR: &str = "copy";
+
+/// The key of the [`SourceStoreInfo`]. Records have the same keys as in the shared store, which begin with a
+/// slash.
+pub(super) const COPY_SOURCE_KEY: &[u8] = b"source";
+
+/// The store that the copy mirrors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SourceStoreInfo {
+    /// Its members' addresses, some of which may change.
+    members: Vec<String>,
+    prefix: String,
+    pub host: String,
+    pub revision: Revision,
+    /// The last revision whose deletions the copy has, if it lacks later ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub complete_at: Option<Revision>,
+    /// The revision of the host's last change, as far as it is known.
+    #[serde(default)]
+    pub position: Revision,
+    /// The id of its fabric. A restore may change all of a fabric's addresses.
+    #[serde(default)]
+    pub fabric: Option<HexBytes32>,
+}
+
+impl SourceStoreInfo {
+    pub(super) fn last_complete_revision(&self) -> Revision {
+        self.complete_at.unwrap_or(self.revision)
+    }
+
+    fn is_same_store(&self, other: &Self) -> bool {
+        let mut members = self.members.iter();
+        self.prefix == other.prefix
+            && self.host == other.host
+            && (self.fabric.is_some() && self.fabric == other.fabric
+                || members.any(|member| other.members.contains(member)))
+    }
+}
+
+pub(super) fn put_or_delete_op(key: &[u8], value: Option<&[u8]>) -> Op {
+    value.map_or_else(|| Op::delete(key), |value| Op::put(key, value))
+}
+
+pub(super) fn write_in_batches(kv: &LocalKv, ops: &[Op]) -> Result<()> {
+    for part in netpipe_store::split_into_txn_batches(ops, MAX_TXN_OPS, Op::put_value_len) {
+        // No sync: the next command refreshes whatever a power failure loses.
+        kv.txn_unsynced(&Txn::unconditional(part.to_vec()))?;
+    }
+    Ok(())
+}
+
+pub(super) struct LocalStoreCopy {
+    pub state_dir: PathBuf,
+    directory: PathBuf,
+    pub source: SourceStoreInfo,
+    /// The time of the last restore that the host has given its records back to, if there is a journal.
+    given_back: Option<u64>,
+}
+
+impl LocalStoreCopy {
+    pub(super) fn new(config: &StoreConfig, remote: &SharedStoreConfig) -> Self {
+        Self {
+            state_dir: config.state_dir.clone(),
+            directory: config.state_dir.join(LOCAL_COPY_DIR),
+            given_back: None,
+            source: SourceStoreInfo {
+                members: remote.urls(),
+                prefix: remote.prefix.clone(),
+                host: config.host.clone(),
+                revision: 0,
+                complete_at: None,
+                position: 0,
+                fabric: config.fabric,
+            },
+        }
+    }
+
+    /// Sets the position that a refresh records: the revision of the host's last change.
+    pub(super) fn with_journal_head(mut self, journal: Option<JournalPositionAndHeader>) -> Self {
+        self.given_back = journal.as_ref().map(|head| head.header.restored);
+        let position = journal.map(|head| head.position);
+        self.source.position = position
+            .filter(|it| *it != CHANGES_LOST_POSITION)
+            .unwrap_or(0);
+        self
+    }
+
+    /// Opens the copy if it belongs to this store, with the revision of its last refresh.
+    pub(super) fn open(&self) -> Result<Option<(LocalKv, Revision)>> {
+        if !self.directory.join(STORE_FILE_NAME).exists() {
+            return Ok(None);
+        }
+        let kv = LocalKv::open_read_only(&self.directory);
+        let own = read_source_store_info(&kv)?.filter(|source| source.is_same_store(&self.source));
+        Ok(own.map(|source| (kv, source.revision)))
+    }
+
+    pub(super) fn read_all(&self) -> Option<LocalCopySnapshot> {
+        let (kv, revision) = self.open().ok()??;
+        let position = read_source_store_info(&kv).ok()??.position;
+        let all = kv.get_prefix(b"/").ok()?.into_iter();
+        Some(LocalCopySnapshot {
+            pairs: all.map(|pair| (pair.key, pair.value)).collect(),
+            revision,
+            position,
+            has_offline_changes: has_offline_changes(&kv),
+        })
+    }
+
+    /// The records in the copy. The copy is deleted if it is unreadable, such as one of another
+    /// release, or if it belongs to another host or store, where its changes could never be
+    /// replayed.
+    fn read_or_delete_if_invalid(&self, kv: &LocalKv) -> Result<Vec<KeyValue>> {
+        let is_own = read_source_store_info(kv)
+            .is_ok_and(|source| source.is_none_or(|source| source.is_same_store(&self.source)));
+        if is_own && let Ok(all) = kv.get_prefix(b"/") {
+            return Ok(all);
+        }
+        tracing::info!("making the copy of the shared store anew");
+        let removed = fs::remove_file(kv.path());
+        removed.or_fail_with(|| format!("cannot remove `{}`", kv.path().display()))?;
+        Ok(Vec::new())
+    }
+
+    /// Updates the copy from the shared store, incrementally if possible.
+    pub(super) fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
+        let mut touched = touched.clone();
+        for _ in 0..2 {
+            match self.refresh_incrementally(shared, &touched)? {
+                Some(missed) if missed.is_empty() => return Ok(()),
+                Some(missed) => touched.extend(missed),
+                None => break,
+            }
+        }
+        self.refresh_fully(shared, &touched)
+    }
+
+    /// Applies the changes since the last refresh. Returns the keys that still differ, or none if all must be read.
+    pub(super) fn refresh_incrementally(
+        &self,
+        shared: &dyn Kv,
+        touched: &BTreeSet<Vec<u8>>,
+    ) -> Result<Option<BTreeSet<Vec<u8>>>> {
+        let Ok(Some((kv, since))) = self.open() else {
+            return Ok(None);
+        };
+        let Some(update) = LocalCopyDelta::read(shared, &kv, &self.source.host, since, touched)?
+        else {
+            return Ok(None);
+        };
+        if update.pairs.contains_key(&keys::last_restore_key()) {
+            return Ok(None);
+        }
+        let lock = lock_local_copy(&self.state_dir)?;
+        let now = read_source_store_info(&kv).unwrap_or_default();
+        let Some(now) = now.filter(|now| now.is_same_store(&self.source) && now.revision >= since)
+        else {
+            return Ok(None);
+        };
+        let is_late = now.revision != since && now.revision >= update.revision;
+        if has_offline_changes(&kv) {
+            return Ok(Some(BTreeSet::new()));
+        }
+        if is_late {
+            return self
+                .refresh_touched_addresses(&kv, shared, touched)
+                .map(|()| Some(BTreeSet::new()));
+        }
+        // The journal has brought the copy further.
+        if now.position > update.revision {
+            return Ok(None);
+        }
+        let (mut ops, mut growth) = (Vec::new(), Vec::new());
+        for (key, value) in &update.pairs {
+            let there = kv.get(key).ok().flatten().map(|pair| pair.value);
+            ops.extend((there != *value).then(|| put_or_delete_op(key, value.as_deref())));
+            growth.push((
+                &**key,
+                i64::from(value.is_some()) - i64::from(there.is_some()),
+            ));
+        }
+        let miscounted = update
+            .find_key_count_mismatches(&kv, &growth)
+            .and_then(|ranges| {
+                // If the store goes away now, only the journal has the missed deletions.
+                let complete_at = (!ranges.is_empty()).then(|| now.last_complete_revision());
+                self.write_changes(&kv, ops, update.revision, complete_at)?;
+                Ok(ranges)
+            });
+        drop(lock);
+        Ok(miscounted
+            .and_then(|it| host_records::find_unsynced_keys(shared, &kv, it))
+            .ok())
+    }
+
+    /// Reads all of the host's records again.
+    pub(super) fn refresh_fully(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
+        let kv = LocalKv::open(&self.directory)?;
+        let before = read_source_store_info(&kv).unwrap_or_default();
+        let known = kv
+            .get_prefix(&keys::all_addresses_prefix())
+            .unwrap_or_default();
+        let mut addresses = touched.clone();
+        addresses.extend(known.into_iter().map(|pair| pair.key));
+        let (revision, wanted) =
+            host_records::read_host_records(shared, &self.source.host, &addresses)?;
+        // The store was restored while this process had it open. The copy has what the host must give back.
+        let restored_at =
+            restore_record::decode_restore_time(wanted.get(&keys::last_restore_key()));
+        if self.given_back.is_some_and(|time| time != restored_at) {
+            return Ok(());
+        }
+        let _lock = lock_local_copy(&self.state_dir)?;
+        let mut there = self.read_or_delete_if_invalid(&kv)?;
+        // Another process may have copied a reservation since.
+        there.retain(|KeyValue { key, .. }| {
+            keys::parse_address(key).is_none()
+                || addresses.contains(key)
+                || wanted.contains_key(key)
+        });
+        let now = read_source_store_info(&kv)?;
+        let is_late = now != before
+            && now.is_some_and(|now| now.revision >= revision || now.position > revision);
+        match (has_offline_changes(&kv), is_late) {
+            (true, _) => Ok(()),
+            (false, true) => self.refresh_touched_addresses(&kv, shared, touched),
+            (false, false) => self.write_changes(&kv, diff_to_ops(there, wanted), revision, None),
+        }
+    }
+
+    /// Another process has brought the copy further, but knew nothing of the reservations that this one
+    /// changed. They are read again under the lock, which the caller holds.
+    fn refresh_touched_addresses(
+        &self,
+        kv: &LocalKv,
+        shared: &dyn Kv,
+        touched: &BTreeSet<Vec<u8>>,
+    ) -> Result<()> {
+        let mut now =
+            host_records::read_address_records_held_on_host(shared, &self.source.host, touched)?;
+        let addresses = touched
+            .iter()
+            .filter(|key| keys::parse_address(key).is_some());
+        let ops = addresses.map(|key| put_or_delete_op(key, now.remove(key).as_deref()));
+        write_in_batches(kv, &Vec::from_iter(ops))
+    }
+
+    fn write_changes(
+        &self,
+        kv: &LocalKv,
+        mut ops: Vec<Op>,
+        revision: Revision,
+        complete_at: Option<Revision>,
+    ) -> Result<()> {
+        // A copy without a setting that names its store would have all commands refuse to work.
+        if self.source.fabric.is_some() && !FabricFile::Membership.path(&self.state_dir).exists() {
+            return Ok(());
+        }
+        let source = SourceStoreInfo {
+            revision,
+            complete_at,
+            ..self.source.clone()
+        };
+        // Write the source last, since the update may take several transactions.
+        ops.push(Op::put(COPY_SOURCE_KEY, encode(&source)?));
+        write_in_batches(kv, &ops)
+    }
+}
+
+impl RecordStore {
+    /// Removes the copy of a shared store that the host has left.
+    pub fn delete_local_copy(&self) -> Result<()> {
+        let _lock = lock_local_copy(&self.config.state_dir)?;
+        remove_dir_with_retries(&self.config.state_dir.join(LOCAL_COPY_DIR))
+    }
+
+    /// Ends the host's membership of a fabric, and removes the copy unless the settings name its store too.
+    /// Writers of the copy take the same lock, so none makes it again.
+    pub fn delete_fabric_membership(&self) -> Result<()> {
+        let directory = self.config.state_dir.join(LOCAL_COPY_DIR);
+        let _lock = lock_local_copy(&self.config.state_dir)?;
+        if self.config.remote.is_none() {
+            remove_dir_with_retries(&directory)?;
+        }
+        FabricMembership::remove_file(&self.config.state_dir)
+    }
+}
+
+/// The copy in a state directory, with the members of its store and the host's name there.
+pub(super) fn open_if_present(
+    state_dir: &std::path::Path,
+) -> Option<(LocalKv, Vec<String>, String)> {
+    let directory = state_dir.join(LOCAL_COPY_DIR);
+    let kv = directory
+        .exists()
+        .then(|| LocalKv::open_read_only(&directory))?;
+    let source = read_source_store_info(&kv).ok()??;
+    Some((kv, source.members, source.host))
+}
+
+/// The complete contents of a copy.
+pub(super) struct LocalCopySnapshot {
+    pub pairs: KeyValueMap,
+    revision: Revision,
+    pub position: Revision,
+    has_offline_changes: bool,
+}
+
+impl LocalCopySnapshot {
+    /// The records of a journal at this position, with what only the copy knows: the networks and services
+    /// as other hosts have changed them, and the changes of an earlier release, which keeps no journal.
+    pub(super) fn merge_over_journal(
+        mut self,
+        mut journal: KeyValueMap,
+        position: Revision,
+    ) -> KeyValueMap {
+        let (networks, services) = (keys::networks_prefix(), keys::service_data_prefix());
+        if self.position >= position {
+            // Another host may have taken or freed the address of a stopped container.
+            let is_stopped = |key: &[u8], value: &[u8]| {
+                decode::<AddressRecord>(key, value)
+                    .is_ok_and(|held| held.is_for_stopped_container())
+            };
+            journal.retain(|key, value| self.pairs.contains_key(key) || !is_stopped(key, value));
+        }
+        // Changes that were made without the store are replayed afterwards.
+        if self.revision < position || self.has_offline_changes {
+            self.pairs
+                .retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));
+        }
+        if self.position >= position {
+            let used = journal.keys().filter_map(|key| keys::parse_address(key));
+            let used: BTreeSet<_> = used.map(|(name, _)| keys::network_key(&name)).collect();
+            journal.retain(|key, _| !key.starts_with(&networks) || used.contains(key));
+            journal.retain(|key, _| !key.starts_with(&services));
+        }
+        journal.extend(self.pairs);
+        journal
+    }
+
+    /// The time of the store's last restore, and its revision, when the copy was refreshed.
+    pub(super) fn restore_time_and_revision(&self) -> (u64, Revision) {
+        let restored_at =
+            restore_record::decode_restore_time(self.pairs.get(&keys::last_restore_key()));
+        (restored_at, self.revision)
+    }
+
+    /// Whether it has changes that the store has lost.
+    pub(super) fn is_ahead_of_store(&self, store: &StoredHostState) -> bool {
+        self.position > store.position
+            || self.revision > store.revision
+            || self.restore_time_and_revision().0 != store.restored_at()
+    }
+}
+
+pub(super) fn read_source_store_info(kv: &LocalKv) -> Result<Option<SourceStoreInfo>> {
+    let found = kv.get(COPY_SOURCE_KEY)?;
+    Ok(found.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
+}
+
+/// Whether the copy has changes to replay. An unreadable copy has none.
+pub(super) fn has_offline_changes(kv: &LocalKv) -> bool {
+    kv.get_prefix(PREVIOUS_VALUE_PREFIX)
+        .is_ok_and(|notes| !notes.is_empty())
+}
+
+/// The operations that turn the copy's records into the wanted ones.
+fn diff_to_ops(there: Vec<KeyValue>, mut wanted: KeyValueMap) -> Vec<Op> {
+    let mut ops = Vec::new();
+    for pair in there {
+        match wanted.remove(&pair.key) {
+            Some(value) if value == pair.value => {}
+            Some(value) => ops.push(Op::put(pair.key, value)),
+            None => ops.push(Op::delete(pair.key)),
+        }
+    }
+    ops.extend(wanted.into_iter().map(|(key, value)| Op::put(key, value)));
+    ops
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub fn local_copy_in(state_dir: &std::path::Path, in_fabric: bool) -> LocalStoreCopy {
+        let source = SourceStoreInfo {
+            members: vec!["http://a:1".into()],
+            prefix: String::new(),
+            host: "h".into(),
+            revision: 0,
+            complete_at: None,
+            position: 0,
+            fabric: in_fabric.then_some(HexBytes32([0; 32])),
+        };
+        LocalStoreCopy {
+            state_dir: state_dir.into(),
+            directory: state_dir.join(LOCAL_COPY_DIR),
+            source,
+            given_back: None,
+        }
+    }
+
+    #[test]
+    fn the_deletion_of_another_process_is_found_by_its_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let shared = LocalKv::open(&directory.path().join("shared")).unwrap();
+        let (copy, none) = (local_copy_in(directory.path(), false), BTreeSet::new());
+        let [kept, gone] = ["kept", "gone"].map(|it| keys::network_key(&it.parse().unwrap()));
+        let puts = [&kept, &gone].map(|key| Op::put(key.clone(), "{}"));
+        shared.txn(&Txn::unconditional(puts)).unwrap();
+        copy.refresh(&shared, &none).unwrap();
+        shared
+            .txn(&Txn::unconditional([Op::delete(gone.clone())]))
+            .unwrap();
+        let missed = copy.refresh_incrementally(&shared, &none).unwrap().unwrap();
+        assert_eq!(missed, [gone].into());
+        assert_eq!(
+            copy.refresh_incrementally(&shared, &missed).unwrap(),
+            Some(none)
+        );
+        assert!(copy.read_all().unwrap().pairs.keys().eq([&kept]));
+    }
+
+    #[test]
+    fn a_process_of_a_fabric_that_the_host_has_left_makes_no_copy() {
+        let directory = tempfile::tempdir().unwrap();
+        let (state_dir, shared) = (directory.path(), directory.path().join("shared"));
+        let shared = LocalKv::open(&shared).unwrap();
+        for in_fabric in [true, false] {
+            let copy = local_copy_in(state_dir, in_fabric);
+            copy.refresh_fully(&shared, &BTreeSet::new()).unwrap();
+            assert_eq!(open_if_present(state_dir).is_none(), in_fabric);
+        }
+    }
+}

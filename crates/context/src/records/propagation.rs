@@ -1,0 +1,63 @@
+//! Waits until other hosts have applied a change.
+
+use std::collections::BTreeSet;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use super::RecordStore;
+use super::removed_hosts::RemovalFence;
+use netpipe_base::{Error, Result};
+use netpipe_registry::applied_revision::AppliedRevisionsByHost;
+use netpipe_registry::keys;
+use netpipe_store::{KeyRange, Kv, KvCache, Revision};
+use netpipe_sys::signal::Interrupt;
+
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How soon a signal ends the wait.
+const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl RecordStore {
+    /// The shared store, for keys that are no records. The host's own mark must not move, because the journal lacks
+    /// such changes.
+    pub fn open_unjournaled_store(&self) -> Result<Box<dyn Kv>> {
+        let remote = self
+            .shared_store_config()
+            .ok_or_else(|| Error::failed("this host has no shared store"))?;
+        let kv = remote.access.open_store(
+            &remote.prefix,
+            keys::agent_last_write_key(&self.config.host),
+        )?;
+        Ok(RemovalFence::wrap_store(self.removal_fence(), kv, ""))
+    }
+
+    /// Returns those of these hosts that lack the networks of a revision, after a short wait for those with an agent.
+    pub fn wait_for_hosts_to_apply(
+        &self,
+        mut hosts: BTreeSet<String>,
+        revision: Revision,
+        interrupt: &Interrupt,
+    ) -> Result<BTreeSet<String>> {
+        let Some(remote) = self.shared_store_config().filter(|_| !hosts.is_empty()) else {
+            return Ok(hosts);
+        };
+        let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
+        let cache = KvCache::start(
+            location,
+            [keys::host_markers_prefix(), keys::agents_prefix()].map(KeyRange::from_prefix),
+        )?;
+        let ((tell, changes), end) = (mpsc::channel(), Instant::now() + PROPAGATION_TIMEOUT);
+        cache.subscribe(move |_, _| tell.send(()).unwrap_or_default());
+        while Instant::now() < end && interrupt.fail_if_interrupted().is_ok() {
+            let _ = changes.recv_timeout(INTERRUPT_POLL_INTERVAL);
+            if cache.has_initial_list() {
+                let progress = AppliedRevisionsByHost::read(&cache)?;
+                hosts.retain(|host| progress.revisions_of_host(host).networks < revision);
+                if !hosts.iter().any(|host| progress.has_agent(host)) {
+                    break;
+                }
+            }
+        }
+        Ok(hosts)
+    }
+}

@@ -1,0 +1,102 @@
+//! The settings of a shared store.
+
+use std::ffi::OsString;
+use std::path::{Path, absolute};
+use std::time::Duration;
+
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_registry::keys;
+use netpipe_spec::join_with_commas;
+use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::{Kv, KvClientConfig, StoreLocation, local_member};
+
+/// The connect timeout of callers that wait for a limited time.
+const SHORT_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The environment variable with the store user's password.
+pub const KV_PASSWORD_ENV_VAR: &str = "NETPIPE_KV_PASSWORD";
+
+/// The shared store's endpoints, credentials and key prefix.
+#[derive(Debug, Clone)]
+pub struct SharedStoreConfig {
+    pub access: KvClientConfig,
+    /// The prefix of all keys; empty if the store is netpipe's alone.
+    pub prefix: String,
+}
+
+impl SharedStoreConfig {
+    /// The member on this host that has taken over a state directory's store, if any, and behind it
+    /// the other members that it knows.
+    pub fn for_local_member(state_dir: &Path) -> Option<Self> {
+        let socket = is_taken_over_by_member(state_dir)
+            .then(|| local_member::host_store_socket_path(state_dir))?;
+        let (access, prefix) = (local_member::load_client_config(&socket)?, String::new());
+        Some(Self { access, prefix })
+    }
+
+    /// Whether both are the same keys, as far as the members' addresses tell.
+    pub fn is_same_store(&self, other: &Self) -> bool {
+        let mut own = self.access.endpoints.iter();
+        self.prefix == other.prefix && own.any(|url| other.access.endpoints.contains(url))
+    }
+
+    pub fn urls(&self) -> Vec<String> {
+        Vec::from_iter(self.access.endpoints.iter().map(ToString::to_string))
+    }
+
+    /// The members' URLs, for a message.
+    pub fn format_member_urls(&self) -> String {
+        join_with_commas(&self.access.endpoints)
+    }
+
+    /// The store as a cache opens it, whose changes write the key `mark`.
+    pub fn to_store_location(&self, mark: Vec<u8>) -> StoreLocation {
+        StoreLocation::Shared {
+            access: Box::new(self.access.clone()),
+            prefix: self.prefix.clone(),
+            mark,
+        }
+    }
+
+    /// Opens the store; with a limit, only if a majority of its members answers within it.
+    pub fn connect(&self, host: &str, limit: Option<Duration>) -> Result<Box<dyn Kv>> {
+        let mut access = self.access.clone();
+        if limit.is_some() {
+            access.dial_timeout = access.dial_timeout.min(SHORT_DIAL_TIMEOUT);
+            access.answer_within = limit.min(access.answer_within.or(limit));
+        }
+        access.open_store(&self.prefix, keys::host_last_write_key(host))
+    }
+
+    /// The command line options for this store, with absolute paths and without the password.
+    pub fn to_cli_args(&self) -> Result<Vec<OsString>> {
+        let (tls, user) = (&self.access.tls, &self.access.user);
+        let mut words: Vec<OsString> = vec!["--kv".into(), self.urls().join(",").into()];
+        let full = |path: &Path| absolute(path).or_file_error("find", path);
+        for (name, path) in [
+            ("--kv-cacert", &tls.ca),
+            ("--kv-cert", &tls.cert),
+            ("--kv-key", &tls.key),
+        ] {
+            if let Some(path) = path {
+                words.extend([name.into(), full(path)?.into()]);
+            }
+        }
+        if let Some(name) = &tls.server_name {
+            words.extend(["--kv-server-name".into(), name.into()]);
+        }
+        if let Some(user) = user {
+            words.extend(["--kv-user".into(), user.name.clone().into()]);
+        }
+        if !self.prefix.is_empty() {
+            words.extend(["--kv-prefix".into(), self.prefix.clone().into()]);
+        }
+        let seconds = self.access.request_timeout.as_secs().max(1).to_string();
+        words.extend(["--kv-timeout".into(), seconds.into()]);
+        Ok(words)
+    }
+
+    pub fn password(&self) -> Option<&str> {
+        self.access.user.as_ref().map(|user| user.password.as_str())
+    }
+}

@@ -1,0 +1,103 @@
+//! An open store. Reads of ranges come from the process's cache, if it has one.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use super::RecordStore;
+use super::loss_detection::LossDetector;
+use netpipe_base::lock_ignoring_poison;
+use netpipe_registry::cache::RecordCache;
+use netpipe_registry::keys;
+use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Txn, TxnResponse};
+
+/// The keys that a request has deleted, and the addresses that it has written. The copy of a shared
+/// store cannot find these changes by their revisions.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ChangedKeysToRefresh(Arc<Mutex<BTreeSet<Vec<u8>>>>);
+
+impl ChangedKeysToRefresh {
+    fn add_from_txn(&self, txn: &Txn) {
+        let addresses = keys::all_addresses_prefix();
+        let keys = txn.success.iter().filter_map(|op| match op {
+            Op::Put(put) if put.key.starts_with(&addresses) => Some(put.key.clone()),
+            Op::DeleteRange(delete) => Some(delete.key.clone()),
+            _ => None,
+        });
+        self.add(keys);
+    }
+
+    pub(super) fn add(&self, keys: impl IntoIterator<Item = Vec<u8>>) {
+        lock_ignoring_poison(&self.0).extend(keys);
+    }
+
+    pub(super) fn take(&self) -> BTreeSet<Vec<u8>> {
+        std::mem::take(&mut lock_ignoring_poison(&self.0))
+    }
+}
+
+/// Every read is as current as the store's own answer: the work may have waited for
+/// the lock of a command that has just changed the records.
+struct TrackedStore {
+    kv: Box<dyn Kv>,
+    cache: Option<RecordCache>,
+    touched: ChangedKeysToRefresh,
+    detector: Option<LossDetector>,
+}
+
+impl TrackedStore {
+    fn run_tracked_txn(
+        &self,
+        txn: &Txn,
+        run: impl FnOnce() -> KvResult<TxnResponse>,
+    ) -> KvResult<TxnResponse> {
+        self.touched.add_from_txn(txn);
+        match &self.detector {
+            Some(detector) => detector.run_journaled_txn(&*self.kv, txn, run),
+            None => run(),
+        }
+    }
+}
+
+impl Kv for TrackedStore {
+    fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
+        // One key costs no more than the question whether the cache has caught up.
+        if let Some(cache) = self.cache.as_ref().filter(|cache| cache.is_current())
+            && !request.range_end.is_empty()
+            && cache.covers_request(request)
+        {
+            cache.wait_until_current_with(&*self.kv)?;
+            if let Some(found) = cache.range_from_memory(request) {
+                return Ok(found);
+            }
+        }
+        self.kv.range(request)
+    }
+
+    fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
+        self.run_tracked_txn(txn, || self.kv.txn(txn))
+    }
+
+    fn txn_unsynced(&self, txn: &Txn) -> KvResult<TxnResponse> {
+        self.run_tracked_txn(txn, || self.kv.txn_unsynced(txn))
+    }
+
+    fn wrapped_store(&self) -> KvResult<&dyn Kv> {
+        Ok(&*self.kv)
+    }
+}
+
+impl RecordStore {
+    /// Wraps a store that was just opened, after checking that it has all changes of this host.
+    pub(super) fn recover_and_wrap_store(
+        &self,
+        kv: Box<dyn Kv>,
+        writes: bool,
+    ) -> netpipe_base::Result<Box<dyn Kv>> {
+        Ok(Box::new(TrackedStore {
+            detector: self.claim_host_and_recover_losses(&*kv, writes)?,
+            kv,
+            cache: self.config.cache.clone(),
+            touched: self.touched.clone(),
+        }))
+    }
+}

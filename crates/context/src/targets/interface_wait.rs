@@ -1,0 +1,131 @@
+//! Waits inside a container until an interface is usable. Needs no privilege, engine or store.
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use netpipe_base::{Error, Result, ResultExt};
+use netpipe_spec::IfName;
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::link_monitor::LinkMonitor;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::signal::Interrupt;
+
+/// The reason why an interface is not usable yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum NotReadyReason {
+    Link,
+    Up,
+    Carrier,
+}
+
+impl fmt::Display for NotReadyReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Link => "there is no such interface",
+            Self::Up => "it is down",
+            Self::Carrier => "it has no carrier",
+        })
+    }
+}
+
+/// Waits until one of the interfaces is up and has carrier in this namespace, and returns it.
+pub fn wait_until_any_ready<'n>(
+    names: &'n [IfName],
+    timeout: Option<Duration>,
+    interrupt: &Interrupt,
+) -> Result<&'n IfName> {
+    let named: Vec<_> = names.iter().map(|name| format!("`{name}`")).collect();
+    let named = named.join(" or ");
+    let cannot = || format!("cannot wait for {named}");
+    let end = timeout.map(|timeout| Instant::now() + timeout);
+    // Subscribe before looking, so that no change in between is missed.
+    let events = LinkMonitor::subscribe().or_fail_with(cannot)?;
+    let mut netlink = NetlinkSocket::open().or_fail_with(cannot)?;
+    loop {
+        interrupt.fail_if_interrupted()?;
+        let mut nearest = None;
+        for name in names {
+            let found = link::find(&mut netlink, name.as_str()).or_fail_with(cannot)?;
+            match find_not_ready_reason(found.as_ref()) {
+                None => return Ok(name),
+                Some(lacks) => nearest = nearest.max(Some((lacks, name))),
+            }
+        }
+        if end.is_some_and(|end| Instant::now() >= end) {
+            return Err(timeout_error(&named, timeout.unwrap_or_default(), nearest));
+        }
+        tracing::debug!(%named, ?nearest, "waiting");
+        events
+            .wait_for_change(interrupt, end)
+            .or_fail_with(cannot)?;
+    }
+}
+
+fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
+    match link {
+        None => Some(NotReadyReason::Link),
+        Some(link) if !link.up => Some(NotReadyReason::Up),
+        // A new link counts as running until the kernel has checked its carrier.
+        Some(link) if !(link.running && link.carrier) => Some(NotReadyReason::Carrier),
+        Some(_) => None,
+    }
+}
+
+fn timeout_error(
+    named: &str,
+    timeout: Duration,
+    nearest: Option<(NotReadyReason, &IfName)>,
+) -> Error {
+    let Some((lacks, ifname)) = nearest else {
+        return Error::usage("no interface is named");
+    };
+    let error = Error::failed(match timeout.as_secs() {
+        0 => format!("{named} is not ready: {lacks}"),
+        seconds => format!("{named} was not ready within {seconds} s: {lacks}"),
+    });
+    match lacks {
+        NotReadyReason::Link => error.with_hint(format!(
+            "on the host: netpipe attach CONTAINER LINK --ifname {ifname}"
+        )),
+        NotReadyReason::Up => error.with_hint(format!("set it up: ip link set {ifname} up")),
+        NotReadyReason::Carrier => error.with_hint("its other end, or the host's link, is down"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NotReadyReason, find_not_ready_reason};
+    use netpipe_sys::link::Link;
+
+    fn link_with_flags(up: bool, running: bool, carrier: bool) -> Link {
+        Link {
+            up,
+            running,
+            carrier,
+            ..Link::default()
+        }
+    }
+
+    #[test]
+    fn only_a_link_with_carrier_is_ready() {
+        assert_eq!(find_not_ready_reason(None), Some(NotReadyReason::Link));
+        assert_eq!(
+            find_not_ready_reason(Some(&link_with_flags(false, false, false))),
+            Some(NotReadyReason::Up)
+        );
+        assert_eq!(
+            find_not_ready_reason(Some(&link_with_flags(true, true, false))),
+            Some(NotReadyReason::Carrier),
+            "fresh links run without carrier"
+        );
+        assert_eq!(
+            find_not_ready_reason(Some(&link_with_flags(true, false, true))),
+            Some(NotReadyReason::Carrier),
+            "dormant links have carrier but do not run"
+        );
+        assert_eq!(
+            find_not_ready_reason(Some(&link_with_flags(true, true, true))),
+            None
+        );
+    }
+}

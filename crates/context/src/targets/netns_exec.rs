@@ -1,0 +1,59 @@
+//! Runs a host program in a target's namespace.
+
+use std::ffi::OsString;
+use std::io;
+
+use crate::Context;
+use crate::hints::spelling;
+use crate::messages::with_error_context;
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_spec::Target;
+use netpipe_sys::{netns_exec, process};
+
+/// Moves this process into the target's network namespace and a private mount namespace. Returns
+/// warnings.
+pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>> {
+    with_error_context(&format!("cannot run a program in `{target}`"), || {
+        let place = ctx.resolve_target(target, None).or_else(|error| {
+            match ctx.resolve_single_local_target(target)? {
+                other if other != *target => ctx.resolve_target(&other, None),
+                _ => Err(error),
+            }
+        });
+        let place = place.map_err(|error| replace_wait_option_hint(ctx, target, error))?;
+        let mut warnings = netns_exec::enter_netns_and_remount_sysfs(&place.netns)?;
+        place.require_alive()?;
+        if let Target::Netns(name) = &place.target {
+            warnings.extend(netns_exec::bind_mount_etc_netns(name));
+        }
+        Ok(warnings)
+    })
+}
+
+/// Replaces the hint to give `--wait`, which this command does not have.
+fn replace_wait_option_hint(ctx: &Context, target: &Target, error: Error) -> Error {
+    match error.kind() {
+        ErrorKind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => {
+            error.replace_hints(format!("start it first: docker start {target}"))
+        }
+        _ => spelling::add_similar_netns_hint(ctx, target, error),
+    }
+}
+
+/// Executes the program in place of this process. Returns only on failure, with the shell's status:
+/// 127 if there is no such program, 126 if it cannot be run.
+pub fn exec_program(command: &[OsString]) -> Error {
+    let Some((program, arguments)) = command.split_first() else {
+        return Error::usage("no program is given");
+    };
+    let error = process::exec_program(program, arguments);
+    let name = program.to_string_lossy();
+    let name = name.escape_debug();
+    match error.kind() {
+        io::ErrorKind::NotFound => Error::exec_failed(127, format!("there is no program `{name}`"))
+            .with_hint("netpipe looks for it in PATH on this host, not in the container"),
+        _ => Error::exec_failed(126, format!("cannot run `{name}`"))
+            .with_cause(error)
+            .with_hint("check with `ls -l` that you may execute it"),
+    }
+}

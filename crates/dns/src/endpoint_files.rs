@@ -1,0 +1,106 @@
+//! What Docker's driver notes about each endpoint, for its own later calls and for the DNS server. A record names its
+//! container only once that runs, which is too late for the container's first instruction.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use netpipe_base::create_private_dir;
+use netpipe_context::agent::{self, DnsControlRequest};
+use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_spec::is_valid_name;
+use netpipe_sys::netns::Netns;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct EndpointStateFile {
+    pub path: PathBuf,
+    pub cookie: u64,
+    /// None until [`DockerEndpointFiles::write_attachment`].
+    pub link: Option<(AttachmentRecord, Option<ContainerDns>)>,
+}
+
+/// The sandbox that Docker has named for each endpoint. The notes are files, so that they outlast both processes.
+pub struct DockerEndpointFiles {
+    directory: PathBuf,
+    state_dir: PathBuf,
+}
+
+impl DockerEndpointFiles {
+    pub fn new(state_dir: &Path) -> Self {
+        let (directory, state_dir) = (
+            agent::per_boot_state_dir_path(state_dir, "endpoints"),
+            state_dir.into(),
+        );
+        Self {
+            directory,
+            state_dir,
+        }
+    }
+
+    fn file_path(&self, endpoint: &str) -> Option<PathBuf> {
+        is_valid_name(endpoint, 128, "", "-_").then(|| self.directory.join(endpoint))
+    }
+
+    pub(crate) fn list_endpoint_ids(&self) -> impl Iterator<Item = String> {
+        let all = fs::read_dir(&self.directory)
+            .into_iter()
+            .flatten()
+            .flatten();
+        all.flat_map(|it| it.file_name().into_string())
+    }
+
+    pub(crate) fn read(&self, endpoint: &str) -> Option<EndpointStateFile> {
+        serde_json::from_slice(&fs::read(self.file_path(endpoint)?).ok()?).ok()
+    }
+
+    /// Without a note, the repair after the container's start does the work.
+    fn write(&self, endpoint: &str, note: &EndpointStateFile) -> Option<()> {
+        create_private_dir(&self.directory).ok()?;
+        fs::write(self.file_path(endpoint)?, serde_json::to_vec(note).ok()?).ok()
+    }
+
+    /// Adds an endpoint's sandbox. Before Docker 28, that of a starting container does not exist yet.
+    pub fn write_netns_path(&self, endpoint: &str, path: &str) {
+        self.remove(endpoint);
+        if let Ok(cookie) = Netns::open(path.as_ref()).and_then(|netns| netns.cookie()) {
+            let (path, link) = (path.into(), None);
+            self.write(endpoint, &EndpointStateFile { path, cookie, link });
+        }
+    }
+
+    /// The file of an endpoint's network namespace.
+    pub fn read_netns_path(&self, endpoint: &str) -> Option<PathBuf> {
+        Some(self.read(endpoint)?.path)
+    }
+
+    /// The same between [`Self::write_netns_path`] and [`Self::write_attachment`].
+    pub fn netns_path_if_unconnected(&self, endpoint: &str) -> Option<PathBuf> {
+        Some(self.read(endpoint).filter(|it| it.link.is_none())?.path)
+    }
+
+    /// Gives a sandbox the names of an endpoint's network.
+    pub fn write_attachment(
+        &self,
+        endpoint: &str,
+        record: &AttachmentRecord,
+        dns: Option<ContainerDns>,
+    ) {
+        if let Some(note) = self.read(endpoint) {
+            let link = Some((record.clone(), dns));
+            self.write(endpoint, &EndpointStateFile { link, ..note });
+        }
+    }
+
+    pub fn remove(&self, endpoint: &str) {
+        if self
+            .file_path(endpoint)
+            .is_some_and(|it| fs::remove_file(it).is_ok())
+        {
+            agent::send_dns_control_request(
+                &self.state_dir,
+                &DnsControlRequest::Endpoint(endpoint.into()),
+            );
+        }
+    }
+}

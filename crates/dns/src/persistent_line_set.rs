@@ -1,0 +1,146 @@
+//! A bounded set of lines in a file, which survives the server's restart.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use crate::bounded_map::BoundedMap;
+use netpipe_base::file::{self, Durability, FileMode};
+use netpipe_base::{Result, ResultExt as _, private_open_options};
+
+/// The number of lines that [`PersistentLineSet::evict_oldest_unused`] leaves. docs/dns.md states this number.
+const SOFT_MAX_LINES: usize = 10_000;
+
+/// The most lines, even if all of them are in use.
+const HARD_MAX_LINES: usize = 100_000;
+
+/// The most lines that one call of [`PersistentLineSet::evict_oldest_unused`] examines, because queries wait meanwhile.
+const MAX_LINES_PER_TRIM: usize = 1024;
+
+#[derive(Default)]
+pub struct PersistentLineSet {
+    /// Each with its line end.
+    pub all: BoundedMap<String, ()>,
+    file: PathBuf,
+    /// The number of lines in the file.
+    written: usize,
+    /// Whether the file could not be read. It is never replaced then, because its lines would be lost.
+    is_unread: bool,
+    /// Whether the file may end in the middle of a line, as after a power cut or on a full disk.
+    is_torn: bool,
+}
+
+impl PersistentLineSet {
+    pub fn load(file: PathBuf) -> Self {
+        let read = file::none_if_not_found(fs::read(&file));
+        if let Err(error) = &read {
+            tracing::warn!(%error, "cannot read `{}`, so earlier names are unknown", file.display());
+        }
+        let mut lines = Self {
+            file,
+            is_unread: read.is_err(),
+            ..Self::default()
+        };
+
+        let bytes = read.ok().flatten().unwrap_or_default();
+        for line in String::from_utf8_lossy(&bytes).split_inclusive('\n') {
+            lines.written += 1;
+            lines.is_torn = !line.ends_with('\n');
+            // An editor may leave the end of the last line out.
+            lines
+                .all
+                .insert(format!("{}\n", line.trim_end()), (), HARD_MAX_LINES);
+        }
+        lines
+    }
+
+    /// Makes a line the newest. If the file cannot be written, the line lasts until the server ends.
+    pub fn add(&mut self, line: String) {
+        let new = self.all.get(&line).is_none().then(|| line.clone());
+        self.all.insert(line, (), HARD_MAX_LINES);
+        if let Some(line) = new {
+            self.is_torn = self.append_or_compact_file(&line).is_err();
+        }
+    }
+
+    /// Drops the oldest lines beyond the usual number. A line that is in use becomes the newest instead.
+    pub fn evict_oldest_unused(&mut self, is_in_use: impl Fn(&str) -> bool) {
+        for _ in 0..MAX_LINES_PER_TRIM {
+            let oldest = self
+                .all
+                .oldest_key()
+                .filter(|_| self.all.len() > SOFT_MAX_LINES);
+            let Some(line) = oldest.cloned() else {
+                return;
+            };
+            self.all.remove(&line);
+            if is_in_use(&line) {
+                self.all.insert(line, (), HARD_MAX_LINES);
+            }
+        }
+    }
+
+    fn append_or_compact_file(&mut self, line: &str) -> Result<()> {
+        self.written += 1;
+        if self.written > 2 * self.all.len().max(SOFT_MAX_LINES) && !self.is_unread {
+            let newest = Vec::from_iter(self.all.iter().map(|(line, ())| line.as_str()));
+            let text: String = newest.into_iter().rev().collect();
+            self.written = self.all.len();
+            return file::write_atomically(
+                &self.file,
+                text.as_bytes(),
+                FileMode::Private,
+                Durability::Synced,
+            );
+        }
+
+        let text = format!("{}{line}", if self.is_torn { "\n" } else { "" });
+        let opened = private_open_options()
+            .create(true)
+            .append(true)
+            .open(&self.file);
+        let appended = opened.and_then(|mut file| file.write_all(text.as_bytes()));
+        appended.or_file_error("write", &self.file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{PersistentLineSet, SOFT_MAX_LINES};
+
+    fn contains_line(lines: &PersistentLineSet, line: &str) -> bool {
+        lines.all.get(&format!("{line}\n")).is_some()
+    }
+
+    #[test]
+    fn a_line_in_use_outlasts_any_number_of_others_and_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lines");
+        let mut lines = PersistentLineSet::load(path.clone());
+        lines.add("db\n".into());
+        for number in 0..3 * SOFT_MAX_LINES {
+            lines.add(format!("job{number}\n"));
+            lines.evict_oldest_unused(|line| line == "db\n");
+        }
+        assert_eq!(lines.all.len(), SOFT_MAX_LINES);
+
+        let lines = PersistentLineSet::load(path);
+        assert!(contains_line(&lines, "db") && !contains_line(&lines, "job0"));
+        assert!(lines.written <= 2 * SOFT_MAX_LINES + 2);
+    }
+
+    #[test]
+    fn damage_costs_only_the_damaged_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lines");
+        std::fs::write(&path, b"db\n\xff\xfe\nweb\nhal").unwrap();
+        PersistentLineSet::load(path.clone()).add("api\n".into());
+
+        let lines = PersistentLineSet::load(path);
+        assert!(
+            ["db", "web", "api"]
+                .iter()
+                .all(|line| contains_line(&lines, line))
+        );
+    }
+}

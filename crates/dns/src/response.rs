@@ -1,0 +1,588 @@
+//! The server's own answers to DNS queries.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+
+use crate::message::{self, DnsMessage, flag, rcode};
+use crate::{ClientNameView, HostsFileCache};
+use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
+use netpipe_host::dns::server::{PROBE_QUERY_NAME, build_probe_query};
+
+/// A short TTL in seconds, since a replaced container may get another address.
+const DEFAULT_TTL_SECS: u32 = 5;
+
+/// That of `tasks.SERVICE`. A backend that stops goes on accepting connections only for a moment.
+const SHORT_TTL_SECS: u32 = 1;
+
+/// The most records of an answer, which fit into a message by TCP.
+const MAX_ANSWER_RECORDS: usize = 2000;
+
+/// Types of records and questions, and classes (RFC 1035 section 3.2).
+const TYPE_A: u16 = 1;
+const TYPE_SOA: u16 = 6;
+const TYPE_PTR: u16 = 12;
+const TYPE_MX: u16 = 15;
+const TYPE_AAAA: u16 = 28;
+const TYPE_IXFR: u16 = 251;
+const TYPE_AXFR: u16 = 252;
+const ANY_TYPE_OR_CLASS: u16 = 255;
+const CLASS_IN: u16 = 1;
+
+/// The EDNS option that gives the reason of a response, and the reason of a refusal (RFC 8914).
+const EDNS_OPTION_EXTENDED_ERROR: u16 = 15;
+const EXTENDED_ERROR_PROHIBITED: u16 = 18;
+
+/// The owners of records: a pointer to the question's name, and the root.
+const QNAME_POINTER: &[u8] = &[0xc0, message::HEADER_BYTES as u8];
+const ROOT_NAME: &[u8] = &[0];
+
+/// How to handle a query.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LocalLookupOutcome {
+    Answer(Vec<u8>),
+    /// Answer only if Docker has no answer: `db` of another network must not hide a service or
+    /// alias `db`.
+    AfterDocker(Vec<u8>),
+    /// Answer unless Docker has an address in one of these subnets: Docker puts that network first.
+    UnlessDocker(Vec<u8>, Vec<IpNetwork>),
+    /// Forward it: netpipe does not know the name.
+    Forward,
+    /// Ignore it: it is not a query.
+    Nothing,
+}
+
+/// A DNS client.
+#[derive(Debug, Clone, Copy)]
+pub struct DnsClient {
+    pub address: IpAddr,
+    /// The address that it queried, with that subnet's prefix.
+    pub server: IpNetwork,
+    pub by_tcp: bool,
+}
+
+pub fn answer_from_local_names(
+    view: &ClientNameView<'_>,
+    question: &[u8],
+    asker: DnsClient,
+) -> LocalLookupOutcome {
+    // An answer to a response could be answered in turn, for ever.
+    let Some(flags) =
+        message::read_header_flags(question).filter(|flags| flags & flag::RESPONSE == 0)
+    else {
+        return LocalLookupOutcome::Nothing;
+    };
+    let other_opcode = (flags & flag::OPCODE_MASK != 0).then_some(rcode::NOTIMP);
+    let Some(query) = DnsMessage::parse(question) else {
+        let refusal =
+            message::build_header_only_response(question, other_opcode.unwrap_or(rcode::FORMERR));
+        return refusal.map_or(LocalLookupOutcome::Nothing, LocalLookupOutcome::Answer);
+    };
+    // A transfer of a zone has many messages.
+    let is_served = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS)
+        && !matches!(query.qtype(), TYPE_IXFR | TYPE_AXFR);
+    let unserved = (!is_served).then_some(rcode::REFUSED);
+    match other_opcode.or(query.malformed_query_rcode()).or(unserved) {
+        Some(code) => LocalLookupOutcome::Answer(query.build_response(code, 0, &[], &[])),
+        None => resolve_valid_query(view, &query, asker),
+    }
+}
+
+fn resolve_valid_query(
+    view: &ClientNameView<'_>,
+    query: &DnsMessage<'_>,
+    asker: DnsClient,
+) -> LocalLookupOutcome {
+    let name = query.qname().unwrap_or_default();
+    let short = strip_netpipe_domain(&name);
+    // The engine's server knows more names, also on an internal network.
+    let may_forward =
+        short.is_none() && (!view.has_only_internal_networks() || view.has_engine_or_custom_dns());
+    // As in Docker, the hostname `example.com` leaves that domain its other records.
+    if may_forward
+        && !matches!(
+            query.qtype(),
+            TYPE_A | TYPE_AAAA | TYPE_MX | ANY_TYPE_OR_CLASS
+        )
+        && view.is_dotted_container_name(&name)
+    {
+        return LocalLookupOutcome::Forward;
+    }
+    let found = find_records(view, short.unwrap_or(&name), asker);
+    let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_engine_or_custom_dns();
+    // From netpipe's domain the client goes on to the bare name, for which Docker's server comes first.
+    let ttl = found
+        .as_ref()
+        .and_then(|it| it.ttl)
+        .unwrap_or(DEFAULT_TTL_SECS);
+    let Some(FoundRecords { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none())
+    else {
+        if may_forward {
+            return LocalLookupOutcome::Forward;
+        }
+        return LocalLookupOutcome::Answer(match short.is_none() && view.has_tenant_network() {
+            // The container may have outbound access that netpipe knows nothing of, and a next server there.
+            true => query.build_response(rcode::REFUSED, 0, &[], &[]),
+            false => query.build_response(
+                rcode::NXDOMAIN,
+                0,
+                &[],
+                &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
+            ),
+        });
+    };
+    match build_authoritative_response(query, &all, asker, ttl) {
+        Some(answer) if is_dockers => LocalLookupOutcome::AfterDocker(answer),
+        Some(answer) if short.is_none() && !rivals.is_empty() => {
+            LocalLookupOutcome::UnlessDocker(answer, rivals)
+        }
+        fitted => fitted.map_or(LocalLookupOutcome::Nothing, LocalLookupOutcome::Answer),
+    }
+}
+
+/// The answer for a name that has these records.
+fn build_authoritative_response(
+    query: &DnsMessage<'_>,
+    all: &[TypeAndRdata],
+    asker: DnsClient,
+    ttl: u32,
+) -> Option<Vec<u8>> {
+    let is_wanted = |(kind, _): &&TypeAndRdata| [*kind, ANY_TYPE_OR_CLASS].contains(&query.qtype());
+    let wanted = all.iter().filter(is_wanted).take(MAX_ANSWER_RECORDS);
+    let wanted: Vec<_> = wanted
+        .map(|(kind, data)| encode_record(QNAME_POINTER, *kind, data, ttl))
+        .collect();
+    let respond = |answers: &[_], authority: &[_]| {
+        query.build_response(rcode::NOERROR, flag::AUTHORITATIVE, answers, authority)
+    };
+    let whole = match (query.qtype(), wanted.is_empty()) {
+        (TYPE_SOA, _) => respond(&[encode_soa_record(QNAME_POINTER, ttl)], &[]),
+        (_, true) => respond(&[], &[encode_soa_record(QNAME_POINTER, ttl)]),
+        (_, false) => respond(&wanted, &[]),
+    };
+    query.adapt_response_to_query(&whole, asker.by_tcp)
+}
+
+/// The answer from the host's own file. As for libc, a name there has no addresses beside those, of
+/// either family, and its other records are the servers' business.
+pub fn build_hosts_file_response(
+    hosts: &HostsFileCache,
+    query: &DnsMessage<'_>,
+    asker: DnsClient,
+) -> Option<Vec<u8>> {
+    let name = query.qname()?;
+    let all: Vec<TypeAndRdata> = match query.qtype() {
+        TYPE_A | TYPE_AAAA => hosts
+            .addresses_for_name(&name)?
+            .iter()
+            .copied()
+            .map(address_to_rdata)
+            .collect(),
+        TYPE_PTR => vec![(
+            TYPE_PTR,
+            message::encode_name(hosts.name_for_address(parse_reverse_dns_name(&name)?)?)?,
+        )],
+        _ => return None,
+    };
+    build_authoritative_response(query, &all, asker, DEFAULT_TTL_SECS)
+}
+
+/// A name without netpipe's own domain; none if it is in another.
+pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
+    let (short, domain) = name.split_at_checked(name.len().checked_sub(INTERNAL_DOMAIN.len())?)?;
+    short
+        .strip_suffix('.')
+        .filter(|_| domain.eq_ignore_ascii_case(INTERNAL_DOMAIN))
+}
+
+/// The type and the data of a record.
+type TypeAndRdata = (u16, Vec<u8>);
+
+fn encode_record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
+    let (kind, class) = (kind.to_be_bytes(), CLASS_IN.to_be_bytes());
+    let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
+    [owner, &kind, &class, &ttl.to_be_bytes(), &length, data].concat()
+}
+
+/// Tells caches how long an empty answer holds (RFC 2308 section 3). Each name is a zone of its own.
+fn encode_soa_record(zone: &[u8], ttl: u32) -> Vec<u8> {
+    let server = message::encode_name(PROBE_QUERY_NAME).unwrap_or_default();
+    let serial_and_times = [1, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
+    encode_record(
+        zone,
+        TYPE_SOA,
+        &[&server, ROOT_NAME, &serial_and_times].concat(),
+        ttl,
+    )
+}
+
+/// The same query with type A; none if it has that type.
+pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
+    (query.qtype() != TYPE_A).then(|| query.copy_with_qtype(TYPE_A))
+}
+
+/// The names that a response leads its client to.
+pub fn extract_target_names(response: &[u8]) -> Vec<String> {
+    DnsMessage::parse(response).map_or_else(Vec::new, |it| it.answer_targets_and_rdata(TYPE_A).0)
+}
+
+/// The addresses that a response gives for the question's name, or for one of its [`extract_target_names`].
+pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
+    let Some(response) = DnsMessage::parse(response) else {
+        return Vec::new();
+    };
+    let ipv4 = response.answer_targets_and_rdata(TYPE_A).1.into_iter();
+    let ipv4 = ipv4.filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
+    let ipv6 = response.answer_targets_and_rdata(TYPE_AAAA).1.into_iter();
+    let ipv6 = ipv6.filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
+    ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
+}
+
+/// The name of a query in lower case; empty if it is no plain text.
+pub fn lowercase_qname(question: &[u8]) -> String {
+    let name = DnsMessage::parse(question).and_then(|query| query.qname());
+    name.unwrap_or_default().to_ascii_lowercase()
+}
+
+/// The kind of record that a query asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DnsQueryKind {
+    Ipv4,
+    Ipv6,
+    /// The name of this address.
+    Reverse(IpAddr),
+    Other,
+}
+
+pub fn classify_query(query: &DnsMessage<'_>) -> DnsQueryKind {
+    match query.qtype() {
+        TYPE_A => DnsQueryKind::Ipv4,
+        TYPE_AAAA => DnsQueryKind::Ipv6,
+        TYPE_PTR => (query.qname().as_deref().and_then(parse_reverse_dns_name))
+            .map_or(DnsQueryKind::Other, DnsQueryKind::Reverse),
+        _ => DnsQueryKind::Other,
+    }
+}
+
+/// The response for a name that a list `out` does not allow: "no such name", or "no such record" if the name
+/// `may_exist`. It is not REFUSED, which musl ignores until its timeout, and at which both libcs end their search list.
+pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> Vec<u8> {
+    let code = if may_exist {
+        rcode::NOERROR
+    } else {
+        rcode::NXDOMAIN
+    };
+    let mut response = query.build_response(
+        code,
+        0,
+        &[],
+        &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
+    );
+    if query.has_edns() {
+        // The response ends with the length of its EDNS options.
+        response.truncate(response.len() - 2);
+        let option = [6, EDNS_OPTION_EXTENDED_ERROR, 2, EXTENDED_ERROR_PROHIBITED];
+        response.extend(option.map(u16::to_be_bytes).concat());
+    }
+    response
+}
+
+/// Whether a query is the probe for netpipe.
+pub fn is_netpipe_probe_query(question: &[u8]) -> bool {
+    question == build_probe_query()
+}
+
+/// All records of a name.
+#[derive(Default)]
+struct FoundRecords {
+    all: Vec<TypeAndRdata>,
+    /// See [`crate::view::NameMatch::is_far`].
+    is_far: bool,
+    /// See [`ClientNameView::competing_docker_subnets`].
+    rivals: Vec<IpNetwork>,
+    /// None for the usual one.
+    ttl: Option<u32>,
+}
+
+fn find_records(view: &ClientNameView<'_>, name: &str, asker: DnsClient) -> Option<FoundRecords> {
+    let only = |all| {
+        Some(FoundRecords {
+            all,
+            ..FoundRecords::default()
+        })
+    };
+    if let Some(address) = parse_reverse_dns_name(name) {
+        return only(Vec::from_iter(build_ptr_rdata(
+            view.reverse_lookup(address)?,
+        )));
+    }
+    // Nobody probes netpipe inside a container.
+    if name.eq_ignore_ascii_case(PROBE_QUERY_NAME) && !asker.server.ip().is_loopback() {
+        return only(vec![address_to_rdata(asker.server.ip())]);
+    }
+    let tasks = || Some((view.resolve_tasks_name(name)?, Some(SHORT_TTL_SECS)));
+    let (mut found, ttl) = view.find(name).map(|it| (it, None)).or_else(tasks)?;
+    // Most clients take the first address, so a random order spreads them over the replicas.
+    let order = RandomState::new();
+    (found.all).sort_by_cached_key(|one| order.hash_one(one.address));
+    let all = found.all.iter().map(|one| address_to_rdata(one.address));
+    Some(FoundRecords {
+        all: all.collect(),
+        is_far: found.is_far,
+        rivals: view.competing_docker_subnets(&found),
+        ttl,
+    })
+}
+
+/// An NXDOMAIN response, which caches keep only for a moment.
+pub fn build_nxdomain_response(query: &DnsMessage<'_>) -> Vec<u8> {
+    query.build_response(
+        rcode::NXDOMAIN,
+        0,
+        &[],
+        &[encode_soa_record(ROOT_NAME, SHORT_TTL_SECS)],
+    )
+}
+
+/// A SERVFAIL response for a query that no server answered, which spares the client a timeout.
+pub fn build_servfail_response(question: &[u8]) -> Option<Vec<u8>> {
+    Some(DnsMessage::parse(question)?.build_response(rcode::SERVFAIL, 0, &[], &[]))
+}
+
+fn address_to_rdata(address: IpAddr) -> TypeAndRdata {
+    match address {
+        IpAddr::V4(ip) => (TYPE_A, ip.octets().into()),
+        IpAddr::V6(ip) => (TYPE_AAAA, ip.octets().into()),
+    }
+}
+
+/// The longest name of a container that DNS can hold; an id of 64 digits is none.
+fn build_ptr_rdata((name, network): (&str, Option<&str>)) -> Option<TypeAndRdata> {
+    let full = network.and_then(|network| message::encode_name(&format!("{name}.{network}")));
+    Some((TYPE_PTR, full.or_else(|| message::encode_name(name))?))
+}
+
+/// The address that a name under `in-addr.arpa` or `ip6.arpa` stands for.
+fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
+    if let Some(numbers) = name.strip_suffix(".in-addr.arpa") {
+        let [d, c, b, a] = numbers.parse::<Ipv4Addr>().ok()?.octets();
+        return Some(Ipv4Addr::new(a, b, c, d).into());
+    }
+    let digits = name.strip_suffix(".ip6.arpa")?.split('.').rev();
+    let mut value: u128 = 0;
+    let mut count = 0;
+    for digit in digits {
+        let nibble = u128::from_str_radix(digit, 16).ok();
+        value = value << 4 | nibble.filter(|_| digit.len() == 1)?;
+        count += 1;
+    }
+    (count == 32).then(|| Ipv6Addr::from(value).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::message::tests::build_query;
+    use super::super::message::{HEADER_BYTES, rcode};
+    use super::super::{ClientNameView, MapEditKind, NameRecord, NameTable};
+    use super::{
+        LocalLookupOutcome, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_PTR, TYPE_SOA, build_probe_query,
+        parse_reverse_dns_name,
+    };
+    use simple_dns::rdata::RData;
+    use simple_dns::{Packet, PacketFlag};
+
+    fn answer_from_table(
+        names: &NameTable,
+        question: &[u8],
+        asker: super::DnsClient,
+    ) -> LocalLookupOutcome {
+        let view = ClientNameView::for_address(names, asker.address, asker.server);
+        super::answer_from_local_names(&view, question, asker)
+    }
+
+    fn sample_client(by_tcp: bool) -> super::DnsClient {
+        super::DnsClient {
+            address: [10, 0, 0, 2].into(),
+            server: "10.0.0.1/24".parse().unwrap(),
+            by_tcp,
+        }
+    }
+
+    #[test]
+    fn a_refusal_says_no_such_name_and_gives_its_reason() {
+        let question = build_query("example.test", TYPE_A, Some(1232));
+        let refusal = super::build_blocked_name_response(
+            &super::DnsMessage::parse(&question).unwrap(),
+            false,
+        );
+        let refusal = Packet::parse(&refusal).unwrap();
+        assert_eq!(refusal.rcode(), simple_dns::RCODE::NameError);
+        let option = &refusal.opt().unwrap().opt_codes[0];
+        assert_eq!((option.code, &*option.data), (15, &[0, 18][..]));
+    }
+
+    #[test]
+    fn names_of_addresses_are_read() {
+        let ip = |text: &str| Some(text.parse().unwrap());
+        assert_eq!(
+            parse_reverse_dns_name("5.0.0.10.in-addr.arpa."),
+            ip("10.0.0.5")
+        );
+        let v6 = "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
+        assert_eq!(parse_reverse_dns_name(v6), ip("fd00::6"));
+        for no in [
+            "5.0.0.in-addr.arpa",
+            "x.0.0.10.in-addr.arpa",
+            "6.ip6.arpa",
+            "web",
+        ] {
+            assert_eq!(parse_reverse_dns_name(no), None, "{no}");
+        }
+    }
+
+    #[track_caller]
+    fn expect_response(names: &NameTable, question: &[u8], by_tcp: bool) -> Vec<u8> {
+        match answer_from_table(names, question, sample_client(by_tcp)) {
+            LocalLookupOutcome::Answer(told) => told,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn add_sample_record(names: &mut NameTable, name: &str, network: &str, last: u8) {
+        let named = NameRecord::sample(name, network, [10, 0, 0, last].into());
+        names.add_or_remove_record(MapEditKind::Add, named);
+    }
+
+    #[test]
+    fn an_empty_answer_has_the_start_of_its_zone() {
+        let names = NameTable::default();
+        let empty = expect_response(&names, &build_query("netpipe", TYPE_AAAA, None), false);
+        let zone = &Packet::parse(&empty).unwrap().name_servers[0];
+        assert!(matches!(&zone.rdata, RData::SOA(soa) if soa.minimum == 5));
+        // The code, and the counts of answers and authorities. 44 is SSHFP, of RFC 4255.
+        for (kind, head) in [
+            (TYPE_AAAA, [0, 0, 1]),
+            (44, [0, 0, 1]),
+            (TYPE_SOA, [0, 1, 0]),
+        ] {
+            let told = expect_response(&names, &build_query("netpipe", kind, None), false);
+            assert_eq!([told[3] & 15, told[7], told[9]], head, "{kind}");
+            let other = answer_from_table(
+                &names,
+                &build_query("other", kind, None),
+                sample_client(false),
+            );
+            assert_eq!(other, LocalLookupOutcome::Forward);
+        }
+    }
+
+    #[test]
+    fn what_is_not_served_gets_its_code() {
+        let good = build_query("netpipe", TYPE_A, Some(1232));
+        let (opt, end) = (good.len() - 11, good.len());
+        let changed = |at: usize, value: u8| {
+            let mut question = good.clone();
+            question[at] = value;
+            question
+        };
+        let two_opts = [&changed(11, 2), &good[opt..]].concat();
+        for (what, question, code) in [
+            ("EDNS 1", changed(opt + 6, 1), rcode::BADVERS),
+            ("class CH", changed(opt - 1, 3), rcode::REFUSED),
+            (
+                "a transfer",
+                build_query("netpipe", TYPE_AXFR, None),
+                rcode::REFUSED,
+            ),
+            ("an update", changed(2, 5 << 3), rcode::NOTIMP),
+            ("no question", changed(5, 0), rcode::FORMERR),
+            ("two questions", changed(5, 2), rcode::FORMERR),
+            ("a label of 64", changed(HEADER_BYTES, 64), rcode::FORMERR),
+            ("a pointer", changed(HEADER_BYTES, 0xc0), rcode::FORMERR),
+            ("two OPT records", two_opts, rcode::FORMERR),
+            ("half a record", good[..end - 1].to_vec(), rcode::FORMERR),
+        ] {
+            let told = expect_response(&NameTable::default(), &question, false);
+            let extended = (told[11] == 1).then(|| told[told.len() - 6]);
+            let whole = u16::from(extended.unwrap_or(0) << 4 | told[3] & 15);
+            assert_eq!((whole, told[7]), (code, 0), "{what}");
+            assert_eq!(told[..2], question[..2], "{what}");
+        }
+    }
+
+    #[test]
+    fn a_pointer_has_only_what_a_name_can_hold() {
+        let (mut names, long) = (NameTable::default(), "ab".repeat(32));
+        let many = [&long[1..]; 4].join(".");
+        for (last, name, network, pointer) in [
+            (1, "web", "lab", Some("web.lab")),
+            (2, "web", &long, Some("web")),
+            (3, &long, "lab", None),
+            (4, &many, "lab", None),
+            (5, "a..b", "lab", None),
+        ] {
+            add_sample_record(&mut names, name, network, last);
+            let question = build_query(&format!("{last}.0.0.10.in-addr.arpa"), TYPE_PTR, None);
+            let told = expect_response(&names, &question, false);
+            let told = Packet::parse(&told).unwrap();
+            let found = told.answers.first().map(|record| match &record.rdata {
+                RData::PTR(name) => name.0.to_string(),
+                other => panic!("{other:?}"),
+            });
+            assert_eq!(found.as_deref(), pointer, "{name}");
+        }
+    }
+
+    #[test]
+    fn many_addresses_are_all_told_where_they_fit() {
+        let mut names = NameTable::default();
+        (1..=40).for_each(|last| add_sample_record(&mut names, "many", "lab", last));
+        for (size, by_tcp, count) in [(None, false, 30), (Some(1232), false, 40), (None, true, 40)]
+        {
+            let told = expect_response(&names, &build_query("many", TYPE_A, size), by_tcp);
+            let told = Packet::parse(&told).unwrap();
+            assert_eq!(told.answers.len(), count);
+            assert_eq!(told.has_flags(PacketFlag::TRUNCATION), count < 40);
+            assert_eq!(told.opt().is_some(), size.is_some());
+        }
+    }
+
+    #[test]
+    fn each_replica_comes_first_about_equally_often() {
+        let (mut names, mut firsts) = (NameTable::default(), [0; 3]);
+        (0..3).for_each(|last| add_sample_record(&mut names, "app", "lab", last));
+        let question = build_query("app", TYPE_A, None);
+        for _ in 0..3000 {
+            firsts[usize::from(expect_response(&names, &question, false)[question.len() + 15])] +=
+                1;
+        }
+        assert!(firsts.iter().all(|count| *count > 800), "{firsts:?}");
+    }
+
+    #[test]
+    fn no_bytes_make_it_panic() {
+        let names = NameTable::default();
+        let question = build_probe_query();
+        let LocalLookupOutcome::Answer(told) =
+            answer_from_table(&names, &question, sample_client(false))
+        else {
+            panic!("it knows itself");
+        };
+        assert_eq!(Packet::parse(&told).unwrap().answers.len(), 1);
+        // A response is not treated as a query.
+        assert_eq!(
+            answer_from_table(&names, &told, sample_client(false)),
+            LocalLookupOutcome::Nothing
+        );
+        for at in 0..question.len() {
+            for value in [0, 1, 63, 64, 192, 255] {
+                let mut bad = question.clone();
+                bad[at] = value;
+                let _ = answer_from_table(&names, &bad, sample_client(false));
+                let _ = answer_from_table(&names, &bad[..at], sample_client(true));
+            }
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The options of `bridge add`, `network add` and `tunnel add` as a provider's service spells them.
+//! An option that is not mentioned here has the same name and help as in its command.
+
+use std::collections::BTreeMap;
+
+use clap::builder::BoolishValueParser;
+use clap::error::ErrorKind;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use serde::Serialize;
+use serde_json::Value;
+
+use netpipe_spec::options::{DriverOptions, SettableOptions};
+use netpipe_spec::{
+    BridgeOptions, NetworkAddOptions, TunnelBridgeAndIpOptions, TunnelEncapOptions, list_options,
+};
+
+/// An option's name in its command, its name in a service, and its help there.
+type OptionRename = (&'static str, &'static str, &'static str);
+
+pub(super) trait ProviderOptionNames: SettableOptions + Serialize {
+    /// The options that a service lacks, or that it declares itself.
+    const OMITTED_OPTIONS: &str = "";
+    const RENAMED_OPTIONS: &[OptionRename] = &[];
+}
+
+impl ProviderOptionNames for BridgeOptions {
+    const OMITTED_OPTIONS: &str = "ovs mac vlan-protocol";
+    #[rustfmt::skip]
+    const RENAMED_OPTIONS: &[OptionRename] = &[
+        ("address", "bridge-address", "An address of the host on the bridge; may be a list"),
+        ("mtu", "bridge-mtu", "The bridge's MTU in bytes"),
+        ("port", "bridge-port", "An interface of the host that becomes a port of the bridge; may be a list"),
+        ("stp", "stp", "Run the spanning tree protocol on the bridge"),
+        ("vlan-filtering", "vlan-filtering", "Turn on VLAN filtering on the bridge"),
+        ("datapath", "datapath", "The datapath of Open vSwitch: system (kernel) or netdev (userspace)"),
+    ];
+}
+
+impl ProviderOptionNames for NetworkAddOptions {
+    const OMITTED_OPTIONS: &str =
+        "bridge vlan tenant internal layer2 nat ipv6 default-route in out exit";
+    #[rustfmt::skip]
+    const RENAMED_OPTIONS: &[OptionRename] = &[
+        ("subnet", "subnet", "A subnet of the network; may be a list"),
+        ("gateway", "gateway", "The router of a subnet; may be a list"),
+        ("range", "range", "Addresses that `auto` assigns, FIRST-LAST; may be a list"),
+        ("exclude", "exclude", "Addresses that `auto` never assigns, FIRST-LAST or one; may be a list"),
+        ("port-security", "port-security", "Let the network's containers send only from their own MAC and IP addresses"),
+    ];
+}
+
+impl ProviderOptionNames for TunnelEncapOptions {}
+
+impl ProviderOptionNames for TunnelBridgeAndIpOptions {
+    const OMITTED_OPTIONS: &str = "bridge vlan trunk no-learning";
+    #[rustfmt::skip]
+    const RENAMED_OPTIONS: &[OptionRename] = &[
+        ("address", "tunnel-address", "An address of this host on a tunnel without a bridge; may be a list"),
+        ("route", "route", "A subnet behind the other host of a gre tunnel; may be a list"),
+    ];
+}
+
+/// The options of `T` among those of a service.
+#[derive(Debug, Clone)]
+pub(super) struct ParsedRenamedOptions<T> {
+    pub options: T,
+    /// The given options as the service's record has them: `name=value`.
+    pub asked: Vec<String>,
+}
+
+/// Each option of `T` that a service has: its declaration, and the service's form of it.
+fn build_renamed_clap_args<T: ProviderOptionNames>() -> Vec<(Arg, Arg)> {
+    let find_row = |arg: &Arg| {
+        T::RENAMED_OPTIONS
+            .iter()
+            .position(|row| arg.get_long() == Some(row.0))
+    };
+    let command = T::augment_args(Command::new("up"));
+    let mut declared = Vec::from_iter(command.get_arguments());
+    declared.retain(|arg| {
+        !T::OMITTED_OPTIONS
+            .split(' ')
+            .any(|key| arg.get_long() == Some(key))
+    });
+    declared.sort_by_key(|arg| find_row(arg).unwrap_or(usize::MAX));
+
+    let respell = |declared: &Arg| {
+        let mut arg = declared.clone().display_order(None);
+        if let Some((_, name, help)) = find_row(declared).map(|row| T::RENAMED_OPTIONS[row]) {
+            arg = arg.id(name).long(name).help(help);
+        }
+        if !declared.get_action().takes_values() {
+            // Compose passes each option with a value.
+            arg = arg.action(ArgAction::Set).value_name("BOOL");
+            arg = arg.value_parser(BoolishValueParser::new());
+        } else if declared.get_id() == "mtu" {
+            // By this name, the metadata declares a number.
+            arg = arg.value_name("N");
+        }
+        (declared.clone(), arg)
+    };
+    declared.into_iter().map(respell).collect()
+}
+
+impl<T: ProviderOptionNames> Args for ParsedRenamedOptions<T> {
+    fn augment_args(command: Command) -> Command {
+        command.args(
+            build_renamed_clap_args::<T>()
+                .into_iter()
+                .map(|(_, arg)| arg),
+        )
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl<T: ProviderOptionNames> FromArgMatches for ParsedRenamedOptions<T> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let args = build_renamed_clap_args::<T>();
+        let mut values = BTreeMap::new();
+        let mut names = BTreeMap::new();
+        for (declared, arg) in &args {
+            let id = arg.get_id().as_str();
+            let Some(texts) = matches.get_raw(id) else {
+                continue;
+            };
+            let value = if declared.get_action().takes_values() {
+                Value::from_iter(texts.map(|text| text.to_string_lossy()))
+            } else {
+                Value::Bool(matches.get_flag(id))
+            };
+            let key = declared.get_long().unwrap_or_default();
+            values.insert(key.to_owned(), value);
+            names.insert(key, arg.get_long().unwrap_or_default());
+        }
+        let options = DriverOptions::new(values).take_options::<T>();
+        let options = options.map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
+
+        let mut asked = Vec::new();
+        for option in list_options(&options) {
+            match names.get(option.key.as_str()) {
+                Some(name) if option.is_switch => {
+                    asked.push(format!("{name}={}", !option.values.is_empty()));
+                }
+                Some(name) => asked.extend(option.values.iter().map(|it| format!("{name}={it}"))),
+                None => {}
+            }
+        }
+        Ok(Self { options, asked })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,91 @@
+//! The parts of a service's edit that concern its options' syntax and its containers.
+
+use clap::Parser;
+
+use super::options::ProviderOptions;
+use netpipe_attach::change::recover;
+use netpipe_attach::network_change;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::Context;
+use netpipe_context::targets::target_state;
+use netpipe_registry::compose::ComposeServiceRecord;
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_registry::record::NetworkRecord;
+use netpipe_spec::{NetworkName, ProviderRequest};
+use netpipe_tenants::compose::ProviderEditCallbacks;
+
+pub struct ServiceEditCallbacks;
+
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+struct RecordedOptions {
+    #[command(flatten)]
+    options: ProviderOptions,
+}
+
+impl ProviderEditCallbacks for ServiceEditCallbacks {
+    fn parse_options(&self, asked: &[String]) -> Result<ProviderRequest> {
+        let unreadable = "cannot read the service's recorded options";
+        // These two are recorded as the kernel's numbers, which their options do not all accept.
+        let (numbers, words): (Vec<_>, Vec<_>) = asked
+            .iter()
+            .partition(|word| word.starts_with("ttl=") || word.starts_with("tos="));
+        let parsed = RecordedOptions::try_parse_from(words.iter().map(|word| format!("--{word}")));
+        let parsed = parsed.map_err(|error| {
+            Error::failed(format!("{unreadable}: {}", error.kind()))
+                .with_hint("run `docker compose down` first")
+        })?;
+
+        let mut segment = parsed.options.to_validated_request()?;
+        if let Some(tunnel) = &mut segment.tunnel {
+            for (name, number) in numbers.iter().filter_map(|word| word.split_once('=')) {
+                let field = if name == "ttl" {
+                    &mut tunnel.ttl
+                } else {
+                    &mut tunnel.tos
+                };
+                *field = number.parse::<u8>().or_fail_with(|| unreadable.into())?;
+            }
+        }
+        Ok(segment)
+    }
+
+    fn change_network(
+        &self,
+        ctx: &Context,
+        name: &NetworkName,
+        before: &NetworkRecord,
+        after: &NetworkRecord,
+    ) -> Result<()> {
+        network_change::update_network_and_members(ctx, name, before, after, &[])
+    }
+}
+
+/// Releases the attachments of removed containers from a service's bridge and network. The agent keeps them for a
+/// while, for containers that are recreated.
+pub(super) fn detach_removed_containers(
+    ctx: &Context,
+    service: &ComposeServiceRecord,
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    let mut attachments = Vec::new();
+    if let Some(claim) = &service.bridge {
+        attachments.extend(registry.attachments_on_link(&claim.name)?);
+    }
+    if let Some(claim) = &service.network {
+        attachments.extend(registry.find_attachments(&[AttachmentFilter::Network(&claim.name)])?);
+    }
+
+    for seen in attachments {
+        let is_of_other_project = seen
+            .compose_project_and_service()
+            .is_some_and(|(project, _)| project != service.project.as_str());
+        if !is_of_other_project
+            && let Some(locked) = target_state::query_and_lock(ctx, &seen)?
+            && target_state::is_record_abandoned(ctx, &locked.record, &locked.target_state)?
+        {
+            recover::remove_orphaned_attachment(ctx, &locked.record)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,205 @@
+//! The OCI hook for the stage `createRuntime`: connects a container before its first instruction.
+
+pub mod dns;
+mod labels;
+
+use std::io::{IsTerminal, Read};
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::oci_hook::dns::ResolvConfEdit;
+use labels::OciHookLabels;
+use netpipe_attach::access::save_labels_unreadable_flag;
+use netpipe_attach::attach::AttachOutcome;
+use netpipe_attach::services::service_labels::connect_or_retry_without_ports;
+use netpipe_attach::start_hook;
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_containers::StartingContainer;
+use netpipe_containers::starting::{CALLED_BY_ENGINES_HINT, MAX_CONTAINER_JSON_BYTES};
+use netpipe_context::{Context, HostGlobalOptions, RequestOrigin, StoreAccessMode, WarningPrinter};
+use netpipe_host::setup::runc_wrapper::{HOOK_IGNORE_ERRORS_ENV_VAR, HOOK_TIMEOUT_SECS};
+use netpipe_spec::labels::{OPTIONAL_LABEL, PUBLISH_LABEL, parse_bool_label, requests_discovery};
+use netpipe_spec::{NetworkName, ServicesAndPorts, Target, escape_truncated};
+use netpipe_sys::netns::PinnedProcDir;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::syslog;
+
+/// The hook's own deadline. It is shorter than the engine's, which would lose the error message.
+const RUN_TIMEOUT_SECS: u32 = HOOK_TIMEOUT_SECS - 10;
+
+/// How long the runtime may take to write the state.
+const STDIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Connects the container whose state is on standard input. `network` is that of the device which
+/// brought the hook. An error fails the start.
+pub fn connect_starting_container(
+    host: &HostGlobalOptions,
+    network: Option<&NetworkName>,
+    warn: WarningPrinter<'_>,
+) -> Result<Vec<AttachOutcome>> {
+    let interrupt = Interrupt::install_handlers()?;
+    interrupt.set_alarm(RUN_TIMEOUT_SECS)?;
+    let starting = StartingContainer::from_oci_state_json(&read_oci_state_from_stdin(&interrupt)?)?;
+    // Engines show a hook's output only if it fails.
+    let warn = |text: &str| {
+        warn(text);
+        syslog::warn(&format!("container {}: {text}", starting.container.name));
+    };
+    let labels = OciHookLabels::parse(&starting.container.labels);
+    let has_lists = starting.container.labels.has_access_lists();
+    // netpipe's failures must not stop a container that asks for no link. A mistake in its labels does.
+    let asks = network.is_some()
+        || has_lists
+        || !starting.devices.is_empty()
+        || labels
+            .as_ref()
+            .ok()
+            .is_none_or(OciHookLabels::has_link_requests);
+    let done = labels.and_then(|labels| {
+        if starting.is_new {
+            labels.lists.clone().reject_misleading()?;
+        }
+        let mut settings = host.load_settings()?;
+        settings.engine = Some(starting.engine_url(settings.engine.take()));
+        let ctx = settings.build_context(StoreAccessMode::RESTORE, interrupt)?;
+        let mut starting = starting.clone();
+        // If the store fails here, the attachment fails too and says why.
+        let _ = recount_networks_without_own_links(&ctx, &mut starting);
+        let starting = Rc::new(starting);
+        let ctx = ctx.for_origin(RequestOrigin::Hook(Rc::clone(&starting)));
+        ctx.run_final_operation(&warn, |ctx| {
+            ctx.retry_after_store_outage(|ctx| {
+                attach_requested_links(ctx, &starting, &labels, network)
+            })
+        })
+    });
+    let Err(error) = done else { return done };
+    // Without its links, a container may still have other networks, or get recorded links from the agent.
+    if has_lists && error.kind() == ErrorKind::Usage {
+        return Err(error);
+    }
+    let optional = starting.container.labels.get(OPTIONAL_LABEL);
+    if !asks || optional.is_some_and(|text| parse_bool_label(text) == Some(true)) {
+        warn(&error.to_string());
+        return Ok(Vec::new());
+    }
+    let error = match error.kind() {
+        ErrorKind::Interrupted(libc::SIGALRM) => Error::failed(format!(
+            "its links were not created within {RUN_TIMEOUT_SECS} s"
+        )),
+        _ => error,
+    };
+    Err(error.with_hint(format!(
+        "the label {OPTIONAL_LABEL}=true starts the container without its links"
+    )))
+}
+
+/// The process that the hook leaves behind for a container's resolv.conf. Nobody reads its output.
+pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
+    let cannot = || "cannot set the agent as a container's DNS server".to_owned();
+    let listing: ResolvConfEdit = serde_json::from_str(json).or_fail_with(cannot)?;
+    let done = listing.wait_and_apply().or_fail_with(cannot);
+    done.inspect_err(|error| syslog::warn(&format!("{error}: {json}")))
+}
+
+/// Whether this process is the hook of a container that asks for nothing, which has to start whatever
+/// has failed here. The failure goes to the system's log then.
+pub fn log_error_if_ignorable(error: &str) -> bool {
+    let container = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR);
+    let log = |id: String| syslog::warn(&format!("container {}: {error}", escape_truncated(&id)));
+    container.map(log).is_ok()
+}
+
+/// Podman's networks are known only by their interfaces. But Podman runs this hook once for each device and once for
+/// the annotations, and a pod keeps its links while a container restarts.
+fn recount_networks_without_own_links(
+    ctx: &Context,
+    starting: &mut StartingContainer,
+) -> Result<()> {
+    if starting.is_docker() || starting.container.networks == 0 || !ctx.records.store_exists() {
+        return Ok(());
+    }
+    let target = starting.container.name.parse()?;
+    let pid = starting.container.pid.unwrap_or_default();
+    let (boot, cookie) = (
+        ctx.boot_id()?,
+        PinnedProcDir::open(pid)?.open_netns()?.cookie()?,
+    );
+    let mut own = ctx.registry()?.attachments_of_target(&target)?;
+    own.retain(|it| it.engine_network.is_none() && it.is_in_netns(boot, cookie));
+    starting.recount_networks_excluding(&Vec::from_iter(
+        own.iter().map(|it| it.owner.ifname.as_str()),
+    ));
+    Ok(())
+}
+
+fn attach_requested_links(
+    ctx: &Context,
+    starting: &StartingContainer,
+    labels: &OciHookLabels<'_>,
+    network: Option<&NetworkName>,
+) -> Result<Vec<AttachOutcome>> {
+    let mut networks = starting.devices.clone();
+    networks.extend(network.map(ToString::to_string));
+    networks.sort();
+    networks.dedup();
+    let target: Target = starting.container.name.parse()?;
+    let mut requests = labels.build_attach_requests(ctx, &target)?;
+    requests.extend(labels.build_device_network_requests(ctx, &target, &networks)?);
+    let attach = |offer: &ServicesAndPorts| {
+        let mut requests = requests.clone();
+        labels::add_services_and_ports_to_requests(ctx, offer, starting, &mut requests)?;
+        let asks = !requests.is_empty() || !labels.lists.is_empty();
+        if !asks && starting.is_new && !ctx.registry()?.target_has_attachments(&target)? {
+            return Ok(Vec::new());
+        }
+        start_hook::attach_starting_container(ctx, &target, requests)
+    };
+    let all = &starting.container.labels;
+    let needs_ports =
+        all.has_services_or_ports() && (starting.is_docker() || all.is_annotation(PUBLISH_LABEL));
+    let mut outcomes = match needs_ports {
+        true => attach(&labels.offer)?,
+        false => connect_or_retry_without_ports(ctx, &target, &labels.offer, attach)?,
+    };
+    for outcome in &mut outcomes {
+        save_labels_unreadable_flag(ctx, &mut outcome.record, starting.container.labels_unknown)?;
+    }
+    let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
+    crate::oci_hook::dns::set_agent_as_first_nameserver(ctx, starting, &records);
+    for record in records
+        .iter()
+        .filter(|_| requests_discovery(&starting.container.labels))
+    {
+        crate::discovery_client::register_or_warn(ctx, &starting.container.id, record);
+    }
+    Ok(outcomes)
+}
+
+/// Reads what the runtime writes. Fails at once on a terminal.
+fn read_oci_state_from_stdin(interrupt: &Interrupt) -> Result<Vec<u8>> {
+    let mut input = std::io::stdin().lock();
+    let no_state = || Error::usage("there is no state of a container on standard input");
+    if input.is_terminal() {
+        return Err(no_state().with_hint(CALLED_BY_ENGINES_HINT));
+    }
+    let mut state = Vec::new();
+    let mut part = [0; 16 << 10];
+    loop {
+        if !interrupt.wait_readable(&input, STDIN_READ_TIMEOUT)? {
+            return Err(no_state().with_hint(CALLED_BY_ENGINES_HINT));
+        }
+        let length = input
+            .read(&mut part)
+            .or_fail_with(|| "cannot read the state".into())?;
+        state.extend_from_slice(&part[..length]);
+        if length == 0 {
+            return Ok(state);
+        }
+        if state.len() as u64 > MAX_CONTAINER_JSON_BYTES {
+            return Err(
+                Error::usage("the state is longer than 16 MiB").with_hint(CALLED_BY_ENGINES_HINT)
+            );
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! Running steps, and taking them back.
+
+use std::os::fd::OwnedFd;
+use std::time::Instant;
+
+use crate::dhcp::UnansweredRequestOutcome;
+use crate::{dry_run, fault_injection, vlan_notrack};
+use netpipe_base::{Error, Result, ResultExt};
+use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::port_security::SecuredPort;
+use netpipe_plan::{HostIpConfigStep, NetnsSide, Step, teardown};
+use netpipe_resolve::router::OpenRouter;
+use netpipe_spec::{IfName, Sysctl};
+use netpipe_sys::dhcp::DhcpOrSlaacResult;
+use netpipe_sys::firewall::{ForwardAcceptRule, PortIngressTable};
+use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
+use netpipe_sys::netns::Netns;
+use netpipe_sys::ovsdb::OvsdbClient;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{firewall, link, named_netns, process, qdisc, sysctl};
+
+/// The steps that could not be done or undone, each with the reason.
+pub type FailedSteps = Vec<(Step, Error)>;
+
+#[derive(Debug)]
+pub struct Executor<'a> {
+    pub(super) host: &'a mut NetlinkSocket,
+    pub(super) target: Option<(&'a Netns, &'a mut NetlinkSocket)>,
+    pub(super) far: Option<(&'a Netns, &'a mut NetlinkSocket)>,
+    pub(super) interrupt: &'a Interrupt,
+    undo: Vec<Step>,
+    pub(super) spent: Vec<OwnedFd>,
+    pub(super) indices: Vec<(NetnsSide, IfName, u32)>,
+    pub(super) switch: Option<OvsdbClient>,
+    /// The router of the last step that was in one, with its name.
+    pub(super) router: Option<(String, OpenRouter)>,
+    pub(super) given: Vec<DhcpOrSlaacResult>,
+    pub(super) unanswered: Vec<UnansweredRequestOutcome>,
+    /// Until when servers may take to answer, once one was asked.
+    pub(super) patient_until: Option<Instant>,
+}
+
+impl<'a> Executor<'a> {
+    pub fn new(
+        host: &'a mut NetlinkSocket,
+        target: Option<(&'a Netns, &'a mut NetlinkSocket)>,
+        interrupt: &'a Interrupt,
+    ) -> Self {
+        Self {
+            host,
+            target,
+            far: None,
+            interrupt,
+            undo: Vec::new(),
+            spent: Vec::new(),
+            indices: Vec::new(),
+            switch: None,
+            router: None,
+            given: Vec::new(),
+            unanswered: Vec::new(),
+            patient_until: None,
+        }
+    }
+
+    #[must_use]
+    pub fn with_peer_netns(mut self, far: Option<(&'a Netns, &'a mut NetlinkSocket)>) -> Self {
+        self.far = far;
+        self
+    }
+
+    /// Runs the steps in order; each is remembered for [`Executor::roll_back`].
+    ///
+    /// # Errors
+    /// The first step's failure, or the signal that arrived. Nothing is undone yet.
+    pub fn run_steps(&mut self, steps: &[Step]) -> Result<()> {
+        for step in steps {
+            self.interrupt.fail_if_interrupted()?;
+            tracing::debug!(command = step.to_shell_command("@target"), "step");
+            let undo = build_undo_step(step)?;
+            if self.apply_step(step)? {
+                self.undo.extend(undo);
+            }
+            fault_injection::inject_if_due("a step")?;
+        }
+        vlan_notrack::update_table_after_steps(self.host, steps);
+        self.interrupt.fail_if_interrupted()
+    }
+
+    /// Runs every step whatever the others do, for teardown. Gives what failed.
+    pub fn run_steps_best_effort(&mut self, steps: &[Step]) -> FailedSteps {
+        let mut failed = FailedSteps::new();
+        for step in steps {
+            if let Err(error) = self
+                .apply_step(step)
+                .and_then(|_| fault_injection::inject_if_due("a step"))
+            {
+                failed.push((step.clone(), error));
+            }
+        }
+        vlan_notrack::update_table_after_steps(self.host, steps);
+        failed
+    }
+
+    /// Runs a step that deletes something if that is what it is taken for; whether it did.
+    pub fn run_step_without_undo(&mut self, step: &Step) -> Result<bool> {
+        let done = self.apply_step(step)?;
+        vlan_notrack::update_table_after_steps(self.host, std::slice::from_ref(step));
+        fault_injection::inject_if_due("a step").map(|()| done)
+    }
+
+    pub fn roll_back(&mut self) -> FailedSteps {
+        let mut failed = FailedSteps::new();
+        let steps = std::mem::take(&mut self.undo);
+        for step in steps.iter().rev() {
+            tracing::debug!(command = step.to_shell_command("@target"), "undo");
+            if let Err(error) = self.apply_step(step) {
+                failed.push((step.clone(), error));
+            }
+        }
+        vlan_notrack::update_table_after_steps(self.host, &steps);
+        failed
+    }
+
+    pub fn commit(&mut self) {
+        self.undo.clear();
+    }
+
+    /// The target's namespace, for as long as the executor's own borrow of it.
+    pub(super) fn target_netns(&self) -> Result<&'a Netns> {
+        match &self.target {
+            Some((netns, _)) => Ok(*netns),
+            None => Err(Error::failed("the target's namespace no longer exists")),
+        }
+    }
+
+    pub(super) fn target_netns_and_netlink(&mut self) -> Result<(&Netns, &mut NetlinkSocket)> {
+        match &mut self.target {
+            Some((netns, netlink)) => Ok((netns, netlink)),
+            None => Err(Error::failed("the target's namespace no longer exists")),
+        }
+    }
+
+    fn set_sysctl(&mut self, side: NetnsSide, setting: &Sysctl) -> Result<()> {
+        let set = || sysctl::set(&setting.key, &setting.value);
+        let done = match side {
+            NetnsSide::Host => set(),
+            NetnsSide::Target => self.target_netns()?.run_inside(set)?,
+        };
+        done.or_fail_with(|| format!("cannot set `{setting}`"))
+    }
+
+    fn apply_port_security(&mut self, port: &SecuredPort) -> Result<()> {
+        // Frames that tc sends through an ifb skip the table (`skb_skip_tc_classify`). CNI's `bandwidth` would do
+        // that, but fails if this qdisc exists. A link that is up drops frames while its qdiscs change
+        // (`dev_deactivate` in `qdisc_graft`, net/sched/sch_api.c), so only a new port gets one, and keeps it.
+        let name = &port.name;
+        if port.is_chained
+            && !matches!(link::find(self.host, name.as_str()), Ok(Some(link)) if link.up)
+        {
+            // An error means that it exists already, or that the kernel has none.
+            let _ =
+                self.with_netlink_and_ifindex(NetnsSide::Host, name, qdisc::ensure_ingress_qdisc)?;
+        }
+
+        let written = PortIngressTable(name).create_or_replace(&port.build_nft_chains());
+        let written = written.or_fail_with(|| format!("cannot enforce port security on `{name}`"));
+        written.map_err(|error| error.with_hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
+    }
+
+    /// Does one step; whether it changed anything, so that undo takes back no more than
+    /// was done.
+    pub(super) fn apply_step(&mut self, step: &Step) -> Result<bool> {
+        if dry_run::is_enabled() && !step_checks_dry_run_itself(step) {
+            return Ok(true);
+        }
+        match step {
+            Step::AddVeth(pair) => self.create_host_veth_pair(pair),
+            Step::DelUnusedBridge { name, mac, mark } => {
+                self.delete_link_if_unused("bridge", name, |bridge, links, addresses| {
+                    teardown::is_unused_auto_bridge(bridge, *mac, mark, links, addresses)
+                })
+            }
+            Step::AddLink(link) => self.create_link_in_target(link),
+            Step::DelLink {
+                side,
+                name,
+                mac,
+                mark,
+            } => self.delete_link_if_owned(*side, name, *mac, mark.as_deref()),
+            Step::DelLinks { names } => self.delete_host_links(names),
+            Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
+            Step::AddStandIn { dev, ip } => self.add_placeholder_address(dev, *ip),
+            Step::DelStandIn { dev, ip } => self.delete_placeholder_address(dev, *ip),
+            Step::AddRoute(wanted) => self.add_or_delete_route(wanted, true),
+            Step::DelRoute(wanted) => self.add_or_delete_route(wanted, false),
+            Step::SetSysctl { side, setting, .. } => self.set_sysctl(*side, setting).map(|()| true),
+            Step::AddRules(rules) => add_firewall_rules(rules).map(|()| true),
+            Step::DelRules(rules) => firewall::remove_accept_rules(rules).map(|()| true),
+            Step::SecurePort { port, .. } => self.apply_port_security(port).map(|()| true),
+            Step::UnsecurePort(port) => PortIngressTable(&port.name)
+                .delete()
+                .map(|()| true)
+                .or_fail_with(|| format!("cannot remove the port security of `{}`", port.name)),
+            // Its undo is needed even if there was no table yet.
+            Step::DelUnusedPortTable(port) => PortIngressTable(port)
+                .delete_if_port_gone(self.host)
+                .map(|()| true)
+                .or_fail_with(|| format!("cannot remove the port security of `{port}`")),
+            Step::AwaitForwarding { port } => self.wait_for_port_forwarding(port),
+            Step::AddNetns { name } => named_netns::add(name).map(|()| true),
+            Step::DelNetns { name } => named_netns::delete(name),
+            Step::Announce {
+                dev,
+                port,
+                mac,
+                addresses,
+            } => self.announce_addresses(dev, port.as_ref(), *mac, addresses),
+            Step::Router(within, step) => self.apply_router_step(within, step),
+            Step::Lan(step) => self.apply_host_ip_config_step(step),
+            Step::Ovs(step) => self.apply_ovs_step(step),
+            Step::Tunnel(step) => self.apply_tunnel_step(step),
+            Step::Vlan(step) => self.apply_vlan_step(step),
+            Step::Nic(step) => self.apply_nic_subinterface_step(step),
+            Step::Veth(step) => self.apply_veth_step(step),
+            Step::Phys(step) => self.apply_physical_nic_step(step),
+            Step::Ipoib(step) => self.apply_ipoib_step(step),
+            Step::Shape(step) => self.apply_shaping_step(step),
+            Step::Dhcp(step) => self.apply_dhcp_step(step),
+            Step::Policy(step) => self.apply_policy_routing_step(step),
+            Step::AddBridge { .. }
+            | Step::SetAlias { .. }
+            | Step::SetUp { .. }
+            | Step::SetMtu { .. }
+            | Step::SetStp { .. }
+            | Step::SetSnooping { .. }
+            | Step::Rename { .. }
+            | Step::SetFlag { .. }
+            | Step::SetMac { .. }
+            | Step::AddAddress { .. }
+            | Step::DelAddress { .. } => self.apply_link_step(step),
+        }
+    }
+
+    /// The index of a link, looked up once: a name means the same link until one is deleted.
+    pub(super) fn cached_ifindex(
+        &mut self,
+        side: NetnsSide,
+        name: &IfName,
+    ) -> Result<KernelResult<u32>> {
+        let mut known = self.indices.iter();
+        if let Some((_, _, index)) = known.find(|(of, held, _)| *of == side && held == name) {
+            return Ok(Ok(*index));
+        }
+        let index = link::require_index(self.netlink_for_side(side)?, name.as_str());
+        if let Ok(index) = index {
+            self.indices.push((side, name.clone(), index));
+        }
+        Ok(index)
+    }
+
+    /// Runs `work` with a socket in the link's namespace and the link's index.
+    pub(super) fn with_netlink_and_ifindex<T>(
+        &mut self,
+        side: NetnsSide,
+        name: &IfName,
+        work: impl FnOnce(&mut NetlinkSocket, u32) -> KernelResult<T>,
+    ) -> Result<KernelResult<T>> {
+        let index = self.cached_ifindex(side, name)?;
+        let netlink = self.netlink_for_side(side)?;
+        Ok(index.and_then(|index| work(netlink, index)))
+    }
+
+    pub(super) fn netlink_for_side(&mut self, side: NetnsSide) -> Result<&mut NetlinkSocket> {
+        match side {
+            NetnsSide::Host => Ok(self.host),
+            NetnsSide::Target => self.target_netns_and_netlink().map(|(_, netlink)| netlink),
+        }
+    }
+}
+
+/// The inverse of a step that is about to run. A rule that is only moved has none, because others
+/// rely on it.
+fn build_undo_step(step: &Step) -> Result<Option<Step>> {
+    Ok(match step {
+        Step::AddRules(rules) => Some(Step::DelRules(firewall::rules_not_yet_installed(rules)?)),
+        Step::Lan(HostIpConfigStep::AddRules(rules)) => {
+            let new = firewall::rules_not_yet_installed(rules)?;
+            Some(Step::Lan(HostIpConfigStep::DelRules(new)))
+        }
+        _ => step.inverse(),
+    })
+}
+
+/// Adds firewall rules, all or none: those of one backend may be there when another refuses.
+pub(super) fn add_firewall_rules<R: Clone>(rules: &[R]) -> Result<()>
+where
+    for<'r> ForwardAcceptRule: From<&'r R>,
+{
+    let new = firewall::rules_not_yet_installed(rules)?;
+    firewall::add_accept_rules(rules).inspect_err(|_| {
+        // Rules that cannot be removed again carry netpipe's mark, by which `gc` finds them.
+        let _ = firewall::remove_accept_rules(&new);
+    })
+}
+
+impl Drop for Executor<'_> {
+    fn drop(&mut self) {
+        process::close_sockets_in_background(std::mem::take(&mut self.spent));
+    }
+}
+
+/// Whether a step knows itself whether there is anything to delete.
+fn step_checks_dry_run_itself(step: &Step) -> bool {
+    matches!(
+        step,
+        Step::DelUnusedBridge { .. }
+            | Step::DelLink { .. }
+            | Step::Nic(NicSubinterfaceStep::DelUnusedVlan { .. })
+    )
+}

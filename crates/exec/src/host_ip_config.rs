@@ -1,0 +1,239 @@
+//! Runs the steps of [`HostIpConfigStep`] in the kernel.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use ipnetwork::IpNetwork;
+
+use crate::Executor;
+use crate::executor::add_firewall_rules;
+use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use crate::new_link::retry_on_errno;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_plan::{HostIpConfigStep, NetnsSide};
+use netpipe_spec::{IfName, Mac};
+use netpipe_sys::arp_probe::{self, NeighbourQuery};
+use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
+use netpipe_sys::raw_ip_config::{self, RawAddress};
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{addr, announce, firewall, link, route_prefsrc};
+
+impl Executor<'_> {
+    /// Adding an address or route that exists, or deleting one that is missing, is no change, so
+    /// undo leaves it.
+    pub(super) fn apply_host_ip_config_step(&mut self, step: &HostIpConfigStep) -> Result<bool> {
+        let done = match step {
+            HostIpConfigStep::AddAddress { dev, address } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    ignore_already_exists(raw_ip_config::add_address(host, index, address))
+                })?
+            }
+            HostIpConfigStep::DelAddress { dev, address } => ignore_not_found(
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    delete_address(host, index, address)
+                })?,
+            ),
+            HostIpConfigStep::AddRoute { dev, route } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    ignore_already_exists(raw_ip_config::prepend_route(host, index, route))
+                })?
+            }
+            HostIpConfigStep::DelRoute { dev, route } => ignore_not_found(
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    raw_ip_config::delete_route(host, index, route)
+                })?,
+            ),
+            HostIpConfigStep::RenewAddress { dev, address } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    raw_ip_config::replace_address(host, index, address).map(|()| true)
+                })?
+            }
+            HostIpConfigStep::SetPrefix { dev, ip, before } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    set_ipv6_prefix_length(host, index, *ip, *before).map(|()| true)
+                })?
+            }
+            HostIpConfigStep::SetMac { name, mac, .. } => {
+                link::set_mac(self.host, name, *mac).map(|()| true)
+            }
+            HostIpConfigStep::SetAdmin { name, up: true } => {
+                link::set_up(self.host, name).map(|()| true)
+            }
+            HostIpConfigStep::SetAdmin { name, up: false } => {
+                link::set_down(self.host, name).map(|()| true)
+            }
+            HostIpConfigStep::LimitMtu { bridge, mtu, .. } => {
+                self.set_bridge_mtu_if(bridge, |now| now > *mtu, *mtu)
+            }
+            HostIpConfigStep::RestoreMtu {
+                bridge,
+                limited,
+                before,
+            } => self.set_bridge_mtu_if(bridge, |now| now == *limited, *before),
+            HostIpConfigStep::Confirm {
+                dev,
+                mac,
+                questions,
+                seconds,
+            } => return self.probe_gateways(dev, *mac, questions, *seconds),
+            HostIpConfigStep::Announce {
+                dev,
+                mac,
+                addresses,
+            } => {
+                return self
+                    .announce_host_addresses(dev, *mac, addresses)
+                    .map(|()| true);
+            }
+            HostIpConfigStep::AddRules(rules) => return add_firewall_rules(rules).map(|()| true),
+            HostIpConfigStep::DelRules(rules) => {
+                return firewall::remove_accept_rules(rules).map(|()| true);
+            }
+        };
+        done.map_err(|error| host_ip_config_step_error(step, error))
+    }
+
+    fn announce_host_addresses(
+        &mut self,
+        dev: &IfName,
+        mac: Mac,
+        addresses: &[IpAddr],
+    ) -> Result<()> {
+        let cannot = || format!("cannot announce the addresses of `{dev}`");
+        let index = self
+            .cached_ifindex(NetnsSide::Host, dev)?
+            .or_fail_with(cannot)?;
+        let socket = announce::send_garp_and_na(index, mac, addresses).or_fail_with(cannot)?;
+        self.spent.push(socket);
+        Ok(())
+    }
+
+    /// Sets the MTU of a bridge if `needed` says so of what it has now: the kernel adapts the MTU
+    /// of a bridge to its ports unless the MTU was set (`br_mtu_auto_adjust` in
+    /// net/bridge/br_if.c), and does not tell which those are.
+    fn set_bridge_mtu_if(
+        &mut self,
+        bridge: &IfName,
+        needed: impl Fn(u32) -> bool,
+        mtu: u32,
+    ) -> KernelResult<bool> {
+        let now = link::find(self.host, bridge.as_str())?;
+        if !now.is_some_and(|link| needed(link.mtu)) {
+            return Ok(false);
+        }
+        link::set_mtu(self.host, bridge, mtu).map(|()| true)
+    }
+
+    fn probe_gateways(
+        &mut self,
+        dev: &IfName,
+        mac: Mac,
+        questions: &[NeighbourQuery],
+        seconds: u32,
+    ) -> Result<bool> {
+        let index = self
+            .cached_ifindex(NetnsSide::Host, dev)?
+            .or_fail_with(|| format!("cannot ask neighbours on `{dev}`"))?;
+        let end = Instant::now() + Duration::from_secs(seconds.into());
+        let by = arp_probe::ProbeSourceInterface::new(index, mac);
+        let answers = arp_probe::query_neighbours(by, questions, end, self.interrupt)?;
+        self.spent.extend(answers.spent);
+        let silent: Vec<_> = questions
+            .iter()
+            .map(|question| question.neighbour)
+            .filter(|neighbour| !answers.from.contains(neighbour))
+            .map(|neighbour| format!("`{neighbour}`"))
+            .collect();
+        if silent.is_empty() {
+            return Ok(false);
+        }
+        Err(Error::failed(format!(
+            "gateway {} does not answer through `{dev}` within {seconds} seconds",
+            silent.join(" and ")
+        ))
+        .with_hint(
+            "the network may allow only one MAC a port, or a switch or a firewall of the bridge \
+             drops the frames; netpipe has restored everything",
+        ))
+    }
+}
+
+/// Deletes an address, and the route to its subnet where the kernel leaves that behind and no
+/// other address needs it.
+fn delete_address(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    address: &RawAddress,
+) -> KernelResult<bool> {
+    let deleted = raw_ip_config::delete_address(netlink, link, address)?;
+    if let Some(route) = address.prefix_route_left_on_delete().filter(|_| deleted) {
+        let held = raw_ip_config::list_addresses(netlink)?;
+        let mut held = held.iter().filter(|(of, _)| *of == link);
+        if !held.any(|(_, other)| other.implies_prefix_route(route.destination)) {
+            raw_ip_config::delete_route(netlink, link, &route)?;
+        }
+    }
+    Ok(deleted)
+}
+
+/// The kernel cannot change the prefix length of an IPv6 address, so the address is deleted and added again.
+fn set_ipv6_prefix_length(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    ip: IpNetwork,
+    before: IpNetwork,
+) -> KernelResult<()> {
+    let routes = route_prefsrc::list_routes_with_source(netlink, ip.ip())?;
+    let mut replace_address = |old, new| {
+        addr::delete(netlink, link, old)?;
+        addr::add(netlink, link, new)?;
+        // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has run.
+        routes.iter().try_for_each(|route| {
+            retry_on_errno(&Interrupt::default(), libc::EINVAL, || {
+                route_prefsrc::restore_source(netlink, route)
+            })
+        })
+    };
+
+    // The executor undoes only the steps that have succeeded.
+    replace_address(before, ip).or_else(|error| replace_address(ip, before).and(Err(error)))
+}
+
+fn host_ip_config_step_error(step: &HostIpConfigStep, error: KernelError) -> Error {
+    let what = match step {
+        HostIpConfigStep::AddAddress { dev, address } => {
+            format!("cannot give `{dev}` the address {}", address.ip)
+        }
+        HostIpConfigStep::DelAddress { dev, address } => {
+            format!("cannot take the address {} from `{dev}`", address.ip)
+        }
+        HostIpConfigStep::SetPrefix { dev, ip, before } => {
+            format!("cannot change the address {before} of `{dev}` to {ip}")
+        }
+        HostIpConfigStep::AddRoute { dev, route } => {
+            format!("cannot add the route `{route} dev {dev}`")
+        }
+        HostIpConfigStep::DelRoute { dev, route } => {
+            format!("cannot delete the route `{route} dev {dev}`")
+        }
+        HostIpConfigStep::SetMac { name, mac, .. } => {
+            format!("cannot set the MAC of `{name}` to {mac}")
+        }
+        HostIpConfigStep::SetAdmin { name, up: true } => format!("cannot set `{name}` up"),
+        HostIpConfigStep::SetAdmin { name, up: false } => format!("cannot set `{name}` down"),
+        other => format!("cannot run `{}`", other.to_shell_command()),
+    };
+    let errno = error.errno;
+    let failed = wrap_kernel_error(what, error);
+    match (errno, step) {
+        (
+            libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL,
+            HostIpConfigStep::AddRoute { .. },
+        ) => failed.with_hint("its next hop must be in a subnet of this interface"),
+        (libc::EHOSTUNREACH, HostIpConfigStep::SetPrefix { ip, .. }) => failed.with_hint(format!(
+            "a route's gateway is outside the new subnet; see `ip -6 route show table all src {}`",
+            ip.ip()
+        )),
+        _ => failed,
+    }
+}

@@ -1,0 +1,59 @@
+//! Hands an address over to its temporary copy, and back.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::Executor;
+use netpipe_base::{Result, ResultExt};
+use netpipe_plan::placeholder_address::PLACEHOLDER_LIFETIME_SECS;
+use netpipe_plan::{NetnsSide, Step};
+use netpipe_spec::IfName;
+use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
+use netpipe_sys::{addr, raw_ip_config};
+
+/// After this time, a change goes on at the risk of losing a packet.
+const ADDRESS_READY_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Executor<'_> {
+    pub(super) fn add_placeholder_address(&mut self, dev: &IfName, ip: IpAddr) -> Result<bool> {
+        self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, index| {
+            addr::add_expiring_noprefixroute(netlink, index, ip, PLACEHOLDER_LIFETIME_SECS)
+        })?
+        .or_fail_with(|| format!("cannot give `{dev}` a temporary copy of the address {ip}"))?;
+        self.wait_for_ipv6_address_ready(ip).map(|()| true)
+    }
+
+    pub(super) fn delete_placeholder_address(&mut self, dev: &IfName, ip: IpAddr) -> Result<bool> {
+        self.wait_for_ipv6_address_ready(ip)?;
+        self.apply_link_step(&Step::new_delete_address(NetnsSide::Target, dev, ip.into()))
+    }
+
+    /// A new IPv6 address receives nothing until `addrconf_dad_work` in net/ipv6/addrconf.c has added its local route.
+    /// With `nodad` no flag shows that, and the address's event precedes the route.
+    fn wait_for_ipv6_address_ready(&mut self, ip: IpAddr) -> Result<()> {
+        if ip.is_ipv4() {
+            return Ok(());
+        }
+
+        let interrupt = self.interrupt;
+        let deadline = interrupt.retry_timer(ADDRESS_READY_TIMEOUT, Duration::from_millis(1));
+        loop {
+            let is_ready =
+                ipv6_address_has_local_routes(self.netlink_for_side(NetnsSide::Target)?, ip)
+                    .or_fail_with(|| format!("cannot wait for the address {ip}"))?;
+            if is_ready || !deadline.sleep_before_retry().unwrap_or(false) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Whether each link that has the IPv6 address also has its local route.
+fn ipv6_address_has_local_routes(netlink: &mut NetlinkSocket, ip: IpAddr) -> KernelResult<bool> {
+    let mut routes = raw_ip_config::list_routes(netlink)?;
+    routes.retain(|(_, route)| route.kind == libc::RTN_LOCAL && route.destination.ip() == ip);
+
+    let addresses = addr::list_by_family(netlink, true)?;
+    let mut copies = addresses.iter().filter(|it| it.ip.ip() == ip);
+    Ok(copies.all(|copy| routes.iter().any(|(link, _)| *link == copy.link)))
+}

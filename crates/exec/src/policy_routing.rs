@@ -1,0 +1,57 @@
+//! Runs the steps of [`PolicyRoutingStep`] in the target.
+
+use crate::Executor;
+use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use netpipe_base::{Error, Result};
+use netpipe_plan::{NetnsSide, PolicyRoutingStep};
+use netpipe_sys::netlink::KernelError;
+use netpipe_sys::policy_routing::{self, NonMainTableRoute};
+
+impl Executor<'_> {
+    /// An existing rule was not added by this step: undo leaves it.
+    pub(super) fn apply_policy_routing_step(&mut self, step: &PolicyRoutingStep) -> Result<bool> {
+        let outcome = match step {
+            PolicyRoutingStep::AddRoute { dev, route } => {
+                self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
+                    ignore_already_exists(policy_routing::add_route(
+                        netlink,
+                        &route_with_ifindex(route, link),
+                    ))
+                })?
+            }
+            PolicyRoutingStep::DelRoute { dev, route } => ignore_not_found(
+                self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
+                    policy_routing::delete_route(netlink, &route_with_ifindex(route, link))
+                })?,
+            ),
+            PolicyRoutingStep::AddRule(rule) => {
+                policy_routing::add_rule(self.netlink_for_side(NetnsSide::Target)?, *rule)
+            }
+            PolicyRoutingStep::DelRule(rule) => ignore_not_found(policy_routing::delete_rule(
+                self.netlink_for_side(NetnsSide::Target)?,
+                *rule,
+            )),
+        };
+        outcome.map_err(|error| policy_routing_step_error(step, error))
+    }
+}
+
+fn route_with_ifindex(route: &NonMainTableRoute, link: u32) -> NonMainTableRoute {
+    let mut route = route.clone();
+    route.route.link = link;
+    route
+}
+
+fn policy_routing_step_error(step: &PolicyRoutingStep, error: KernelError) -> Error {
+    let errno = error.errno;
+    let failed = wrap_kernel_error(format!("`{}` failed", step.to_shell_command("")), error);
+    match errno {
+        libc::EOPNOTSUPP | libc::EAFNOSUPPORT => {
+            failed.with_hint("use a kernel built with CONFIG_IP_MULTIPLE_TABLES")
+        }
+        libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL => {
+            failed.with_hint("the gateway must be in a subnet of this link")
+        }
+        _ => failed,
+    }
+}

@@ -1,0 +1,40 @@
+//! Runs the steps of [`TenantExitRoutingStep`] on the host.
+
+use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use netpipe_base::Result;
+use netpipe_plan::TenantExitRoutingStep;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::{conntrack, policy_routing, tenant_exit_rule};
+
+pub(super) fn apply_exit_routing_step(
+    netlink: &mut NetlinkSocket,
+    step: &TenantExitRoutingStep,
+) -> Result<bool> {
+    let outcome = match step {
+        TenantExitRoutingStep::AddRule(rule) => {
+            ignore_already_exists(tenant_exit_rule::add(netlink, *rule))
+        }
+        TenantExitRoutingStep::DelRule(rule) => {
+            ignore_not_found(tenant_exit_rule::delete(netlink, *rule))
+        }
+        TenantExitRoutingStep::AddRoute(route, _) => {
+            ignore_already_exists(policy_routing::add_route(netlink, route))
+        }
+        TenantExitRoutingStep::DelRoute(route) => {
+            ignore_not_found(policy_routing::delete_route(netlink, route))
+        }
+        TenantExitRoutingStep::Forget(all) => {
+            conntrack::delete_flows_with_stale_snat(all).map(|count| count > 0)
+        }
+    };
+    outcome.map_err(|error| {
+        let lacks_tables = matches!(error.errno, libc::EOPNOTSUPP | libc::EAFNOSUPPORT);
+        let failed = wrap_kernel_error(format!("`{}` failed", step.to_shell_command()), error);
+        match lacks_tables {
+            true => failed.with_hint(
+                "use a kernel built with CONFIG_IP_MULTIPLE_TABLES and CONFIG_IPV6_MULTIPLE_TABLES",
+            ),
+            false => failed,
+        }
+    })
+}

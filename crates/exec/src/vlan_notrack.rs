@@ -1,0 +1,111 @@
+//! Keeps the table of [`netpipe_plan::vlan_notrack`] equal to the kernel's bridges.
+//!
+//! The table follows from the kernel's state alone, so it has no step, record or lock. The executor updates it after
+//! any steps that may have changed a VLAN's ports, and so also after their undo.
+
+use crate::dry_run;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_plan::vlan_notrack::build_notrack_table;
+use netpipe_plan::{Step, TunnelStep};
+use netpipe_resolve::vlan_bridges::{
+    NOTRACK_TABLE, VlanConntrackState, is_bridge_notrack_supported,
+};
+use netpipe_spec::IfName;
+use netpipe_sys::firewall::{
+    NftFamily, NftTable, NftTableDiff, NftTableSnapshot, NftValue, SetElement,
+};
+use netpipe_sys::link;
+use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
+
+/// An attempt is repeated only if another process has changed ports or the table meanwhile.
+const MAX_UPDATE_ATTEMPTS: usize = 16;
+
+/// Whether the table is wrong about an existing port. A port that has ended with its container does no harm.
+pub fn is_table_outdated(tracking: &VlanConntrackState) -> bool {
+    let has_link = |name: &String| tracking.links.iter().any(|link| link.name == *name);
+    let exists =
+        |port: &SetElement| matches!(&port.key[..], [NftValue::Link(name)] if has_link(name));
+    match (&tracking.table, build_notrack_table(&tracking.bridges)) {
+        (None, wanted) => wanted.is_some() && is_bridge_notrack_supported(),
+        (Some(seen), None) => seen.elements.iter().any(exists),
+        (Some(seen), Some(wanted)) => match seen.diff_against_desired(&wanted) {
+            Some(NftTableDiff::Elements(edit)) => {
+                !edit.new.is_empty() || edit.gone.iter().any(exists)
+            }
+            difference => difference.is_some(),
+        },
+    }
+}
+
+/// None if there is nothing to write.
+fn write_table_changes(tracking: &VlanConntrackState) -> Option<KernelResult<()>> {
+    Some(
+        match (&tracking.table, build_notrack_table(&tracking.bridges)) {
+            (None, wanted) => wanted?.create_or_replace(),
+            (Some(_), None) => {
+                NftTable::delete_in_family(NftFamily::Bridge, NOTRACK_TABLE).map(drop)
+            }
+            (Some(seen), Some(wanted)) => match seen.diff_against_desired(&wanted)? {
+                NftTableDiff::Definition => wanted.create_or_replace(),
+                NftTableDiff::Elements(edit) => {
+                    edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, true)
+                }
+            },
+        },
+    )
+}
+
+/// Creates, changes or deletes the table. Each writer looks again after its write, so the last one leaves it right.
+pub fn update_table(host: &mut NetlinkSocket) -> Result<()> {
+    if dry_run::is_enabled() {
+        return Ok(());
+    }
+
+    let mut written = Ok(());
+    for _ in 0..MAX_UPDATE_ATTEMPTS {
+        match write_table_changes(&VlanConntrackState::read(host)?) {
+            None => return Ok(()),
+            Some(Err(_)) if !is_bridge_notrack_supported() => return Ok(()),
+            Some(outcome) => written = outcome,
+        }
+    }
+    written.or_fail_with(|| format!("cannot write the table `{NOTRACK_TABLE}`"))?;
+    Err(Error::failed(format!(
+        "the table `{NOTRACK_TABLE}` keeps changing"
+    )))
+}
+
+/// Updates the table if these steps may have outdated it. VLANs work without it, so this fails no command.
+pub(crate) fn update_table_after_steps(host: &mut NetlinkSocket, steps: &[Step]) {
+    if steps
+        .iter()
+        .any(|step| step_may_change_vlan_ports(host, step))
+        && let Err(error) = update_table(host)
+    {
+        tracing::warn!("{error}; run `netpipe check --repair`");
+    }
+}
+
+fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
+    let mut has_vlans = |bridge: &IfName| matches!(link::find(host, bridge.as_str()), Ok(Some(it)) if it.vlan_filtering);
+    match step {
+        Step::Vlan(_) | Step::Tunnel(TunnelStep::Mark { .. } | TunnelStep::Rename { .. }) => true,
+        Step::AddVeth(pair) => pair.bridge.as_ref().is_some_and(has_vlans),
+        Step::SetMaster {
+            master: Some(bridge),
+            ..
+        } if has_vlans(bridge) => true,
+        Step::SetMaster { .. }
+        | Step::DelLink { .. }
+        | Step::DelLinks { .. }
+        | Step::DelUnusedBridge { .. }
+        | Step::DelRules(_)
+        | Step::Tunnel(TunnelStep::Del { .. }) => {
+            matches!(
+                NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, false),
+                Ok(Some(_))
+            )
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,257 @@
+//! The work of the acting manager: it runs the steps from `role_planner`, and announces the managers' addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::admin::FabricAdminClient;
+use crate::manager_candidates::UnreachableCandidates;
+use crate::member_process::peer_url;
+use crate::member_startup::{MemberStartupLateness, MemberStartupTimers};
+use crate::protocol::{self, ControlChannel, ControlRequest};
+use crate::role_planner::{self, HostRoleState, RaftMemberStatus, RoleStep};
+use netpipe_base::Result;
+use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
+use netpipe_registry::keys;
+use netpipe_registry::record::{decode, encode};
+use netpipe_store::{Compare, Kv as _, Op, Txn};
+use netpipe_sys::ping::{self, TcpProbeResult};
+
+/// A manager counts as lost this long after its agent's lease has ended. This leaves time for a reboot.
+const MANAGER_LOST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The interval of notices to an unreachable host, and the most hosts that are notified in one round.
+const NOTIFY_INTERVAL_AND_LIMIT: (Duration, usize) = (Duration::from_secs(5), 16);
+
+/// The acting manager's timers. They start from zero when another manager takes over.
+#[derive(Default)]
+pub struct ActingManagerTimers {
+    unreachable_since: BTreeMap<String, Instant>,
+    notified: BTreeMap<String, Instant>,
+    starts: MemberStartupTimers,
+    passed_over: UnreachableCandidates,
+}
+
+/// Whether this is the acting manager: the first one whose agent runs, or the first of all if no agent does.
+pub fn is_acting_manager(own: &str, hosts: &FabricHosts, live: &BTreeSet<String>) -> bool {
+    let managers = hosts.0.iter().filter(|(_, (node, _))| node.manager);
+    let first = managers.min_by_key(|(name, (node, _))| (!live.contains(*name), node.number));
+    first.is_some_and(|(name, _)| name == own)
+}
+
+impl ActingManagerTimers {
+    /// Forgets since when hosts are unreachable. A manager that does not act does not see them return.
+    pub fn reset_unreachable_timers(&mut self) {
+        self.unreachable_since.clear();
+    }
+
+    /// Takes one step, and returns whether more may follow soon.
+    pub fn run_next_step(
+        &mut self,
+        admin: &FabricAdminClient,
+        state_dir: &Path,
+        own: &str,
+        live: &BTreeSet<String>,
+    ) -> Result<bool> {
+        let (fabric, records) = (admin.read_fabric_record()?, admin.read_hosts()?);
+        self.unreachable_since
+            .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
+        let members = admin
+            .has_members
+            .then(|| admin.list_members())
+            .transpose()?;
+        let members: Option<Vec<_>> = members.map(|all| {
+            let member = |member: netpipe_store::proto::etcdserverpb::Member| RaftMemberStatus {
+                id: member.id,
+                url: member.peer_ur_ls.join(","),
+                votes: !member.is_learner,
+                has_started: !member.name.is_empty()
+                    && (!member.is_learner || are_member_ports_open(&fabric, &records, member.id)),
+            };
+            all.into_iter().map(member).collect()
+        });
+        let hosts = self.refresh_host_states(&fabric, &records, members.as_deref(), own, live);
+        let managers = manager_addresses(&records, members.as_deref());
+        if managers != fabric.managers && !managers.is_empty() {
+            admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
+                fabric.managers.clone_from(&managers);
+                fabric.generation += 1;
+            })?;
+            self.notified.clear();
+            return Ok(true);
+        }
+        self.notify_unreachable_hosts(state_dir, &fabric, &records);
+        let step = role_planner::plan_next_step(&hosts, members.as_deref());
+        let may_replace = !matches!(step, Some(RoleStep::RemoveMember(_)));
+        if admin.reconcile_ca(state_dir, own, &records, may_replace)? {
+            return Ok(true);
+        }
+        let Some(step) = step else {
+            let has_learner = members.iter().flatten().any(|member| !member.votes);
+            return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
+        };
+        if matches!(&step, RoleStep::Appoint(all) if !self.passed_over.probe_and_mark_unreachable(all, &fabric, &records))
+        {
+            return Ok(true);
+        }
+        tracing::info!(?step, "the managers change");
+        apply_role_step(admin, step, &records).map(|()| true)
+    }
+
+    /// The state of each host, sorted by number. A host whose member does not work counts as lost.
+    fn refresh_host_states(
+        &mut self,
+        fabric: &FabricRecord,
+        records: &FabricHosts,
+        members: Option<&[RaftMemberStatus]>,
+        own: &str,
+        live: &BTreeSet<String>,
+    ) -> Vec<HostRoleState> {
+        self.starts
+            .retain_hosts(|key| records.find_by_key_digest(key).is_some());
+        let (mut hosts, now) = (Vec::new(), Instant::now());
+        let voters = members.into_iter().flatten().filter(|it| it.votes).count();
+        for (name, (node, vtep)) in &records.0 {
+            let is_live = name == own || live.contains(name);
+            let is_lost = !is_live
+                && start_or_read_unreachable_timer(&mut self.unreachable_since, name)
+                    >= MANAGER_LOST_TIMEOUT;
+            let mut all = members.into_iter().flatten();
+            let member = all.find(|member| Some(member.id) == node.member);
+            let start = self
+                .starts
+                .update_and_classify(node.key, node.manager, member, now);
+            // The only voter answers this manager, so it has recovered. A replacement would be no safer.
+            let is_sole_voter = voters == 1 && member.is_some_and(|member| member.votes);
+            let is_broken =
+                start != MemberStartupLateness::Fine || vtep.member_fails && !is_sole_voter;
+            hosts.push(HostRoleState {
+                name: name.clone(),
+                number: node.number,
+                is_manager: node.manager,
+                is_eligible: !vtep.behind_nat && !vtep.leaving && !self.passed_over.contains(name),
+                is_live: is_live && !is_broken,
+                is_lost: is_lost || is_broken,
+                member_fails: vtep.member_fails,
+                is_overdue: is_live && start == MemberStartupLateness::Overdue,
+                member: node.member,
+                url: peer_url(fabric, vtep.address),
+            });
+        }
+        hosts.sort_by_key(|host| host.number);
+        hosts
+    }
+
+    /// Sends the managers' addresses to unreachable hosts, because every manager they knew may have moved or been
+    /// replaced.
+    fn notify_unreachable_hosts(
+        &mut self,
+        state_dir: &Path,
+        fabric: &FabricRecord,
+        hosts: &FabricHosts,
+    ) {
+        self.notified
+            .retain(|name, _| self.unreachable_since.contains_key(name));
+        let mut due: Vec<_> = self
+            .unreachable_since
+            .keys()
+            .map(|name| (self.notified.get(name).copied(), name))
+            .collect();
+        due.retain(|(at, _)| at.is_none_or(|at| at.elapsed() >= NOTIFY_INTERVAL_AND_LIMIT.0));
+        due.sort_unstable();
+        for (_, name) in due.into_iter().take(NOTIFY_INTERVAL_AND_LIMIT.1) {
+            self.notified.insert(name.clone(), Instant::now());
+            let Some((_, vtep)) = hosts.0.get(name).filter(|(_, vtep)| !vtep.behind_nat) else {
+                continue;
+            };
+            let to = SocketAddr::new(vtep.address, fabric.control_port);
+            let state_dir = state_dir.to_owned();
+            let request = ControlRequest::Managers(fabric.clone());
+            // The addresses are not secret, so the receiver is not authenticated.
+            let notify = move || {
+                ControlChannel::connect_unverified(to, &protocol::read_tls_identity(&state_dir)?)?
+                    .send_and_receive::<()>(&request)
+            };
+            let _ = std::thread::Builder::new().spawn(notify);
+        }
+    }
+}
+
+/// Whether a member's host accepts connections on the control port and the client port.
+fn are_member_ports_open(fabric: &FabricRecord, hosts: &FabricHosts, id: u64) -> bool {
+    let mut all = hosts.0.values();
+    all.find(|(node, _)| node.member == Some(id))
+        .is_some_and(|(_, vtep)| {
+            let accepts = |port| {
+                ping::probe_tcp_port(SocketAddr::new(vtep.address, port))
+                    == TcpProbeResult::Accepted
+            };
+            accepts(fabric.control_port) && accepts(fabric.client_port())
+        })
+}
+
+/// The time since a host was first entered in `all`.
+fn start_or_read_unreachable_timer(all: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
+    all.entry(name.into())
+        .or_insert_with(Instant::now)
+        .elapsed()
+}
+
+/// The managers' addresses. In the fabric's own store, only voters count.
+fn manager_addresses(hosts: &FabricHosts, members: Option<&[RaftMemberStatus]>) -> Vec<IpAddr> {
+    let votes = |node: &NodeRecord| {
+        members.is_none_or(|all| {
+            all.iter()
+                .any(|member| Some(member.id) == node.member && member.votes)
+        })
+    };
+    let all = hosts
+        .0
+        .values()
+        .filter(|(node, _)| node.manager && votes(node));
+    all.map(|(_, vtep)| vtep.address).collect()
+}
+
+/// Dismisses a manager, unless the managers have changed since they were `seen`. Two managers act at once while an
+/// agent restarts, and if each dismissed the other, nobody would be left to appoint a new one.
+fn demote_manager(admin: &FabricAdminClient, name: &str, seen: &FabricHosts) -> Result<()> {
+    let (mut unchanged, mut dismissal) = (Vec::new(), None);
+    for (host, (node, _)) in seen.0.iter().filter(|(_, (node, _))| node.manager) {
+        let key = keys::node_key(host);
+        let Some(pair) = admin.kv.get(&key)? else {
+            return Ok(());
+        };
+        let mut stored: NodeRecord = decode(&key, &pair.value)?;
+        if stored != *node {
+            return Ok(());
+        }
+        if host == name {
+            stored.manager = false;
+            dismissal = Some(Op::put(key.clone(), encode(&stored)?));
+        }
+        unchanged.push(Compare::mod_revision_equals(key, pair.mod_revision));
+    }
+    admin.kv.txn(&Txn::when(unchanged).then(dismissal))?;
+    Ok(())
+}
+
+fn apply_role_step(admin: &FabricAdminClient, step: RoleStep, seen: &FabricHosts) -> Result<()> {
+    let change = |name: &str, change: &dyn Fn(&mut NodeRecord)| {
+        admin.update_record(&keys::node_key(name), change)
+    };
+    match step {
+        RoleStep::Appoint(all) => all
+            .iter()
+            .try_for_each(|name| change(name, &|node| node.manager = true)),
+        RoleStep::Dismiss(name) => demote_manager(admin, &name, seen),
+        RoleStep::Forget(name) => change(&name, &|node| node.member = None),
+        RoleStep::AddMember(name, url) => {
+            let id = admin.add_learner(url)?;
+            change(&name, &|node| node.member = id)
+        }
+        RoleStep::MoveMember(id, url) => admin.update_member_url(id, url),
+        RoleStep::Promote(id) => admin.promote_member(id),
+        RoleStep::RemoveMember(id) => admin.remove_member(id),
+    }
+}

@@ -1,0 +1,371 @@
+//! Adds a host and its records to the fabric, and rolls both back after a failure.
+
+use std::sync::Mutex;
+
+use crate::admin::{FabricAdminClient, MAX_CAS_ATTEMPTS, too_many_conflicts_error};
+use crate::protocol::{JoinHello, JoinRequest};
+use crate::tls::clock_skew_error;
+use netpipe_base::{Error, Result};
+use netpipe_host::record_transfer::import::{
+    ImportUndoLog, import_records, read_destination_records,
+};
+use netpipe_host::record_transfer::merge::{find_network_with_acl_or_exit, plan_merge};
+use netpipe_host::record_transfer::services;
+use netpipe_plan::router::names::MAX_HOSTS;
+use netpipe_registry::fabric::{self, FabricHosts, JoinTokenRecord, NodeRecord, VtepRecord};
+use netpipe_registry::host_records::KeyValueMap;
+use netpipe_registry::record::{RECORD_VERSION, decode, encode};
+use netpipe_registry::{Registry, keys, prefix_unchanged_since_guard, restore_record};
+use netpipe_spec::{HexBytes32, escape_truncated, is_valid_name};
+use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Txn};
+
+/// How conflicts name the store.
+const STORE_LABEL_IN_ERRORS: &str = "the fabric";
+
+/// The allowed clock skew between two hosts, in seconds.
+pub const MAX_CLOCK_SKEW_SECS: u64 = 5 * 60;
+
+/// A host that asks to join.
+pub struct JoiningHost<'a> {
+    pub name: &'a str,
+    pub key: HexBytes32,
+    /// The key of its token; none for the first host.
+    pub token: Option<Vec<u8>>,
+}
+
+/// What an admission has changed.
+pub struct AdmissionUndoLog {
+    pub number: u16,
+    is_new: bool,
+    imported: ImportUndoLog,
+}
+
+fn check_token(token: Option<&JoinTokenRecord>, claimed_end: u64, now: u64) -> Result<()> {
+    let why = match token {
+        _ if token.map_or(claimed_end, |token| token.expires) < now => "the token has expired",
+        None => "the token does not belong to this fabric, or was revoked",
+        Some(token) if token.uses == Some(0) => "the token has no uses left",
+        Some(_) => return Ok(()),
+    };
+    Err(Error::failed(why).with_hint("get a new one on a manager: netpipe fabric token"))
+}
+
+fn check_clock_skew(theirs: u64, now: u64) -> Result<()> {
+    let how = if theirs < now { "behind" } else { "ahead of" };
+    match theirs.abs_diff(now) {
+        ..=MAX_CLOCK_SKEW_SECS => Ok(()),
+        seconds => Err(clock_skew_error(&format!("{} minutes {how}", seconds / 60))),
+    }
+}
+
+/// The host's number if it has joined before, or `None` if its name and key are both unused.
+fn find_rejoining_host_number(
+    hosts: &FabricHosts,
+    name: &str,
+    key: HexBytes32,
+) -> Result<Option<u16>> {
+    if !is_valid_name(name, 253, "._-", "._-") {
+        return Err(Error::usage(format!(
+            "`{}` is not a valid host name",
+            escape_truncated(name)
+        ))
+        .with_hint("pass --host-name, with letters, digits, '.', '-' and '_'"));
+    }
+    match (hosts.0.get(name), hosts.find_by_key_digest(key)) {
+        (Some((node, _)), _) if node.key == key => Ok(Some(node.number)),
+        (Some((_, vtep)), _) => Err(Error::conflict(format!(
+            "the fabric has another host with the name `{name}`, at {}",
+            vtep.address
+        ))
+        .with_hint("give this host another name: --host-name NAME")
+        .with_hint(format!(
+            "or, if that host is permanently lost, run this on a manager: netpipe host del {name}"
+        ))),
+        (None, Some((other, _))) => Err(Error::conflict(format!(
+            "this host has the key of `{other}`, and may be a clone of it"
+        ))
+        .with_hint("give it an empty state directory")),
+        (None, None) => Ok(None),
+    }
+}
+
+pub(super) fn reject_duplicate_address(
+    hosts: &FabricHosts,
+    name: &str,
+    own: &VtepRecord,
+) -> Result<()> {
+    let mut others = hosts.0.iter().filter(|(other, _)| *other != name);
+    let clashes = |theirs: &VtepRecord| {
+        theirs.address == own.address && !own.behind_nat && !theirs.behind_nat
+    };
+    match others.find(|(_, (_, theirs))| clashes(theirs)) {
+        Some((other, _)) => Err(Error::conflict(format!(
+            "host `{other}` has the address {} too",
+            own.address
+        ))
+        .with_hint(format!(
+            "pass another --advertise; if that host no longer exists, run this on a manager: \
+             netpipe host del {other}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The number for a new host. A restored store may lack hosts that joined after its backup, and those return with
+/// their numbers. So each restore continues in a range that follows from its time.
+pub(super) fn pick_free_host_number(
+    used: &std::collections::BTreeSet<u16>,
+    restored_at: u64,
+) -> Option<u16> {
+    let first = match restored_at {
+        0 => 1,
+        at => 2000 + 100 * (at % 300) as u16,
+    };
+    (first..=MAX_HOSTS)
+        .chain(1..first)
+        .find(|number| !used.contains(number))
+}
+
+impl FabricAdminClient {
+    /// Checks the first message of a join. A host that resumes an interrupted join needs no valid token.
+    pub(super) fn validate_join_hello(
+        &self,
+        hello: &JoinHello,
+        key: HexBytes32,
+        now: u64,
+    ) -> Result<FabricHosts> {
+        let token = fabric::read_record(
+            &self.kv,
+            &keys::token_key(HexBytes32::sha256(&hello.secret)),
+        )?;
+        let node: Option<NodeRecord> = fabric::read_record(&self.kv, &keys::node_key(&hello.name))?;
+        if node.is_none_or(|node| node.key != key) {
+            check_token(token.as_ref(), hello.expires, now)?;
+        }
+        if self.kv.get(&keys::removed_host_key(key))?.is_some() {
+            return Err(netpipe_context::records::removed_hosts::host_removed_error());
+        }
+        check_clock_skew(hello.clock, now)?;
+        let hosts = self.read_hosts()?;
+        find_rejoining_host_number(&hosts, &hello.name, key).map(|_| hosts)
+    }
+
+    pub(super) fn add_joining_host(
+        &self,
+        applicant: &JoiningHost<'_>,
+        application: &JoinRequest,
+    ) -> Result<AdmissionUndoLog> {
+        let own = application.records.iter();
+        let own: KeyValueMap = own
+            .map(|(key, value)| (key.clone().into(), value.clone().into()))
+            .collect();
+        // Report conflicts before anything changes.
+        let stored = read_destination_records(&self.kv, &own)?;
+        plan_merge(applicant.name, &own, &stored, STORE_LABEL_IN_ERRORS)?;
+        if let Some(network) = find_network_with_acl_or_exit(&stored)
+            .filter(|_| !application.vtep.supports_access_lists())
+        {
+            FabricHosts::require_access_list_support(&[applicant.name.to_owned()], &network)?;
+        }
+        if let Some(network) = find_network_with_acl_or_exit(&own) {
+            FabricHosts::require_access_list_support(
+                &self.read_hosts()?.hosts_on_old_release(),
+                &network,
+            )?;
+        }
+        self.require_service_support(applicant, &application.vtep, &own)?;
+        let mut admitted = self.register_host(applicant, &application.vtep)?;
+        let done = self
+            .grant_host_access(applicant.name, applicant.key)
+            .and_then(|()| {
+                import_records(
+                    &self.kv,
+                    applicant.name,
+                    &own,
+                    STORE_LABEL_IN_ERRORS,
+                    &mut admitted.imported,
+                )
+            });
+        let Err(error) = done else {
+            return Ok(admitted);
+        };
+        Err(match self.roll_back_admission(applicant, &admitted) {
+            Ok(()) => error,
+            Err(why) => error.with_hint(format!(
+                "not all was taken back ({why}); on a manager: netpipe host del {}",
+                applicant.name
+            )),
+        })
+    }
+
+    /// Refuses a join after which the fabric would have both services and a host that does not know them.
+    fn require_service_support(
+        &self,
+        applicant: &JoiningHost<'_>,
+        vtep: &VtepRecord,
+        own: &KeyValueMap,
+    ) -> Result<()> {
+        if let Some(service) = services::find_first_service_name(own.keys()) {
+            FabricHosts::require_service_support(
+                &self.read_hosts()?.hosts_on_old_release(),
+                &service,
+            )?;
+        }
+        if vtep.supports_access_lists() {
+            return Ok(());
+        }
+        let stored = self.kv.get_prefix(&keys::service_data_prefix())?;
+        let all = stored.iter().map(|pair| &pair.key).chain(own.keys());
+        let older = [applicant.name.to_owned()];
+        services::find_first_service_name(all).map_or(Ok(()), |service| {
+            FabricHosts::require_service_support(&older, &service)
+        })
+    }
+
+    /// Gives the host a number, and counts the use of its token, in one transaction.
+    fn register_host(
+        &self,
+        applicant: &JoiningHost<'_>,
+        vtep: &VtepRecord,
+    ) -> Result<AdmissionUndoLog> {
+        // Only one of several concurrent transactions would succeed, so serialize this manager's.
+        static REGISTRATION_LOCK: Mutex<()> = Mutex::new(());
+        let _guard = REGISTRATION_LOCK.lock();
+        for _ in 0..MAX_CAS_ATTEMPTS {
+            let read = self
+                .kv
+                .range(&RangeRequest::for_prefix(keys::fabric_prefix()))?;
+            let hosts = FabricHosts::from_key_values(
+                read.kvs.iter().map(|pair| (&pair.key[..], &pair.value)),
+            );
+            let known = find_rejoining_host_number(&hosts, applicant.name, applicant.key)?;
+            reject_duplicate_address(&hosts, applicant.name, vtep)?;
+            let used: std::collections::BTreeSet<_> =
+                hosts.0.values().map(|(node, _)| node.number).collect();
+            let restored = read
+                .kvs
+                .iter()
+                .find(|pair| pair.key == keys::last_restore_key());
+            let restored_at = restore_record::decode_restore_time(restored.map(|pair| &pair.value));
+            let number = known.or_else(|| pick_free_host_number(&used, restored_at));
+            let full = || {
+                Error::conflict(format!(
+                    "the fabric has {MAX_HOSTS} hosts, which is the maximum"
+                ))
+            };
+            let number = number.ok_or_else(full)?;
+            let mut txn = Txn::when([prefix_unchanged_since_guard(
+                keys::nodes_prefix(),
+                read.revision,
+            )]);
+            txn.success
+                .push(Op::put(keys::vtep_key(applicant.name), encode(vtep)?));
+            if known.is_none() {
+                let node = NodeRecord {
+                    version: RECORD_VERSION,
+                    number,
+                    key: applicant.key,
+                    manager: applicant.token.is_none(),
+                    member: None,
+                };
+                txn.success
+                    .push(Op::put(keys::node_key(applicant.name), encode(&node)?));
+                if let Some(key) = &applicant.token {
+                    self.add_token_use_to_txn(key, &mut txn)?;
+                }
+            }
+            if self.kv.txn(&txn)?.succeeded {
+                return Ok(AdmissionUndoLog {
+                    number,
+                    is_new: known.is_none(),
+                    imported: ImportUndoLog::default(),
+                });
+            }
+        }
+        Err(too_many_conflicts_error())
+    }
+
+    fn add_token_use_to_txn(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
+        let now = netpipe_base::unix_now_secs;
+        let Some(pair) = self.kv.get(key)? else {
+            return check_token(None, u64::MAX, now());
+        };
+        let mut token: JoinTokenRecord = decode(key, &pair.value)?;
+        check_token(Some(&token), u64::MAX, now())?;
+        token.uses = token.uses.map(|left| left - 1);
+        txn.compares
+            .push(Compare::mod_revision_equals(key, pair.mod_revision));
+        txn.success.push(Op::put(key, encode(&token)?));
+        Ok(())
+    }
+
+    /// Rolls an admission back. Records that the host already had in an external etcd stay.
+    pub(super) fn roll_back_admission(
+        &self,
+        applicant: &JoiningHost<'_>,
+        admitted: &AdmissionUndoLog,
+    ) -> Result<()> {
+        let free = |registry: &Registry<'_>| {
+            if self.has_members || admitted.imported.has_only_new_keys() {
+                self.delete_host_records(registry, applicant.name)?;
+            }
+            admitted.imported.undo(&self.kv)
+        };
+        // The host may try again with the same key.
+        self.deregister_host(applicant.name, free)?;
+        let token = applicant.token.as_ref().filter(|_| admitted.is_new);
+        token.map_or(Ok(()), |key| {
+            self.update_record(key, |token: &mut JoinTokenRecord| {
+                token.uses = token.uses.map(|left| left + 1);
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_joins_after_a_restore_leaves_the_low_numbers_free() {
+        let used = [1, 3, 2700].into();
+        assert_eq!(
+            [0, 307].map(|at| pick_free_host_number(&used, at)),
+            [Some(2), Some(2701)]
+        );
+        let all_high = (2000..=MAX_HOSTS).collect();
+        assert_eq!(pick_free_host_number(&all_high, 299), Some(1));
+    }
+
+    #[test]
+    fn each_refusal_of_a_token_or_a_clock_names_its_cause() {
+        let token = |expires, uses| {
+            Some(JoinTokenRecord {
+                version: RECORD_VERSION,
+                expires,
+                uses,
+            })
+        };
+        let check = |token: Option<JoinTokenRecord>, claimed| {
+            check_token(token.as_ref(), claimed, 1000).map_err(|error| error.to_string())
+        };
+        assert_eq!(check(token(1000, None), 0), Ok(()));
+        assert_eq!(check(token(2000, Some(1)), 0), Ok(()));
+        assert_eq!(
+            check(token(999, None), 2000),
+            Err("the token has expired".into())
+        );
+        assert_eq!(check(None, 999), Err("the token has expired".into()));
+        assert_eq!(
+            check(None, 2000),
+            Err("the token does not belong to this fabric, or was revoked".into())
+        );
+        assert_eq!(
+            check(token(2000, Some(0)), 2000),
+            Err("the token has no uses left".into())
+        );
+        assert!(check_clock_skew(700, 1000).is_ok() && check_clock_skew(1300, 1000).is_ok());
+        let late = check_clock_skew(100, 1000).unwrap_err().to_string();
+        assert_eq!(late, "this host's clock is 15 minutes behind the manager's");
+    }
+}

@@ -1,0 +1,354 @@
+//! Brings a backup's list of hosts up to date. Hosts have joined and left since it was made, and the running hosts
+//! know which.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::admin::FabricAdminClient;
+use crate::admission::MAX_CLOCK_SKEW_SECS;
+use crate::ca::FabricCa;
+use crate::pki::{self, PublicKey};
+use crate::protocol::{self, ControlChannel, ControlRequest};
+use crate::tls::CertificateChain;
+use netpipe_base::{Error, Result, unix_now_secs};
+use netpipe_context::records::membership::FabricMembership;
+use netpipe_context::records::removed_hosts;
+use netpipe_plan::router::names::MAX_HOSTS;
+use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, VtepRecord};
+use netpipe_registry::keys;
+use netpipe_registry::record::encode;
+use netpipe_registry::restore_record::RestoreRecord;
+use netpipe_registry::trust::RemovedHosts;
+use netpipe_spec::{HexBytes32, escape_truncated, is_valid_name};
+use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
+use netpipe_tenants::mesh::restore_pending::SavedMesh;
+
+/// How many seconds an epoch may be ahead of this host's clock.
+const MAX_EPOCH_LEAD_SECS: u64 = 365 * 24 * 60 * 60;
+
+/// The number of hosts that are asked at once.
+const MAX_PARALLEL_QUERIES: usize = 64;
+
+/// The most hosts that are asked, however many the answers name.
+const MAX_QUERIED_HOSTS: usize = 1024;
+
+/// What a host or a backup knows of the fabric's hosts.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct HostListSnapshot {
+    pub fabric: FabricRecord,
+    /// When `hosts` was read from the store: the time of the store's last restore, and its revision.
+    pub moment: (u64, Revision),
+    pub hosts: FabricHosts,
+    pub removed: RemovedHosts,
+}
+
+impl HostListSnapshot {
+    pub fn read(state_dir: &Path, own: &FabricMembership) -> Self {
+        let saved = SavedMesh::read(state_dir).unwrap_or_default();
+        Self {
+            fabric: own.fabric.clone(),
+            moment: saved.moment.unwrap_or_default(),
+            hosts: saved.mesh.hosts,
+            removed: removed_hosts::read_removed_hosts_file(state_dir).unwrap_or_default(),
+        }
+    }
+}
+
+/// The answers of the hosts, by their keys. A host of an earlier release gives none.
+pub type HostListResponses = BTreeMap<HexBytes32, HostListSnapshot>;
+
+/// Asks all hosts that the backup or another host knows. `stage` has a manager's certificate of `ca`.
+pub fn query_all_hosts(
+    stage: &Path,
+    ca: &FabricCa,
+    backup: &HostListSnapshot,
+    mut answers: HostListResponses,
+) -> Result<HostListResponses> {
+    let mut asked = BTreeSet::new();
+    while asked.len() < MAX_QUERIED_HOSTS {
+        // Also ask hosts that another host reports as removed, because that report may be false.
+        let hosts = answers
+            .values()
+            .chain([backup])
+            .flat_map(|source| source.hosts.0.values());
+        let due = hosts.filter(|(node, vtep)| !vtep.behind_nat && !answers.contains_key(&node.key));
+        let due = due
+            .map(|(_, vtep)| vtep.address)
+            .filter(|ip| asked.insert(*ip));
+        let due: Vec<_> = due.take(MAX_PARALLEL_QUERIES).collect();
+        if due.is_empty() {
+            break;
+        }
+        let found: Vec<_> = std::thread::scope(|scope| {
+            let start = |ip| scope.spawn(move || query_host(stage, ca, &backup.fabric, ip));
+            let all: Vec<_> = due.into_iter().map(start).collect();
+            all.into_iter()
+                .filter_map(|thread| thread.join().ok()?)
+                .collect()
+        });
+        for answer in found {
+            answers.extend([answer?]);
+        }
+    }
+    filter_out_removed_responders(backup, answers)
+}
+
+/// None if no host of this fabric answers there. An error if the host would refuse the restored manager.
+fn query_host(
+    stage: &Path,
+    ca: &FabricCa,
+    fabric: &FabricRecord,
+    ip: IpAddr,
+) -> Option<Result<(HexBytes32, HostListSnapshot)>> {
+    let to = SocketAddr::new(ip, fabric.control_port);
+    let mut channel =
+        ControlChannel::connect_unverified(to, &protocol::read_tls_identity(stage).ok()?).ok()?;
+    let (chain, trusted) = (
+        channel.peer_certificate_chain(),
+        pki::pem_to_der(&ca.certificate).ok()?,
+    );
+    let (certificate, issuers) = chain.split_first()?;
+    pki::verify_certificate(certificate, issuers, &trusted, unix_now_secs(), None).ok()?;
+    if issuers.first() != Some(&trusted) {
+        return Some(Err(ca_replaced_error()));
+    }
+    channel.use_authenticated_limits();
+    let key = PublicKey::from_certificate(certificate)?.digest();
+    let knowledge: HostListSnapshot = channel.send_and_receive(&ControlRequest::Knowledge).ok()?;
+    // No later epoch could follow one from the far future.
+    let is_possible = knowledge.fabric.epoch() < unix_now_secs() + MAX_EPOCH_LEAD_SECS;
+    (knowledge.fabric.id == fabric.id && is_possible).then_some(Ok((key, knowledge)))
+}
+
+pub fn ca_replaced_error() -> Error {
+    Error::conflict("the fabric's CA was replaced after this backup, so its hosts would refuse it")
+        .with_hint("use a later backup, or run this on a host that was a manager until now")
+}
+
+/// Drops the answers of removed hosts, which may lie. Two hosts that report each other's removal cannot both be right,
+/// and only the administrator knows which one is.
+fn filter_out_removed_responders(
+    backup: &HostListSnapshot,
+    mut answers: HostListResponses,
+) -> Result<HostListResponses> {
+    answers.retain(|key, _| !backup.removed.0.contains_key(key));
+    let mut accused = BTreeSet::new();
+    for (accuser, answer) in &answers {
+        for (key, theirs) in &answers {
+            let Some(record) = answer.removed.0.get(key) else {
+                continue;
+            };
+            if let Some(other) = theirs.removed.0.get(accuser).filter(|_| key != accuser) {
+                return Err(Error::conflict(format!(
+                    "the hosts `{}` and `{}` each say that the other was removed",
+                    escape_truncated(&record.name),
+                    escape_truncated(&other.name)
+                ))
+                .with_hint(
+                    "block the one that you have removed in this host's firewall, and try again",
+                ));
+            }
+            accused.insert(*key);
+        }
+    }
+    answers.retain(|key, _| !accused.contains(key));
+    Ok(answers)
+}
+
+/// The hosts of the restored fabric, and those that were removed. Of two records of one host, the later counts.
+pub fn merge_host_lists(
+    backup: &HostListSnapshot,
+    answers: &HostListResponses,
+) -> (FabricHosts, RemovedHosts) {
+    let mut removed = backup.removed.clone();
+    for answer in answers.values() {
+        removed.0.extend(answer.removed.0.clone());
+    }
+    // A host that was off since before the backup may still list a host that left long ago.
+    let sources = answers
+        .values()
+        .filter(|answer| answer.moment >= backup.moment);
+    let mut sources: Vec<_> = sources.chain([backup]).collect();
+    sources.sort_by_key(|source| std::cmp::Reverse(source.moment));
+    let mut hosts = FabricHosts::default();
+    for (name, (node, vtep)) in sources.into_iter().flat_map(|source| &source.hosts.0) {
+        if !removed.0.contains_key(&node.key) && is_host_identity_free(&hosts, name, node) {
+            hosts
+                .0
+                .insert(name.clone(), without_manager_role(node, vtep));
+        }
+    }
+    (hosts, removed)
+}
+
+/// Whether a host's name, number and key are valid and unused.
+fn is_host_identity_free(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
+    let clashes =
+        |(other, _): &(NodeRecord, _)| other.number == node.number || other.key == node.key;
+    is_valid_name(name, 253, "._-", "._-")
+        && (1..=MAX_HOSTS).contains(&node.number)
+        && !hosts.0.contains_key(name)
+        && !hosts.0.values().any(clashes)
+}
+
+/// The records of a host without the role that it had in the earlier store.
+fn without_manager_role(node: &NodeRecord, vtep: &VtepRecord) -> (NodeRecord, VtepRecord) {
+    let (mut node, mut vtep) = (node.clone(), vtep.clone());
+    (node.manager, node.member) = (false, None);
+    (vtep.leaving, vtep.member_fails) = (false, false);
+    (node, vtep)
+}
+
+pub(super) fn build_host_put_ops(
+    name: &str,
+    node: &NodeRecord,
+    vtep: &VtepRecord,
+) -> Result<[Op; 2]> {
+    let node = Op::put(keys::node_key(name), encode(node)?);
+    Ok([node, Op::put(keys::vtep_key(name), encode(vtep)?)])
+}
+
+impl FabricAdminClient {
+    /// Registers a host with the number that it has. Does nothing if the store has a host of that name.
+    pub(crate) fn add_host_if_missing(
+        &self,
+        name: &str,
+        (node, vtep): &(NodeRecord, VtepRecord),
+    ) -> Result<()> {
+        let records = build_host_put_ops(name, node, vtep)?;
+        let txn = Txn::when([Compare::key_missing(keys::node_key(name))]).then(records);
+        if self.kv.txn(&txn)?.succeeded {
+            self.grant_host_access(name, node.key)?;
+        }
+        Ok(())
+    }
+
+    /// Takes back a host that joined after the backup of a restored store, and that no other host could tell of. Its
+    /// proof is a certificate that the CA issued between the backup and the restore.
+    pub(crate) fn readmit_host_after_restore(
+        &self,
+        chain: &CertificateChain,
+        ca: &str,
+        name: &str,
+        (node, vtep): &(NodeRecord, VtepRecord),
+    ) -> Result<()> {
+        let (hosts, ca) = (self.read_hosts()?, pki::pem_to_der(ca)?);
+        let certificate = chain
+            .first()
+            .ok_or_else(removed_hosts::host_removed_error)?;
+        if PublicKey::from_certificate(certificate).is_none_or(|key| key.digest() != node.key) {
+            return Err(removed_hosts::host_removed_error());
+        }
+        let restored: Option<RestoreRecord> =
+            fabric::read_record(&self.kv, &keys::last_restore_key())?;
+        let is_issued_since = |time| pki::was_issued_since(certificate, &ca, time);
+        let is_between = |restored: RestoreRecord| {
+            is_issued_since(restored.backup_at.saturating_sub(MAX_CLOCK_SKEW_SECS))
+                && !is_issued_since(restored.at + MAX_CLOCK_SKEW_SECS)
+        };
+        if !restored.is_some_and(is_between)
+            || self.kv.get(&keys::removed_host_key(node.key))?.is_some()
+        {
+            return Err(removed_hosts::host_removed_error());
+        }
+        if let Some((name, _)) = hosts.find_by_key_digest(node.key) {
+            // An earlier attempt may have ended between the two steps.
+            return self.grant_host_access(name, node.key);
+        }
+        if !is_host_identity_free(&hosts, name, node) {
+            return Err(removed_hosts::host_removed_error());
+        }
+        self.add_host_if_missing(name, &without_manager_role(node, vtep))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn key_digest_from_name(name: &str) -> HexBytes32 {
+        HexBytes32::sha256(name.as_bytes())
+    }
+
+    /// Hosts are written as `NAME:NUMBER`; a `'` after the name gives the same name another key.
+    fn build_host_list(at: u64, hosts: &str, removed: &str) -> HostListSnapshot {
+        let host = |word: &str| {
+            let (name, number) = word.split_once(':').unwrap();
+            let node = json!({ "version": 1, "number": number.parse::<u16>().unwrap(), "key": key_digest_from_name(name), "manager": true });
+            let vtep = json!({
+                "version": 1, "address": "192.0.2.1", "mtu": at, "behind_nat": false, "leaving": false,
+                "member_fails": false, "subnets": [],
+            });
+            (name.trim_end_matches('\'').to_owned(), json!([node, vtep]))
+        };
+        let removal = |name: &str| {
+            (
+                key_digest_from_name(name).to_string(),
+                json!({ "version": 1, "name": name, "at": at }),
+            )
+        };
+        let hosts: serde_json::Map<_, _> = hosts.split_whitespace().map(host).collect();
+        let removed: serde_json::Map<_, _> = removed.split_whitespace().map(removal).collect();
+        let fabric = json!({
+            "version": 1, "id": key_digest_from_name(""), "transport": "vxlan", "control_port": 1, "managers": [], "generation": 1,
+        });
+        serde_json::from_value(
+            json!({ "fabric": fabric, "moment": [0, at], "hosts": hosts, "removed": removed }),
+        )
+        .unwrap()
+    }
+
+    #[test]
+    fn later_joins_and_removals_count_and_a_removed_host_vouches_for_nobody() {
+        let backup = build_host_list(1000, "a:1 b:2 c:3", "x");
+        let merged = |answers: &[(&str, u64, &str, &str)]| {
+            let answer = |&(name, at, hosts, removed): &(&str, _, &str, &str)| {
+                (
+                    key_digest_from_name(name),
+                    build_host_list(at, hosts, removed),
+                )
+            };
+            let answers =
+                filter_out_removed_responders(&backup, answers.iter().map(answer).collect());
+            let (hosts, _) = match answers {
+                Ok(answers) => merge_host_lists(&backup, &answers),
+                Err(error) => return error.to_string(),
+            };
+            assert_eq!(hosts.managers().count(), 0);
+            let shown = hosts
+                .0
+                .iter()
+                .map(|(name, (node, vtep))| format!("{name}:{}@{}", node.number, vtep.mtu));
+            Vec::from_iter(shown).join(" ")
+        };
+        assert_eq!(merged(&[]), "a:1@1000 b:2@1000 c:3@1000");
+        assert_eq!(
+            merged(&[("b", 2000, "a:1 b:2 d:3", "c")]),
+            "a:1@2000 b:2@2000 d:3@2000"
+        );
+        assert_eq!(
+            merged(&[("b", 2000, "b:2 c':4", "c")]),
+            "a:1@1000 b:2@2000 c:4@2000"
+        );
+        assert_eq!(
+            merged(&[("b", 10, "b:2 old:9", "")]),
+            "a:1@1000 b:2@1000 c:3@1000"
+        );
+        let lie = ("c", 9000, "c:3 friend:7", "a");
+        let dispute = merged(&[("b", 2000, "b:2", "c"), ("c", 9000, "c:3", "b")]);
+        assert!(dispute.contains("each say"), "{dispute}");
+        assert_eq!(
+            merged(&[("b", 2000, "a:1 b:2", "c"), lie]),
+            "a:1@2000 b:2@2000"
+        );
+        assert_eq!(
+            merged(&[("x", 9000, "x:8", "a b c")]),
+            "a:1@1000 b:2@1000 c:3@1000"
+        );
+    }
+}

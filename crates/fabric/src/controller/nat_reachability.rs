@@ -1,0 +1,61 @@
+//! Finds which relays, and which hosts of its LAN, a host behind NAT reaches. The kernel has no event for that.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::records::membership::FabricMembership;
+use netpipe_plan::router::names;
+use netpipe_registry::fabric::{FabricHosts, VtepRecord};
+use netpipe_resolve::router;
+use netpipe_sys::store_id;
+use netpipe_tenants::hub::wireguard_sync;
+
+/// The time between two rounds of pings.
+pub const PING_INTERVAL: Duration = Duration::from_secs(4);
+
+#[derive(Default)]
+pub struct NatPeerProber {
+    /// When the last round has ended.
+    ended: Option<Instant>,
+    /// The hosts that did not answer in it.
+    missed: BTreeSet<u16>,
+    hears: BTreeSet<u16>,
+}
+
+impl NatPeerProber {
+    /// The hosts that this one hears. Each change moves traffic, so a host must miss two rounds to be dropped.
+    pub fn refresh_reachable_hosts(
+        &mut self,
+        state_dir: &Path,
+        own: &FabricMembership,
+        hosts: &FabricHosts,
+        stored: &VtepRecord,
+    ) -> Result<BTreeSet<u16>> {
+        if !own.behind_nat {
+            return Ok(BTreeSet::new());
+        }
+        if self.ended.is_some_and(|at| at.elapsed() < PING_INTERVAL) {
+            return Ok(self.hears.clone());
+        }
+        let mut watched = netpipe_tenants::hub::wireguard_peers::build_desired_peers(
+            &own.overlay_config(),
+            hosts,
+        );
+        watched.retain(|_, peer| peer.is_watched);
+        let store =
+            store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
+        let hub = store.map_or(Ok(None), |store| {
+            router::find_netns(&names::hub_netns_name(store))
+        })?;
+        let answering = hub.map(|hub| wireguard_sync::ping_peers_directly(&hub, &watched));
+        let answering = answering.transpose()?.unwrap_or_default();
+        let missed = BTreeSet::from_iter(watched.into_keys().filter(|it| !answering.contains(it)));
+        let spared = missed.difference(&self.missed);
+        let spared = spared.filter(|number| stored.hears.contains(number));
+        self.hears = spared.copied().chain(answering).collect();
+        (self.missed, self.ended) = (missed, Some(Instant::now()));
+        Ok(self.hears.clone())
+    }
+}

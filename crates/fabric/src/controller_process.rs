@@ -1,0 +1,129 @@
+//! Starts, supervises and stops a host's controller, which outlives the command or agent that starts it.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::records::membership::FabricFile;
+use netpipe_sys::lock::{self, PidFileLock};
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{process, watch, watchdog};
+
+const LOCK_CLASS: &str = "controller";
+
+/// How long the controller may take to exit. A Raft leader first transfers its leadership.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The delay before a controller that has exited is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// A larger log file is deleted when the controller starts.
+const MAX_LOG_BYTES: u64 = 1 << 20;
+
+pub(super) fn try_lock_instance(state_dir: &Path) -> Result<Option<PidFileLock>> {
+    lock::try_acquire_pid_lock(state_dir, LOCK_CLASS, "")
+}
+
+/// The process id of the running controller.
+pub fn running_pid(state_dir: &Path) -> Option<u32> {
+    lock::read_pid_lock_holder(state_dir, LOCK_CLASS, "")?
+        .trim()
+        .parse()
+        .ok()
+}
+
+/// The log of the controller and the member: the journal if this process logs there, and otherwise a file.
+pub(super) fn open_log(state_dir: &Path) -> Result<Stdio> {
+    if std::env::var_os("JOURNAL_STREAM").is_some() {
+        return Ok(Stdio::inherit());
+    }
+    let path = FabricFile::Log.path(state_dir);
+    if path
+        .metadata()
+        .is_ok_and(|about| about.len() > MAX_LOG_BYTES)
+    {
+        FabricFile::Log.remove(state_dir)?;
+    }
+    let file = std::fs::File::options()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(&path);
+    file.map(Into::into).or_file_error("write", &path)
+}
+
+/// Starts the controller unless it is running, and returns its process id. If two start at once, one exits.
+pub fn start(state_dir: &Path) -> Result<u32> {
+    if let Some(pid) = running_pid(state_dir) {
+        return Ok(pid);
+    }
+    let cannot = || "cannot start the fabric's controller".to_owned();
+    let state_dir = std::path::absolute(state_dir).or_fail_with(cannot)?;
+    let mut command =
+        process::build_own_binary_command(process::ParentDeathPolicy::None).or_fail_with(cannot)?;
+    command
+        .args(["fabric", "controller", "--state-dir"])
+        .arg(&state_dir);
+    command
+        .stdout(open_log(&state_dir)?)
+        .stderr(open_log(&state_dir)?);
+    Ok(command.spawn().or_fail_with(cannot)?.id())
+}
+
+/// Waits for the process to exit, and reaps it if it is a child of this one.
+fn wait_for_exit(pid: u32, ended: &OwnedFd, timeout: Duration) -> bool {
+    let has_ended = Interrupt::default()
+        .wait_readable(ended, timeout)
+        .unwrap_or(false);
+    let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
+    has_ended
+}
+
+/// Stops the controller, and with it the member.
+pub fn stop(state_dir: &Path) -> Result<()> {
+    let Some((pid, ended)) =
+        running_pid(state_dir).and_then(|pid| Some((pid, watch::open_pidfd(pid).ok()?)))
+    else {
+        return Ok(());
+    };
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        // While the controller holds the lock, its process id has not been reused.
+        if running_pid(state_dir) == Some(pid) {
+            let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+        }
+        if wait_for_exit(pid, &ended, STOP_TIMEOUT) {
+            return Ok(());
+        }
+    }
+    Err(Error::failed(format!(
+        "the fabric's controller, process {pid}, does not stop"
+    )))
+}
+
+/// Keeps the controller running while the host is in a fabric, until this process gets a signal.
+pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
+    std::thread::spawn(move || {
+        while interrupt.fail_if_interrupted().is_ok()
+            && FabricFile::Membership.path(&state_dir).exists()
+        {
+            let started = Instant::now();
+            match start(&state_dir).map(|pid| (pid, watch::open_pidfd(pid))) {
+                Ok((pid, Ok(ended))) => {
+                    watchdog::watch_process_and_kill_if_hung(pid, &ended);
+                    wait_for_exit(pid, &ended, Duration::ZERO);
+                }
+                Ok(_) => {}
+                Err(error) => tracing::warn!("{error}"),
+            }
+            let rest = RESTART_DELAY.saturating_sub(started.elapsed());
+            std::thread::sleep(rest.max(RESTART_DELAY / 10));
+        }
+    });
+}

@@ -1,0 +1,442 @@
+//! The steps that `init` and `join` share: reading the host's records, preparing its VTEP, and switching to the
+//! fabric's store.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::{controller_process, listener, pki, underlay};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_context::records::membership::{self, FabricFile, FabricMembership, PinnedUnderlay};
+use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode, agent, settings_file};
+use netpipe_exec::{fault_injection, overlay};
+use netpipe_host::firewall_check;
+use netpipe_host::record_transfer::merge::is_transferable_key;
+use netpipe_host::setup::{self, SetupPaths, SetupPlan, systemd};
+use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord, VtepRecord};
+use netpipe_registry::record::RECORD_VERSION;
+use netpipe_registry::{host, keys};
+use netpipe_spec::{HexBytes32, escape_truncated};
+use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::{Kv as _, LocalKv};
+use netpipe_sys::capability::{self, Capability};
+use netpipe_sys::lock::{self, FileLock};
+use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::hub::wireguard_sync;
+use netpipe_tenants::{ConvergeComponent, ConvergeScope, lookup, mesh};
+
+/// How long to wait for a store that was just started.
+const STORE_START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The options `--advertise` and `--mtu`, and `--port` for this host alone.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct UnderlayOptions {
+    pub advertise: Option<IpAddr>,
+    pub mtu: Option<u32>,
+    pub port: Option<u16>,
+}
+
+pub struct EnrolmentOutcome {
+    /// A context on the fabric's store.
+    pub ctx: Context,
+    /// Whether the host was in no fabric before.
+    pub is_new: bool,
+    /// The number of attachments and networks that were imported from the host.
+    pub brought: usize,
+    /// Whether systemd keeps its agent running.
+    pub has_units: bool,
+}
+
+/// A host that is entering or leaving a fabric. Its lock excludes any other `init`, `join` or `leave`.
+pub(super) struct LockedLocalHost<'o> {
+    pub options: &'o HostGlobalOptions,
+    /// A context that ignores the fabric.
+    pub alone: Context,
+    pub membership: Option<FabricMembership>,
+    _lock: FileLock,
+}
+
+impl<'o> LockedLocalHost<'o> {
+    /// Opens a host that is to enter a fabric, after finishing a `leave` that was killed.
+    pub fn open_with_recovery(
+        options: &'o HostGlobalOptions,
+        interrupt: &Interrupt,
+    ) -> Result<Self> {
+        let host = Self::open_without_recovery(options, interrupt)?;
+        if host.membership.is_none() && crate::leave::finish_interrupted_leave(&host)? {
+            host.delete_membership()?;
+        }
+        Ok(host)
+    }
+
+    pub fn open_without_recovery(
+        options: &'o HostGlobalOptions,
+        interrupt: &Interrupt,
+    ) -> Result<Self> {
+        if !capability::read_effective_set()?.contains(&Capability::NetAdmin) {
+            return Err(
+                Error::failed("no permission to set up this host for a fabric")
+                    .with_hint("run as root"),
+            );
+        }
+        let mut settings = options
+            .with_settings_file_defaults()?
+            .to_settings_without_fabric()?;
+        settings.state_dir = std::path::absolute(&settings.state_dir)
+            .or_fail_with(|| "cannot find the state directory".into())?;
+        let _lock = lock::acquire_exclusive(&settings.state_dir, "fabric", "", interrupt)?;
+        let membership = FabricMembership::read(&settings.state_dir)?;
+        if let Some(own) = &membership {
+            settings.host_name = Some(own.name.clone());
+        } else if settings.remote.is_none() && is_taken_over_by_member(&settings.state_dir) {
+            return Err(
+                Error::conflict("a member of `netpipe kv serve` has this host's records")
+                    .with_hint(
+                        "specify that store with --kv, or stop the member and run: netpipe kv \
+                     take-back",
+                    ),
+            );
+        }
+        let alone = settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
+        Ok(Self {
+            options,
+            alone,
+            membership,
+            _lock,
+        })
+    }
+
+    pub fn state_dir(&self) -> &Path {
+        &self.alone.state_dir
+    }
+
+    /// A new context that, unlike `alone`, uses the fabric's store if the host is a member.
+    pub fn open_context(&self, purpose: StoreAccessMode) -> Result<Context> {
+        self.options
+            .build_context(purpose, self.alone.interrupt.clone())
+    }
+
+    /// The records in the host's local store; none if the host has moved to a shared store.
+    pub fn read_local_records(&self) -> Result<Vec<(String, String)>> {
+        self.alone.records.check_embedded_store_allowed()?;
+        if is_taken_over_by_member(self.state_dir())
+            || self.alone.records.open_local_copy().is_some()
+        {
+            return Ok(Vec::new());
+        }
+        let (kv, name) = (LocalKv::open_read_only(self.state_dir()), &self.alone.host);
+        if let Some(other) = host::list_host_names(&kv)?
+            .into_iter()
+            .find(|other| other != name)
+        {
+            let other = escape_truncated(&other);
+            return Err(Error::conflict(format!(
+                "this host's records have the name `{other}`, and it would join as `{name}`"
+            ))
+            .with_hint(format!(
+                "pass --host-name {other}, or remove those records: netpipe host del {other}"
+            )));
+        }
+        let all = kv
+            .get_prefix(&keys::root_prefix())?
+            .into_iter()
+            .filter(|pair| is_transferable_key(name, &pair.key));
+        let text = |bytes| {
+            String::from_utf8(bytes)
+                .or_fail_with(|| "a record is not valid text: see `netpipe check`".into())
+        };
+        all.map(|pair| Ok((text(pair.key)?, text(pair.value)?)))
+            .collect()
+    }
+
+    /// The host's key from an interrupted join, or a new one.
+    pub fn load_or_generate_key(&self) -> Result<rcgen::KeyPair> {
+        pki::read_key(FabricFile::Key, self.state_dir()).or_else(|_| pki::generate_key())
+    }
+
+    /// The plan of `netpipe setup`. `None` if the host's settings name another state directory.
+    pub fn plan_setup(&self) -> Result<Option<SetupPlan>> {
+        let root = settings_file::resolve_setup_root(self.options.custom_state_dir());
+        let places = SetupPaths::under_root(&root);
+        let configured = settings_file::SettingsFile::load_from_root(&root)?
+            .options
+            .state_dir_or_default();
+        if places.is_host
+            && self
+                .options
+                .state_dir
+                .as_ref()
+                .is_some_and(|given| *given != configured)
+        {
+            return Ok(None);
+        }
+        // The store's address comes from the fabric's files, not from the settings.
+        let options = HostGlobalOptions {
+            remote: Default::default(),
+            ..self.options.clone()
+        };
+
+        SetupPlan::new(&options, None, false, places, self.alone.interrupt.clone()).map(Some)
+    }
+
+    /// Switches this host to the fabric's store. After a failure, [`LockedLocalHost::delete_membership`] undoes that.
+    pub fn switch_to_fabric_store(
+        &self,
+        own: &FabricMembership,
+        setup: Option<SetupPlan>,
+        brought: usize,
+    ) -> Result<EnrolmentOutcome> {
+        let state_dir = self.state_dir();
+        self.alone.interrupt.fail_if_interrupted()?;
+        if self.membership.is_none() {
+            own.write(state_dir)?;
+        }
+        fault_injection::inject_if_due("the membership")?;
+        let ctx = self.open_context(StoreAccessMode::Claim)?;
+        let has_units =
+            setup.as_ref().is_some_and(|it| it.places.is_host) && systemd::is_init_system();
+        if agent::running_pid(state_dir).is_none() || !has_units {
+            controller_process::start(state_dir)?;
+        }
+        let ctx = wait_for_store(&ctx)?;
+        netpipe_tenants::converge(&ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?;
+        if let Some(plan) = setup {
+            let was_running = agent::running_pid(state_dir).is_some();
+            plan.run(has_units)?;
+            for text in plan.ctx.take_warnings() {
+                ctx.warn(text);
+            }
+            if has_units && !was_running {
+                // The agent restarts the controller in its own unit, where a logout does not kill it.
+                controller_process::stop(state_dir)?;
+                wait_for_store(&ctx)?;
+            }
+        }
+        converge_host_or_warn(&ctx);
+        underlay::warn_if_old_hosts_ignore_custom_port(&ctx, own);
+        firewall_check::warn_of_blocking_rules(&ctx, |survey| {
+            survey.check_fabric(mesh::read_hosts(&ctx)?)?;
+            let served = lookup::read_managed_networks(&ctx)?;
+            let mut names = served.networks.keys();
+            names.try_for_each(|name| {
+                netpipe_tenants::firewall_check::check_outbound_access(survey, &served, name)
+            })
+        });
+        Ok(EnrolmentOutcome {
+            ctx,
+            is_new: self.membership.is_none(),
+            brought,
+            has_units,
+        })
+    }
+
+    /// Removes the membership from this host, and switches back to the local store.
+    pub fn delete_membership(&self) -> Result<()> {
+        let state_dir = self.state_dir();
+        let had_membership =
+            self.membership.is_some() || FabricFile::Membership.path(state_dir).exists();
+        if had_membership {
+            self.alone.records.delete_fabric_membership()?;
+        }
+        controller_process::stop(state_dir)?;
+        membership::remove_dir_with_retries(&membership::fabric_dir_path(state_dir))?;
+        // A command that was killed may have left the hub.
+        if had_membership || lookup::has_or_needs_hub(&self.alone)? {
+            let ctx = self.alone.to_uninterruptible();
+            converge_host_or_warn(&ctx);
+            ctx.take_warnings()
+                .into_iter()
+                .for_each(|text| self.alone.warn(text));
+        }
+        Ok(())
+    }
+
+    /// Undoes the local changes, and adds a hint on whether that and the remote rollback succeeded.
+    pub fn roll_back_after_error(&self, error: Error, remote_rollback: Result<()>) -> Error {
+        match remote_rollback.and(self.delete_membership()) {
+            Ok(()) if error.hints().iter().any(|hint| hint.starts_with("nothing")) => error,
+            Ok(()) => error.with_hint("nothing has changed"),
+            Err(why) => error.with_hint(format!("not all was taken back: {why}")),
+        }
+    }
+}
+
+/// Checks that the ports are free and the kernel has the transport. Returns the host's VTEP and its private
+/// WireGuard key.
+pub(super) fn check_host_and_build_vtep(
+    ctx: &Context,
+    own: &FabricMembership,
+) -> Result<(VtepRecord, Option<HexBytes32>)> {
+    ctx.require_supported_kernel()?;
+    let control_port = own.fabric.control_port;
+    let last_port = match own.etcd {
+        None => own.fabric.peer_port(),
+        Some(_) => control_port,
+    };
+    for port in control_port..=last_port {
+        listener::bind(own.local, port)?;
+    }
+    let private = wireguard_sync::generate_private_key()?;
+    let mut vtep = VtepRecord {
+        version: RECORD_VERSION,
+        address: own.address,
+        mtu: own.mtu,
+        wireguard: None,
+        behind_nat: own.behind_nat,
+        leaving: false,
+        member_fails: false,
+        subnets: underlay::subnets_to_publish()?,
+        addresses: underlay::addresses_to_publish()?,
+        // The controller corrects this if the CA has been replaced.
+        ca: Some(own.fabric.id),
+        port: underlay::wireguard_port(own),
+        local: underlay::local_address_behind_nat(own),
+        hears: BTreeSet::new(),
+    };
+    let dummy_peer = NodeRecord {
+        version: RECORD_VERSION,
+        number: own.number + 1,
+        key: private,
+        manager: false,
+        member: None,
+    };
+    let hub = netpipe_tenants::hub::desired::build_desired_hub(
+        &own.overlay_config(),
+        &FabricHosts([(String::new(), (dummy_peer, vtep.clone()))].into()),
+        netpipe_spec::StoreId::random(),
+    );
+    for tunnel in &hub.tunnels {
+        vtep.wireguard = overlay::try_tunnel_in_scratch_netns(tunnel, private)?.or(vtep.wireguard);
+    }
+    let private = vtep.wireguard.map(|_| private);
+    Ok((vtep, private))
+}
+
+/// Waits until the store responds, and returns a context for it.
+pub(super) fn wait_for_store(like: &Context) -> Result<Context> {
+    // A voter's own member may still be starting. Other hosts only wait for an election or a busy manager.
+    let votes = like.membership.as_ref().is_some_and(|own| own.votes);
+    let timeout = STORE_START_TIMEOUT / if votes { 1 } else { 4 };
+    let deadline = like
+        .interrupt
+        .retry_timer(timeout, Duration::from_millis(20));
+    loop {
+        let ctx = like.with_new_store_connection(like.interrupt.clone());
+        // A starting member refuses connections at once, so a short timeout is enough.
+        let asked = match &ctx.records.config().remote {
+            Some(remote) => remote
+                .connect(&ctx.host, Some(STORE_START_TIMEOUT / 10))
+                .map(drop),
+            None => Ok(()),
+        };
+        match asked.and_then(|()| FabricHosts::read(ctx.records.kv()?)) {
+            Ok(_) => return Ok(ctx),
+            Err(error)
+                if error.kind() == ErrorKind::Unreachable && deadline.sleep_before_retry()? => {}
+            Err(error) => return Err(with_port_hint(&ctx, error)),
+        }
+    }
+}
+
+fn with_port_hint(ctx: &Context, error: Error) -> Error {
+    let own = ctx.membership.as_ref().filter(|own| own.etcd.is_none());
+    match own.filter(|_| error.kind() == ErrorKind::Unreachable) {
+        Some(own) if !own.votes => error.replace_hints(format!(
+            "open TCP ports {} and {} on the managers",
+            own.fabric.client_port(),
+            own.fabric.peer_port()
+        )),
+        _ => error,
+    }
+}
+
+/// Brings the host's routers and devices to the store that it has now. The agent or `check --repair` does
+/// what fails here.
+pub(super) fn converge_host_or_warn(ctx: &Context) {
+    if let Err(error) = netpipe_tenants::converge(ctx, ConvergeScope::Host) {
+        ctx.warn(format!(
+            "the host did not follow: {error}; see `netpipe check`"
+        ));
+    }
+    setup::sync_devices_or_warn(ctx);
+    ctx.records.refresh_local_copy(&Ok(()));
+}
+
+/// The number of attachments and networks among records.
+pub(super) fn count_attachments_and_networks(records: &[(String, String)]) -> usize {
+    let keys = records.iter().map(|(key, _)| key.as_bytes());
+    keys.filter(|key| keys::parse_attachment(key).is_some() || keys::parse_network(key).is_some())
+        .count()
+}
+
+impl UnderlayOptions {
+    /// Returns the local source address and the advertised address. `source` gives the kernel's choice.
+    pub(super) fn local_and_advertised_addresses(
+        &self,
+        source: impl FnOnce() -> Result<IpAddr>,
+    ) -> Result<(IpAddr, IpAddr)> {
+        let Some(address) = self.advertise else {
+            return source().map(|local| (local, local));
+        };
+        if !underlay::is_routable_unicast(address) {
+            return Err(Error::usage(format!("other hosts cannot reach {address}"))
+                .with_hint("pass an address that they can reach to --advertise"));
+        }
+        let local = if underlay::is_local_address(address)? {
+            address
+        } else {
+            source()?
+        };
+        if local.is_ipv6() == address.is_ipv6() {
+            Ok((local, address))
+        } else {
+            Err(Error::usage(format!(
+                "{address} is not an address of this host, and has another IP version than {local}"
+            )))
+        }
+    }
+
+    /// What a new host with the source address `local` keeps to.
+    pub(super) fn choose_pinned_underlay(
+        &self,
+        host: &LockedLocalHost<'_>,
+        fabric: &FabricRecord,
+        local: IpAddr,
+    ) -> Result<PinnedUnderlay> {
+        Ok(PinnedUnderlay {
+            is_given: self.advertise == Some(local),
+            link: None,
+            port: underlay::choose_wireguard_port(&host.alone, fabric, self.port)?,
+        })
+    }
+
+    /// Applies the options of a repeated `init` or `join`.
+    pub(super) fn save_to_membership(
+        &self,
+        state_dir: &Path,
+        own: &FabricMembership,
+    ) -> Result<()> {
+        let given = self
+            .advertise
+            .map(|_| self.local_and_advertised_addresses(|| Ok(own.local)))
+            .transpose()?;
+        if given.is_some_and(|(local, _)| local.is_ipv6() != own.local.is_ipv6()) {
+            return Err(Error::usage(format!(
+                "the fabric uses addresses of the same IP version as {}",
+                own.address
+            )));
+        }
+        let changed = FabricMembership::update_file(state_dir, |own| {
+            if let Some((local, address)) = given {
+                (own.local, own.chosen.0, own.address) = (local, local, address);
+                own.behind_nat = false;
+                (own.fixed.is_given, own.fixed.link) = (local == address, None);
+            }
+            if let Some(mtu) = self.mtu {
+                (own.mtu, own.chosen.1) = (mtu, mtu);
+            }
+        });
+        changed.map(drop)
+    }
+}

@@ -1,0 +1,95 @@
+//! The credentials for an external etcd. The first host has them, and each joining host gets a copy.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::SharedStoreConfig;
+use netpipe_context::records::membership::{
+    ExternalEtcdConfig, FabricFile, FabricMembership, OriginalTlsFilePaths,
+};
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct EtcdCredentials {
+    pub etcd: ExternalEtcdConfig,
+    ca: Option<String>,
+    certificate: Option<String>,
+    key: Option<String>,
+    password: Option<String>,
+}
+
+impl EtcdCredentials {
+    pub fn from_store_config(remote: &SharedStoreConfig) -> Result<Self> {
+        let (access, tls) = (&remote.access, &remote.access.tls);
+        let urls = remote.urls();
+        let is_local = |url: &&String| {
+            ["unix:", "//localhost", "//127.", "//[::1]"]
+                .iter()
+                .any(|host| url.contains(host))
+        };
+        if let Some(url) = urls.iter().find(is_local) {
+            return Err(
+                Error::usage(format!("other hosts cannot reach the store at {url}"))
+                    .with_hint("pass addresses that all hosts can reach to --kv"),
+            );
+        }
+        let read = |path: &Option<PathBuf>| {
+            let read = |path: &PathBuf| std::fs::read_to_string(path).or_file_error("read", path);
+            path.as_ref().map(read).transpose()
+        };
+        Ok(Self {
+            etcd: ExternalEtcdConfig {
+                urls: urls.join(","),
+                prefix: remote.prefix.clone(),
+                server_name: tls.server_name.clone(),
+                user: access.user.as_ref().map(|user| user.name.clone()),
+                sources: OriginalTlsFilePaths {
+                    ca: find_original_tls_path(tls.ca.as_deref(), FabricFile::EtcdCa, |it| it.ca),
+                    certificate: find_original_tls_path(
+                        tls.cert.as_deref(),
+                        FabricFile::EtcdCertificate,
+                        |it| it.certificate,
+                    ),
+                    key: find_original_tls_path(tls.key.as_deref(), FabricFile::EtcdKey, |it| {
+                        it.key
+                    }),
+                },
+            },
+            ca: read(&tls.ca)?,
+            certificate: read(&tls.cert)?,
+            key: read(&tls.key)?,
+            password: remote.password().map(Into::into),
+        })
+    }
+
+    pub fn save(self, state_dir: &Path) -> Result<ExternalEtcdConfig> {
+        for (file, text) in [
+            (FabricFile::EtcdCa, self.ca),
+            (FabricFile::EtcdCertificate, self.certificate),
+            (FabricFile::EtcdKey, self.key),
+            (FabricFile::EtcdPassword, self.password),
+        ] {
+            text.map_or_else(
+                || file.remove(state_dir),
+                |text| file.write(state_dir, text),
+            )?;
+        }
+        Ok(self.etcd)
+    }
+}
+
+/// The administrator's file behind a path, which may be a fabric's `copy` of that file.
+fn find_original_tls_path(
+    path: Option<&Path>,
+    copy: FabricFile,
+    select: fn(OriginalTlsFilePaths) -> Option<PathBuf>,
+) -> Option<PathBuf> {
+    let path = std::path::absolute(path?).ok()?;
+    let state_dir = path.ancestors().nth(2).filter(|it| copy.path(it) == path);
+    match state_dir.and_then(|it| FabricMembership::read(it).ok()?) {
+        Some(own) => select(own.etcd?.sources),
+        // JSON has no other paths than those in UTF-8.
+        None => path.to_str().map(PathBuf::from),
+    }
+}

@@ -1,0 +1,157 @@
+//! A voter's member of the store: `netpipe kv serve` as a child process that exits with its parent.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::listener::TCP_MSS_BYTES;
+use crate::pki::STORE_ROOT_USER;
+use netpipe_base::{Result, ResultExt as _, create_private_dir, unix_now_secs};
+use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
+use netpipe_registry::fabric::FabricRecord;
+use netpipe_spec::default_route_prefix;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{process, watch};
+
+/// How long a member may take to exit. A leader first transfers its leadership.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn https_url(ip: IpAddr, port: u16) -> String {
+    format!("https://{}", SocketAddr::new(ip, port))
+}
+
+pub fn peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
+    https_url(address, fabric.peer_port())
+}
+
+/// Whether this host has a member's data, and so must run the member until it is removed.
+pub fn has_data(state_dir: &Path) -> bool {
+    FabricFile::Member
+        .path(state_dir)
+        .join("member.json")
+        .exists()
+}
+
+/// The member id in the data directory.
+pub fn read_member_id(state_dir: &Path) -> Option<u64> {
+    let text = std::fs::read(FabricFile::Member.path(state_dir).join("member.json")).ok()?;
+    serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
+}
+
+/// Moves the member's data out of the fabric's directory, and returns its new path. The data may be the last copy of
+/// the store, so only the administrator deletes it.
+pub fn archive_data_dir(state_dir: &Path) -> Result<Option<PathBuf>> {
+    let from = FabricFile::Member.path(state_dir);
+    if !has_data(state_dir) {
+        // A member that never got its identity has never stored anything.
+        return FabricFile::Member.remove(state_dir).map(|()| None);
+    }
+    let directory = membership::backup_dir_path(state_dir);
+    let to = directory.join(format!(
+        "member-{}-{:x}",
+        unix_now_secs(),
+        read_member_id(state_dir).unwrap_or(0)
+    ));
+    create_private_dir(&directory)
+        .and_then(|()| std::fs::rename(&from, &to))
+        .or_fail_with(|| format!("cannot move `{}` aside", from.display()))?;
+    Ok(Some(to))
+}
+
+/// Puts the data that `fabric restore` has prepared in the member's place, if there is any.
+pub fn install_restored_data(state_dir: &Path) -> Result<()> {
+    let from = FabricFile::RestoredMember.path(state_dir);
+    let to = FabricFile::Member.path(state_dir);
+    if !from.exists() {
+        return Ok(());
+    }
+    std::fs::rename(&from, to).or_file_error("move", &from)
+}
+
+/// The member's process. Dropping it stops the process.
+pub struct MemberProcess(pub Child);
+
+impl MemberProcess {
+    /// Starts the member. On its first start it joins the members at `others`, or creates a new store if there are
+    /// none.
+    pub fn start(
+        state_dir: &Path,
+        own: &FabricMembership,
+        others: &[String],
+        log: Stdio,
+    ) -> Result<Self> {
+        let path = |file: FabricFile| file.path(state_dir).display().to_string();
+        let (fabric, any) = (&own.fabric, default_route_prefix(own.local).ip());
+        let own_url = peer_url(fabric, own.address);
+        let others = others
+            .iter()
+            .enumerate()
+            .map(|(nth, url)| format!("@{nth}={url}"));
+        let cluster: Vec<_> = others.chain([format!("{}={own_url}", own.name)]).collect();
+        let state = if cluster.len() > 1 { "existing" } else { "new" };
+        let flags = [
+            ("state-dir", state_dir.display().to_string()),
+            ("initial-cluster-state", state.into()),
+            ("name", own.name.clone()),
+            ("data-dir", path(FabricFile::Member)),
+            ("listen-client", https_url(any, fabric.client_port())),
+            (
+                "advertise-client",
+                https_url(own.address, fabric.client_port()),
+            ),
+            ("listen-peer", https_url(any, fabric.peer_port())),
+            ("advertise-peer", own_url),
+            ("initial-cluster", cluster.join(",")),
+            ("initial-cluster-token", fabric.id.to_string()),
+            ("peer-cert-allowed-cn", STORE_ROOT_USER.into()),
+            ("known-users-only", "true".into()),
+            ("max-learners", "2".into()),
+            ("max-segment-size", TCP_MSS_BYTES.to_string()),
+            (
+                "force-new-cluster",
+                FabricFile::Recover.path(state_dir).exists().to_string(),
+            ),
+            ("auto-compaction-retention", "1h".into()),
+        ];
+        let mut flags = Vec::from(flags.map(|(name, value)| format!("--{name}={value}")));
+        for side in ["", "peer-"] {
+            flags.extend([
+                format!("--{side}cert-file={}", path(FabricFile::ManagerCertificate)),
+                format!("--{side}key-file={}", path(FabricFile::Key)),
+                format!("--{side}trusted-ca-file={}", path(FabricFile::Ca)),
+                format!("--{side}client-cert-auth=true"),
+            ]);
+        }
+        let cannot = || "cannot start the member of the store".to_owned();
+        let mut command = process::build_own_binary_command(process::ParentDeathPolicy::Parent)
+            .or_fail_with(cannot)?;
+        command.args(["kv", "serve"]).args(flags);
+        command.stdout(Stdio::null()).stderr(log);
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"ETCD_") {
+                command.env_remove(name);
+            }
+        }
+        command.spawn().map(Self).or_fail_with(cannot)
+    }
+}
+
+impl Drop for MemberProcess {
+    fn drop(&mut self) {
+        if let Ok(None) = self.0.try_wait() {
+            let ended = watch::open_pidfd(self.0.id());
+            let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGTERM);
+            let waited =
+                ended.map(|ended| Interrupt::default().wait_readable(&ended, STOP_TIMEOUT));
+            // A member that is frozen never handles the signal.
+            if matches!(waited, Ok(Ok(false))) {
+                let _ = self.0.kill();
+            }
+            let _ = self.0.wait();
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Times the start of new members for the acting manager. No I/O.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use crate::role_planner::RaftMemberStatus;
+use netpipe_spec::HexBytes32;
+
+/// How long a new member may take to start, and how long its host is skipped if it does not.
+const START_TIMEOUT_AND_COOLDOWN: (Duration, Duration) =
+    (Duration::from_mins(1), Duration::from_mins(10));
+
+/// Each further member of a host gets twice the time, because the state may just be slow to arrive.
+const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberStartupLateness {
+    Fine,
+    /// Another host should take this one's place.
+    Stuck,
+    /// If no host can, this one should get a new member.
+    Overdue,
+}
+
+/// Hosts are known by their keys, so a later host of the same name inherits nothing.
+#[derive(Default)]
+pub struct MemberStartupTimers {
+    /// The hosts whose members were added but have not started.
+    since: BTreeMap<HexBytes32, Instant>,
+    /// The number of a manager's consecutive members that were overdue.
+    given_up: BTreeMap<HexBytes32, u32>,
+}
+
+impl MemberStartupTimers {
+    pub fn retain_hosts(&mut self, exists: impl Fn(HexBytes32) -> bool) {
+        self.since.retain(|host, _| exists(*host));
+        self.given_up.retain(|host, _| exists(*host));
+    }
+
+    pub fn update_and_classify(
+        &mut self,
+        host: HexBytes32,
+        is_manager: bool,
+        member: Option<&RaftMemberStatus>,
+        now: Instant,
+    ) -> MemberStartupLateness {
+        let given_up = self.given_up.get(&host).copied().unwrap_or(0);
+        let limit = START_TIMEOUT_AND_COOLDOWN.0 * (1 << given_up.min(MAX_TIMEOUT_DOUBLINGS));
+        if member.is_some_and(|member| !member.has_started) {
+            return match now - *self.since.entry(host).or_insert(now) {
+                waited if waited >= limit => MemberStartupLateness::Overdue,
+                waited if waited >= START_TIMEOUT_AND_COOLDOWN.0 => MemberStartupLateness::Stuck,
+                _ => MemberStartupLateness::Fine,
+            };
+        }
+        let since = self.since.remove(&host);
+        if member.is_some() || !is_manager {
+            self.given_up.remove(&host);
+        } else if since.is_some_and(|since| now - since >= limit) {
+            self.given_up.insert(host, given_up + 1);
+        }
+        match since.filter(|since| {
+            !is_manager
+                && (START_TIMEOUT_AND_COOLDOWN.0..START_TIMEOUT_AND_COOLDOWN.1)
+                    .contains(&(now - *since))
+        }) {
+            Some(since) => {
+                self.since.insert(host, since);
+                MemberStartupLateness::Stuck
+            }
+            None => MemberStartupLateness::Fine,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MemberStartupLateness::{Fine, Overdue, Stuck};
+    use super::*;
+
+    /// Each row has the seconds, the host's key, whether it manages, and whether its member has started.
+    fn assert_startup_states(rows: &[(u64, u8, bool, Option<bool>, MemberStartupLateness)]) {
+        let (mut starts, begin) = (MemberStartupTimers::default(), Instant::now());
+        for &(seconds, key, is_manager, has_started, wanted) in rows {
+            let member = has_started.map(|has_started| RaftMemberStatus {
+                id: 1,
+                url: String::new(),
+                votes: false,
+                has_started,
+            });
+            let (host, now) = (
+                HexBytes32::sha256(&[key]),
+                begin + Duration::from_secs(seconds),
+            );
+            let start = starts.update_and_classify(host, is_manager, member.as_ref(), now);
+            assert_eq!(start, wanted, "after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn each_member_of_a_host_gets_twice_the_time_until_one_starts() {
+        assert_startup_states(&[
+            (0, 1, true, Some(false), Fine),
+            (60, 1, true, Some(false), Overdue),
+            (61, 1, true, None, Fine),
+            (62, 1, true, None, Fine),
+            (70, 1, true, Some(false), Fine),
+            (189, 1, true, Some(false), Stuck),
+            (190, 1, true, Some(false), Overdue),
+            (191, 1, true, Some(true), Fine),
+            (200, 1, true, Some(false), Fine),
+            (260, 1, true, Some(false), Overdue),
+        ]);
+    }
+
+    #[test]
+    fn a_dismissed_host_is_skipped_for_a_while_and_its_successor_is_not() {
+        assert_startup_states(&[
+            (0, 1, true, Some(false), Fine),
+            (61, 1, false, None, Stuck),
+            (62, 2, false, None, Fine),
+            (599, 1, false, None, Stuck),
+            (600, 1, false, None, Fine),
+        ]);
+    }
+}

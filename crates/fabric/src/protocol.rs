@@ -1,0 +1,423 @@
+//! The messages between controllers (length-prefixed JSON), and a connection with limits on size and time.
+
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustls::{Connection, Stream};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::ca::{self, CaRotationHistory, FabricCa};
+use crate::etcd_credentials::EtcdCredentials;
+use crate::pki;
+use crate::tls::{self, CertificateChain, HostTlsIdentity};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_registry::fabric::{FabricRecord, NodeRecord, VtepRecord};
+use netpipe_registry::record::encode;
+use netpipe_registry::trust::HostRemovalRecord;
+use netpipe_spec::HexBytes32;
+use netpipe_sys::signal::Interrupt;
+
+/// How long to retry a controller that is at its connection limit.
+const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The limits on bytes and time for an unauthenticated peer, including the handshake.
+const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest message, in bytes. It has room for the records of some 5,000 containers of one host, and a manager
+/// needs about ten times as much memory to merge them.
+const MAX_MESSAGE_BYTES: usize = 8 << 20;
+
+/// The limits for an authenticated peer.
+const MAX_AUTHENTICATED_BYTES: usize = 2 * MAX_MESSAGE_BYTES;
+const AUTHENTICATED_TIMEOUT: Duration = Duration::from_mins(3);
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Serialize, Deserialize)]
+pub enum ControlRequest {
+    /// [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinConfirmation`] follow in turn.
+    Join(JoinHello),
+    /// The answer is a [`CertRenewalResponse`].
+    Renew,
+    /// A new manager asks for the CA's key.
+    AuthorityKey,
+    /// With `keeps_records`, the host keeps using the external etcd after it has left.
+    Leave { keeps_records: bool },
+    /// A manager sends the managers' addresses to an unreachable host.
+    Managers(FabricRecord),
+    /// Any controller answers with its [`FabricRecord`], which has no secret.
+    Fabric,
+    /// A manager that restores the fabric asks what this host knows of the others.
+    Knowledge,
+    /// A host that the store lacks after a restore gives its name and its records.
+    Return(String, Box<(NodeRecord, VtepRecord)>),
+    /// A host that trusts the CA with this digest asks for its [`MembershipStatus`]. Any controller answers.
+    Standing { ca: HexBytes32 },
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum MembershipStatus {
+    Unchanged,
+    Removed(HostRemovalRecord),
+    /// The new CA, with its key for a manager, and a certificate from it.
+    Replaced {
+        ca: FabricCa,
+        certificate: String,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct JoinHello {
+    pub secret: [u8; 16],
+    pub expires: u64,
+    pub name: String,
+    /// Seconds since 1970.
+    pub clock: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct JoinOffer {
+    pub fabric: FabricRecord,
+    pub ca: String,
+    #[serde(default)]
+    pub ca_history: CaRotationHistory,
+    /// The address that the connection came from.
+    pub seen: IpAddr,
+    /// The addresses and MTUs of some hosts, for measuring the path MTU.
+    pub peers: Vec<(IpAddr, u32)>,
+    /// Whether the manager can import networks with access lists. Release 0.2.0 would leave them out.
+    #[serde(default)]
+    pub knows_lists: bool,
+}
+
+impl JoinOffer {
+    /// Fails unless the offered CA is the one in the manager's chain.
+    pub fn check_ca(&self, chain: &CertificateChain) -> Result<()> {
+        if chain.get(1) == Some(&pki::pem_to_der(&self.ca)?) {
+            return Ok(());
+        }
+        Err(Error::failed(
+            "the manager has sent another CA than its own",
+        ))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct JoinRequest {
+    pub vtep: VtepRecord,
+    /// The keys and values of the host's local store.
+    pub records: Vec<(String, String)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct JoinResponse {
+    pub number: u16,
+    pub certificate: String,
+    pub etcd: Option<EtcdCredentials>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum JoinConfirmation {
+    Done,
+    /// The join has failed on the host, and the manager rolls it back.
+    Undo,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct CertRenewalResponse {
+    pub certificate: String,
+    pub fabric: FabricRecord,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ErrorResponse {
+    status: i32,
+    /// Whether the error is temporary, so that another manager should be tried.
+    is_passing: bool,
+    text: String,
+    hints: Vec<String>,
+}
+
+impl From<&Error> for ErrorResponse {
+    fn from(error: &Error) -> Self {
+        Self {
+            status: error.exit_code(),
+            is_passing: error.kind() == ErrorKind::Unreachable,
+            text: error.to_string(),
+            hints: error.hints().into(),
+        }
+    }
+}
+
+impl From<ErrorResponse> for Error {
+    fn from(refusal: ErrorResponse) -> Self {
+        let plain = |text: &str| {
+            let printable = text.chars().filter(|c| !c.is_control() || *c == '\n');
+            String::from_iter(printable.take(8192))
+        };
+        let error = match refusal.status {
+            _ if refusal.is_passing => Self::unreachable,
+            2 => Self::usage,
+            3 => Self::conflict,
+            4 => Self::not_found,
+            _ => Self::failed,
+        }(plain(&refusal.text));
+        let hints = refusal.hints.iter().take(8);
+        hints.fold(error, |error, hint| error.with_hint(plain(hint)))
+    }
+}
+
+/// A TCP stream with a limit on the bytes read, and a deadline.
+struct LimitedTcpStream {
+    tcp: TcpStream,
+    left: usize,
+    end: Instant,
+}
+
+impl LimitedTcpStream {
+    fn time_left(&self) -> io::Result<Option<Duration>> {
+        let left = self.end.checked_duration_since(Instant::now());
+        left.map(Some).ok_or_else(|| io::ErrorKind::TimedOut.into())
+    }
+}
+
+impl Read for LimitedTcpStream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.left == 0 {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.tcp.set_read_timeout(self.time_left()?)?;
+        let most = buffer.len().min(self.left);
+        let read = self.tcp.read(&mut buffer[..most]);
+        let length = read.map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
+            _ => error,
+        })?;
+        self.left -= length;
+        Ok(length)
+    }
+}
+
+impl Write for LimitedTcpStream {
+    fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
+        self.tcp.set_write_timeout(self.time_left()?)?;
+        self.tcp.write(buffer)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+trait ReadWrite: Read + Write {}
+
+impl<T: Read + Write> ReadWrite for T {}
+
+pub struct ControlChannel {
+    tls: Connection,
+    socket: LimitedTcpStream,
+    pub local: IpAddr,
+    pub remote: SocketAddr,
+}
+
+impl ControlChannel {
+    /// Performs the TLS handshake.
+    pub fn handshake(tcp: TcpStream, tls: impl Into<Connection>) -> io::Result<Self> {
+        tcp.set_nodelay(true)?;
+        let (local, remote) = (tcp.local_addr()?.ip().to_canonical(), tcp.peer_addr()?);
+        let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+        let (left, end) = (
+            MAX_UNAUTHENTICATED_BYTES,
+            Instant::now() + UNAUTHENTICATED_TIMEOUT,
+        );
+        let (mut tls, mut socket) = (tls.into(), LimitedTcpStream { tcp, left, end });
+        while tls.is_handshaking() {
+            tls.complete_io(&mut socket)?;
+        }
+        Ok(Self {
+            tls,
+            socket,
+            local,
+            remote,
+        })
+    }
+
+    /// Connects without authenticating the server.
+    pub fn connect_unverified(to: SocketAddr, own: &HostTlsIdentity) -> Result<Self> {
+        let [jitter] = pki::random_bytes()?;
+        let interval = Duration::from_millis(200 + 3 * u64::from(jitter));
+        let deadline = Interrupt::default().retry_timer(BUSY_RETRY_TIMEOUT, interval);
+        loop {
+            let tls = own.new_client_connection()?;
+            let opened = TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)
+                .and_then(|tcp| Self::handshake(tcp, tls));
+            match opened {
+                // The listener closes connections that exceed its limits.
+                Err(error)
+                    if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+                        && deadline.sleep_before_retry()? => {}
+                opened => {
+                    return opened.map_err(|error| {
+                        Error::unreachable(format!("no controller answers: {error}"))
+                    });
+                }
+            }
+        }
+    }
+
+    /// The peer's certificate chain.
+    pub fn peer_certificate_chain(&self) -> CertificateChain {
+        self.tls.peer_certificates().unwrap_or_default().into()
+    }
+
+    /// Extends the deadline for a slow answer, but keeps the limit on bytes.
+    pub fn extend_deadline(&mut self) {
+        self.socket.end = Instant::now() + AUTHENTICATED_TIMEOUT;
+    }
+
+    /// Switches to the limits for an authenticated peer.
+    pub fn use_authenticated_limits(&mut self) {
+        self.socket.left = MAX_AUTHENTICATED_BYTES;
+        self.extend_deadline();
+    }
+
+    fn with_tls_stream<T>(
+        &mut self,
+        work: impl FnOnce(&mut dyn ReadWrite) -> io::Result<T>,
+    ) -> Result<T> {
+        let done = match &mut self.tls {
+            Connection::Client(tls) => work(&mut Stream::new(tls, &mut self.socket)),
+            Connection::Server(tls) => work(&mut Stream::new(tls, &mut self.socket)),
+        };
+        let broken = |error| format!("the connection to {} is broken: {error}", self.remote);
+        done.map_err(|error| Error::unreachable(broken(error)))
+    }
+
+    pub fn send(&mut self, message: &impl Serialize) -> Result<()> {
+        let body = encode(message)?;
+        if body.len() > MAX_MESSAGE_BYTES {
+            let why = format!(
+                "the records are too large: a message has at most {} MiB",
+                MAX_MESSAGE_BYTES >> 20
+            );
+            return Err(Error::failed(why).with_hint("remove unused records first: netpipe gc"));
+        }
+        let frame = [&(body.len() as u32).to_be_bytes(), &body[..]].concat();
+        self.with_tls_stream(|stream| stream.write_all(&frame).and_then(|()| stream.flush()))
+    }
+
+    pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
+        let most = MAX_MESSAGE_BYTES.min(self.socket.left + MAX_UNAUTHENTICATED_BYTES);
+        let body = self.with_tls_stream(|stream| {
+            let mut length = [0; 4];
+            stream.read_exact(&mut length)?;
+            let length = u32::from_be_bytes(length) as usize;
+            if length > most {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            let mut body = vec![0; length];
+            stream.read_exact(&mut body).map(|()| body)
+        })?;
+        let unreadable =
+            || "a message cannot be read: the other host may have another release".into();
+        serde_json::from_slice(&body).or_fail_with(unreadable)
+    }
+
+    /// Sends a result to the peer, and returns it.
+    pub fn reply<T: Serialize>(&mut self, outcome: Result<T>) -> Result<T> {
+        self.send(&outcome.as_ref().map_err(ErrorResponse::from))?;
+        outcome
+    }
+
+    pub fn send_and_receive<T: DeserializeOwned>(&mut self, message: &impl Serialize) -> Result<T> {
+        self.send(message)?;
+        Ok(self.receive::<Result<T, ErrorResponse>>()??)
+    }
+}
+
+/// The host's key, with its manager certificate if it has one, and otherwise its host certificate.
+pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
+    let own = match FabricFile::ManagerCertificate.read_if_exists(state_dir)? {
+        Some(manager) => manager,
+        None => FabricFile::Certificate.read(state_dir)?,
+    };
+    Ok(HostTlsIdentity {
+        chain: [vec![pki::pem_to_der(&own)?], ca::read_chain(state_dir)?].concat(),
+        key: pki::read_key(FabricFile::Key, state_dir)?,
+    })
+}
+
+/// Sends a request to the first manager that responds. Nothing is sent before the manager is authenticated.
+pub fn call_first_reachable_manager<T: DeserializeOwned>(
+    managers: &[SocketAddr],
+    own: &HostTlsIdentity,
+    trusted: HexBytes32,
+    request: &ControlRequest,
+) -> Result<(ControlChannel, T)> {
+    let (mut failures, mut refusal) = (Vec::new(), None);
+    for to in managers {
+        let verified = ControlChannel::connect_unverified(*to, own).and_then(|channel| {
+            tls::verify_manager_chain(&channel.peer_certificate_chain(), trusted, unix_now_secs())
+                .map(|()| channel)
+        });
+        let mut channel = match verified {
+            Ok(channel) => channel,
+            Err(error) if error.kind() == ErrorKind::Unreachable => {
+                failures.push(format!("{to}: {error}"));
+                continue;
+            }
+            // Another host may have taken over this manager's address, so try the others.
+            Err(error) => {
+                refusal.get_or_insert(error.with_prefix(&to.to_string()));
+                continue;
+            }
+        };
+        channel.use_authenticated_limits();
+        match channel.send_and_receive(request) {
+            Err(error) if error.kind() == ErrorKind::Unreachable => {
+                failures.push(format!("{to}: {error}"));
+            }
+            answer => return answer.map(|answer| (channel, answer)),
+        }
+    }
+    let port = managers.first().map_or(0, SocketAddr::port);
+    Err(refusal.unwrap_or_else(|| {
+        Error::unreachable(format!(
+            "no manager of the fabric answers ({})",
+            failures.join("; ")
+        ))
+        .with_hint(format!(
+            "open TCP port {port} on the managers, and check that `netpipe agent` runs there"
+        ))
+    }))
+}
+
+/// Like [`call_first_reachable_manager`], with the credentials of a host of the fabric.
+pub fn call_managers_as_host<T: DeserializeOwned>(
+    state_dir: &Path,
+    managers: &[SocketAddr],
+    request: &ControlRequest,
+) -> Result<T> {
+    let (own, trusted) = (
+        read_tls_identity(state_dir)?,
+        ca::read_trusted_digest(state_dir)?,
+    );
+    call_first_reachable_manager(managers, &own, trusted, request).map(|(_, answer)| answer)
+}
+
+/// Asks the managers that this host knows.
+pub fn call_known_managers<T: DeserializeOwned>(
+    state_dir: &Path,
+    own: &FabricMembership,
+    request: &ControlRequest,
+) -> Result<T> {
+    let at = |ip| SocketAddr::new(ip, own.fabric.control_port);
+    let managers: Vec<_> = own.manager_addresses().into_iter().map(at).collect();
+    call_managers_as_host(state_dir, &managers, request)
+}

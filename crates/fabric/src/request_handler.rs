@@ -1,0 +1,286 @@
+//! The controller's handlers for requests from other hosts.
+
+use std::net::TcpStream;
+use std::path::PathBuf;
+
+use crate::admin::{self, FabricAdminClient};
+use crate::admission::JoiningHost;
+use crate::backup::host_survey::HostListSnapshot;
+use crate::ca::{self, CaRotationHistory, FabricCa};
+use crate::etcd_credentials::EtcdCredentials;
+use crate::pki::{CaSigner, PublicKey};
+use crate::protocol::{
+    self, CertRenewalResponse, ControlChannel, ControlRequest, JoinConfirmation, JoinHello,
+    JoinOffer, JoinResponse, MembershipStatus,
+};
+use crate::tls;
+use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
+use netpipe_context::SharedStoreConfig;
+use netpipe_context::records::membership::FabricMembership;
+use netpipe_context::records::removed_hosts;
+use netpipe_registry::fabric::{FabricRecord, NodeRecord};
+use netpipe_registry::{Registry, keys};
+use netpipe_spec::HexBytes32;
+
+/// The maximum number of hosts to which a new host measures the path MTU.
+const MAX_PROBED_PEERS: usize = 32;
+
+pub struct ControlRequestHandler {
+    pub state_dir: PathBuf,
+    /// The external etcd from the host's settings, if the fabric uses one.
+    pub etcd: Option<SharedStoreConfig>,
+    /// Called when the host's membership has changed.
+    pub wake: Box<dyn Fn() + Send + Sync>,
+}
+
+/// This host's credentials as a manager, and the client's public key.
+struct ManagerSession {
+    authority: CaSigner,
+    history: CaRotationHistory,
+    remote: SharedStoreConfig,
+    admin: FabricAdminClient,
+    caller: PublicKey,
+}
+
+impl ControlRequestHandler {
+    pub fn serve_connection(&self, tcp: TcpStream) {
+        // Unauthenticated clients must not be able to fill the log.
+        if let Err(error) = self.handle_request(tcp) {
+            tracing::debug!(%error, "a caller was refused");
+        }
+    }
+
+    fn handle_request(&self, tcp: TcpStream) -> Result<()> {
+        let own =
+            FabricMembership::read(&self.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+        let channel = ControlChannel::handshake(
+            tcp,
+            protocol::read_tls_identity(&self.state_dir)?.new_server_connection()?,
+        );
+        let mut channel = channel.or_fail_with(|| "no handshake".into())?;
+        let request: ControlRequest = channel.receive()?;
+        // A removed voter is told too, so that it stops its member.
+        if let ControlRequest::Fabric = request {
+            return channel.reply(Ok(&own.fabric)).map(drop);
+        }
+        let caller = channel
+            .peer_certificate_chain()
+            .first()
+            .and_then(PublicKey::from_certificate);
+        let Some(caller) = caller else {
+            return channel.reply(Err(Error::usage("a host's key must be a P-256 key")));
+        };
+        // A damaged file is replaced in the controller's next round, and the store knows the removals too.
+        let removals = removed_hosts::read_removed_hosts_file(&self.state_dir).unwrap_or_default();
+        match (removals.0.get(&caller.digest()), &request) {
+            (Some(record), ControlRequest::Standing { .. }) => {
+                return channel
+                    .reply(Ok(MembershipStatus::Removed(record.clone())))
+                    .map(drop);
+            }
+            (None, _) => {}
+            (Some(_), _) => return channel.reply(Err(removed_hosts::host_removed_error())),
+        }
+        if let ControlRequest::Managers(fabric) = request {
+            let verified = tls::verify_manager_chain(
+                &channel.peer_certificate_chain(),
+                ca::read_trusted_digest(&self.state_dir)?,
+                unix_now_secs(),
+            );
+            return channel.reply(verified.and_then(|()| self.save_manager_list(fabric)));
+        }
+        if let ControlRequest::Knowledge = request {
+            let verified = tls::verify_manager_chain(
+                &channel.peer_certificate_chain(),
+                ca::read_trusted_digest(&self.state_dir)?,
+                unix_now_secs(),
+            );
+            let knowledge = verified.map(|()| HostListSnapshot::read(&self.state_dir, &own));
+            return channel.reply(knowledge).map(drop);
+        }
+        // Waiting for the store must not count against the client's deadline.
+        channel.extend_deadline();
+        if let ControlRequest::Standing { ca } = request {
+            return channel
+                .reply(self.build_membership_status(&own, caller, ca))
+                .map(drop);
+        }
+        let manager = match self.open_manager_session(&own, caller) {
+            Ok(manager) => manager,
+            Err(error) => return channel.reply(Err(error)),
+        };
+        match request {
+            ControlRequest::Join(hello) => manager.handle_join(&mut channel, &hello),
+            ControlRequest::Renew => channel.reply(manager.renew_caller_certificate()).map(drop),
+            ControlRequest::AuthorityKey => channel.reply(manager.ca_key_for_manager()).map(drop),
+            ControlRequest::Leave { keeps_records } => {
+                channel.reply(manager.handle_leave(keeps_records))
+            }
+            ControlRequest::Return(name, records) => {
+                let (chain, ca) = (
+                    channel.peer_certificate_chain(),
+                    &manager.authority.certificate,
+                );
+                channel.reply(
+                    manager
+                        .admin
+                        .readmit_host_after_restore(&chain, ca, &name, &records),
+                )
+            }
+            ControlRequest::Knowledge
+            | ControlRequest::Managers(_)
+            | ControlRequest::Fabric
+            | ControlRequest::Standing { .. } => Ok(()),
+        }
+    }
+
+    fn save_manager_list(&self, fabric: FabricRecord) -> Result<()> {
+        FabricMembership::update_file(&self.state_dir, |own| {
+            own.adopt_newer_fabric_record(fabric);
+        })?;
+        (self.wake)();
+        Ok(())
+    }
+
+    /// The standing of a caller that is not removed, and trusts the CA `theirs`.
+    fn build_membership_status(
+        &self,
+        own: &FabricMembership,
+        caller: PublicKey,
+        theirs: HexBytes32,
+    ) -> Result<MembershipStatus> {
+        let mut ca = FabricCa::recover_and_read(&self.state_dir)?;
+        let Some(authority) = ca.signer()?.filter(|_| ca.is_successor_of(theirs)) else {
+            return Ok(MembershipStatus::Unchanged);
+        };
+        let certificate = authority.issue_host_certificate(&caller)?;
+        if !ca.was_manager_at_rotation(caller.digest())
+            && !self
+                .open_manager_session(own, caller)?
+                .find_calling_host()?
+                .1
+                .manager
+        {
+            ca.key = None;
+        }
+        Ok(MembershipStatus::Replaced { ca, certificate })
+    }
+
+    fn open_manager_session(
+        &self,
+        own: &FabricMembership,
+        caller: PublicKey,
+    ) -> Result<ManagerSession> {
+        let ca = FabricCa::recover_and_read(&self.state_dir)?;
+        let authority = ca
+            .signer()?
+            .filter(|_| !removed_hosts::is_this_host_removed(&self.state_dir));
+        let authority =
+            authority.ok_or_else(|| Error::unreachable("it is not a manager of the fabric"))?;
+        let remote = admin::manager_store_config(&self.state_dir, own, self.etcd.as_ref())?;
+        let admin = FabricAdminClient::open(&remote, own.etcd.is_none())?;
+        Ok(ManagerSession {
+            authority,
+            history: ca.history,
+            remote,
+            admin,
+            caller,
+        })
+    }
+}
+
+impl ManagerSession {
+    /// The calling host, identified by its key. Its certificate may have expired.
+    fn find_calling_host(&self) -> Result<(String, NodeRecord)> {
+        let hosts = self.admin.read_hosts()?;
+        let found = hosts.find_by_key_digest(self.caller.digest());
+        let (name, node) = found.ok_or_else(removed_hosts::host_removed_error)?;
+        Ok((name.into(), node.clone()))
+    }
+
+    fn renew_caller_certificate(&self) -> Result<CertRenewalResponse> {
+        self.find_calling_host()?;
+        Ok(CertRenewalResponse {
+            certificate: self.authority.issue_host_certificate(&self.caller)?,
+            fabric: self.admin.read_fabric_record()?,
+        })
+    }
+
+    fn ca_key_for_manager(&self) -> Result<String> {
+        if self.find_calling_host()?.1.manager {
+            Ok(self.authority.private_key_pem())
+        } else {
+            Err(Error::failed("only a manager gets the CA's key"))
+        }
+    }
+
+    fn handle_leave(&self, keeps_records: bool) -> Result<()> {
+        let (name, _) = self.find_calling_host()?;
+        let free = |registry: &Registry<'_>| {
+            if keeps_records && !self.admin.has_members {
+                Ok(())
+            } else {
+                self.admin.delete_host_records(registry, &name)
+            }
+        };
+        self.admin.remove_host(&name, free).map(drop)
+    }
+
+    fn handle_join(&self, channel: &mut ControlChannel, hello: &JoinHello) -> Result<()> {
+        let (key, seen) = (self.caller.digest(), channel.remote.ip());
+        let offer = self
+            .admin
+            .validate_join_hello(hello, key, unix_now_secs())
+            .and_then(|hosts| {
+                let peers = hosts
+                    .0
+                    .into_values()
+                    .filter(|(node, vtep)| node.key != key && !vtep.behind_nat);
+                Ok(JoinOffer {
+                    fabric: self.admin.read_fabric_record()?,
+                    ca: self.authority.certificate.clone(),
+                    ca_history: self.history.clone(),
+                    seen,
+                    knows_lists: true,
+                    peers: peers
+                        .map(|(_, vtep)| (vtep.address, vtep.mtu))
+                        .take(MAX_PROBED_PEERS)
+                        .collect(),
+                })
+            });
+        channel.reply(offer)?;
+        channel.use_authenticated_limits();
+        let application = channel.receive()?;
+        let applicant = JoiningHost {
+            name: &hello.name,
+            key,
+            token: Some(keys::token_key(HexBytes32::sha256(&hello.secret))),
+        };
+        let mut admitted = None;
+        let mut welcome = || {
+            let etcd =
+                (!self.admin.has_members).then(|| EtcdCredentials::from_store_config(&self.remote));
+            let (etcd, certificate) = (
+                etcd.transpose()?,
+                self.authority.issue_host_certificate(&self.caller)?,
+            );
+            let number = admitted
+                .insert(self.admin.add_joining_host(&applicant, &application)?)
+                .number;
+            Ok(JoinResponse {
+                number,
+                certificate,
+                etcd,
+            })
+        };
+        channel.reply(welcome())?;
+        // Without a verdict the host may have joined, so it stays. If it has not, it can repeat the join with the
+        // same key.
+        match (channel.receive()?, admitted) {
+            (JoinConfirmation::Undo, Some(admitted)) => {
+                channel.reply(self.admin.roll_back_admission(&applicant, &admitted))
+            }
+            _ => Ok(()),
+        }
+    }
+}

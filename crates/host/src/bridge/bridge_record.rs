@@ -1,0 +1,192 @@
+//! The records of permanent bridges: each one's topology, and the options from which a repair
+//! recreates it.
+
+use ipnetwork::IpNetwork;
+
+use super::BridgeRequest;
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_exec::fault_injection;
+use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
+use netpipe_registry::keys;
+use netpipe_spec::IfName;
+
+/// Records a bridge's options, then creates it. For an existing bridge they are merged with the
+/// recorded ones.
+pub fn record_then_create<T>(
+    ctx: &Context,
+    wanted: &BridgeRequest,
+    is_new: bool,
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let before = find(ctx, &wanted.name)?;
+    let mut record = draft_record(ctx, &wanted.name, is_new, before.as_ref());
+    let asked = build_settings(ctx, wanted)?;
+    record.made = Some(match record.made.filter(|_| !is_new) {
+        Some(earlier) => earlier.merged_with(asked),
+        None => asked,
+    });
+    write_record_then_apply(ctx, before.as_ref(), &record, make)
+}
+
+/// Drops addresses from a bridge's record, then removes them; restores the record if that fails.
+pub fn unrecord_then_remove_addresses(
+    ctx: &Context,
+    name: &IfName,
+    leaving: &[IpNetwork],
+    remove: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let before = find(ctx, name)?;
+    let mut record = draft_record(ctx, name, false, before.as_ref());
+    if let Some(made) = &mut record.made {
+        made.addresses.retain(|ip| !leaving.contains(ip));
+    }
+    write_record_then_apply(ctx, before.as_ref(), &record, remove)
+}
+
+pub(super) fn draft_record(
+    ctx: &Context,
+    name: &IfName,
+    is_new: bool,
+    before: Option<&BridgeRecord>,
+) -> BridgeRecord {
+    let new = || BridgeRecord::new(&ctx.host, name);
+    let mut record = before.cloned().unwrap_or_else(new);
+    if let Some(topology) = ctx.origin.topology_name().filter(|_| is_new) {
+        record.topology = Some(topology.clone());
+    }
+    record
+}
+
+pub(super) fn build_settings(
+    ctx: &Context,
+    wanted: &BridgeRequest,
+) -> Result<RecordedBridgeConfig> {
+    Ok(RecordedBridgeConfig {
+        boot_id: ctx.boot_id()?.to_owned(),
+        host_cookie: ctx.host_cookie,
+        ovs: wanted.ovs,
+        datapath: wanted.datapath,
+        addresses: wanted.addresses.clone(),
+        mtu: wanted.mtu,
+        mac: wanted.mac,
+        stp: wanted.stp,
+        vlans: wanted.vlans,
+        ports: wanted.ports.clone(),
+        compose: wanted.compose,
+        replaces: None,
+    })
+}
+
+/// Writes the record and runs `make`; restores the previous record if that fails.
+pub(crate) fn write_record_then_apply<T>(
+    ctx: &Context,
+    before: Option<&BridgeRecord>,
+    record: &BridgeRecord,
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let is_empty = !record.records_bridge_itself() && record.port_vlans.is_empty();
+    if before.map_or(is_empty, |before| before == record) {
+        return make();
+    }
+    let registry = ctx.registry()?;
+    match is_empty {
+        true => registry.delete_record(record)?,
+        false => registry.upsert_record(before, record)?,
+    }
+    let made = fault_injection::inject_if_due("the record").and_then(|()| make());
+    if made.is_err() {
+        registry.roll_back_record(record, before)?;
+    }
+    made
+}
+
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
+    ctx.registry()?
+        .get_record(&keys::bridge_key(&ctx.host, name))
+}
+
+/// Changes a bridge's recorded options, if it has any. The caller holds the bridge's lock.
+pub fn update_options(
+    ctx: &Context,
+    name: &IfName,
+    change: impl FnOnce(&mut RecordedBridgeConfig),
+) -> Result<()> {
+    let Some(before) = find(ctx, name)? else {
+        return Ok(());
+    };
+    let mut after = before.clone();
+    if let Some(made) = &mut after.made {
+        change(made);
+    }
+    match after == before {
+        true => Ok(()),
+        false => ctx.registry()?.update_record(&before, &after),
+    }
+}
+
+/// Deletes a bridge's record and then the bridge, so that no repair recreates it if this process is
+/// killed. Restores the record on failure. Returns whether it had options, not just a topology.
+pub fn delete_record_then_bridge(
+    ctx: &Context,
+    name: &IfName,
+    remove: impl FnOnce() -> Result<()>,
+) -> Result<bool> {
+    let Some(record) = find(ctx, name)? else {
+        return remove().map(|()| false);
+    };
+    let registry = ctx.registry()?;
+    registry.delete_record(&record)?;
+    if let Err(error) = remove() {
+        registry.roll_back_record(&record, Some(&record))?;
+        return Err(error);
+    }
+    Ok(record.made.is_some())
+}
+
+/// Deletes the record of a bridge that is gone. Returns whether it had options, not just a
+/// topology.
+pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
+    delete_record_then_bridge(ctx, name, || Ok(()))
+}
+
+/// Drops the recorded VLANs of an automatic bridge that went with its last user, so that no later one inherits them.
+pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
+    let record = find(ctx, name)?.filter(|it| !it.records_bridge_itself());
+    if record.is_some() && links::find(&mut ctx.open_host_netlink()?, name)?.is_none() {
+        delete(ctx, name)?;
+    }
+    Ok(())
+}
+
+/// Points the claims of the Compose services that made a bridge at its new link. This takes no lock
+/// of Compose's, which would come before all others: any process that changes such a record
+/// meanwhile has looked at the bridge.
+pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<()> {
+    for record in ctx
+        .registry()?
+        .list_compose_records()?
+        .into_iter()
+        .flatten()
+    {
+        let mut after = record.clone();
+        let claim = after.bridge.as_mut();
+        let Some(claim) = claim.filter(|claim| claim.made && claim.name == *name) else {
+            continue;
+        };
+        if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
+            continue;
+        }
+        // The claim of an Open vSwitch bridge has no index.
+        if !claim.ovs
+            && let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)?
+        {
+            claim.index = link.index;
+        }
+        (after.boot_id, after.host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
+        if let Err(error) = ctx.registry()?.update_record(&record, &after) {
+            tracing::info!(%error, service = record.qualified_name(), "its record was changed meanwhile");
+        }
+    }
+    Ok(())
+}

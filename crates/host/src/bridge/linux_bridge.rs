@@ -1,0 +1,124 @@
+//! Looks up the host's Linux bridges and their ownership.
+
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::Context;
+pub use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
+use netpipe_registry::tunnel;
+use netpipe_spec::{IfName, Mac, OWNER_MARK_PREFIX};
+use netpipe_sys::addr::{self, InterfaceAddress};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::sysctl;
+
+#[derive(Debug)]
+pub struct LinuxBridge {
+    pub link: Link,
+    pub ports: Vec<Link>,
+    pub addresses: Vec<InterfaceAddress>,
+}
+
+impl LinuxBridge {
+    pub fn is_owned_by_netpipe(&self) -> bool {
+        is_created_by_netpipe(&self.link)
+    }
+}
+
+/// A bridge's default MAC.
+pub fn default_mac(ctx: &Context, name: &IfName) -> Mac {
+    netpipe_plan::link_kind::bridge::derive_bridge_mac(&ctx.host, name)
+}
+
+/// Whether a crash of `bridge::add` left this bridge unfinished. Repeating the command finishes it.
+pub fn is_half_created(ctx: &Context, bridge: &Link, name: &IfName) -> bool {
+    bridge.alias.is_none() && bridge.mac == Some(default_mac(ctx, name))
+}
+
+/// The `accept_ra` value that a new link gets; none without IPv6.
+pub fn read_default_accept_ra() -> Option<String> {
+    sysctl::get("net/ipv6/conf/default/accept_ra")
+}
+
+/// Whether a bridge has attachments of any store, which need its firewall rules: ports with
+/// netpipe's mark that are not tunnels.
+pub fn has_attachment_ports(netlink: &mut NetlinkSocket, name: &str) -> Result<bool> {
+    let cannot = || format!("cannot look up the ports of `{name}`");
+    let Some(bridge) = link::find(netlink, name).or_fail_with(cannot)? else {
+        return Ok(false);
+    };
+    let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(cannot)?;
+    let mut marks = ports.iter().filter_map(|port| port.alias.as_deref());
+    Ok(marks.any(is_attachment_mark))
+}
+
+pub fn is_attachment_mark(alias: &str) -> bool {
+    alias.starts_with(OWNER_MARK_PREFIX) && !tunnel::is_tunnel_mark(alias)
+}
+
+/// A link's addresses without the link-scope ones.
+pub fn global_addresses_of_link(all: &[InterfaceAddress], link: u32) -> Vec<InterfaceAddress> {
+    let own = all.iter().filter(|one| one.link == link && !one.link_scope);
+    own.copied().collect()
+}
+
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
+    let Some(found) = find_without_ports(ctx, name)? else {
+        return Ok(None);
+    };
+    let cannot = || format!("cannot look up the ports of `{name}`");
+    let ports = link::list_bridge_ports(&mut ctx.open_host_netlink()?, found.link.index)
+        .or_fail_with(cannot)?;
+    Ok(Some(LinuxBridge { ports, ..found }))
+}
+
+/// Like [`find`], for a bridge that must exist.
+pub(crate) fn require_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge> {
+    find(ctx, name)?.ok_or_else(|| {
+        Error::not_found(format!("there is no bridge `{name}`"))
+            .with_hint("see `netpipe bridge list`")
+    })
+}
+
+/// Looks up a bridge without its ports, for which the kernel would scan all links.
+pub(crate) fn find_without_ports(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
+    let mut netlink = ctx.open_host_netlink()?;
+    let cannot = || format!("cannot look up bridge `{name}`");
+    let Some(link) = link::find(&mut netlink, name.as_str()).or_fail_with(cannot)? else {
+        return Ok(None);
+    };
+    if !link.is_bridge() {
+        return Err(
+            wrong_link_kind_error(name, &link, "a bridge").with_hint("see `netpipe bridge list`")
+        );
+    }
+    let addresses = addr::list_on_link(&mut netlink, link.index).or_fail_with(cannot)?;
+    Ok(Some(LinuxBridge {
+        addresses: global_addresses_of_link(&addresses, link.index),
+        link,
+        ports: Vec::new(),
+    }))
+}
+
+pub fn list(ctx: &Context) -> Result<Vec<LinuxBridge>> {
+    let mut netlink = ctx.open_host_netlink()?;
+    let cannot = || "cannot list bridges".to_owned();
+    let links = link::list(&mut netlink).or_fail_with(cannot)?;
+    let addresses = addr::list(&mut netlink).or_fail_with(cannot)?;
+    let bridges = links.iter().filter(|link| link.is_bridge());
+    let found = bridges.map(|bridge| {
+        let ports = links
+            .iter()
+            .filter(|link| link.master == Some(bridge.index));
+        LinuxBridge {
+            link: bridge.clone(),
+            ports: ports.cloned().collect(),
+            addresses: global_addresses_of_link(&addresses, bridge.index),
+        }
+    });
+    Ok(found.collect())
+}
+
+/// The error for a link of another kind than `expected`.
+pub(crate) fn wrong_link_kind_error(name: &IfName, link: &Link, expected: &str) -> Error {
+    let kind = link.kind.as_deref().unwrap_or("network interface");
+    Error::conflict(format!("`{name}` is a {kind}, not {expected}"))
+}

@@ -1,0 +1,154 @@
+//! The owner of an Open vSwitch port: netpipe, ovs-docker or pipework.
+
+use std::fmt;
+
+use netpipe_resolve::attach_point::is_bridge_owner_mark;
+use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, escape_truncated};
+use netpipe_sys::ovsdb::{OvsBridgeRow, OvsPortRow};
+
+/// The mark of a port from `netpipe bridge add --port`, which is removed with its bridge.
+pub const PORT_OWNER_MARK: &str = "netpipe:port";
+
+/// The mark of a port that is a tunnel of netpipe's.
+pub const TUNNEL_OWNER_MARK: &str = "netpipe:tunnel";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OvsPortOwner {
+    /// An attachment: its store, and `host/target/ifname`.
+    Attachment(Option<StoreId>, String),
+    /// Another netpipe command.
+    Netpipe,
+    /// ovs-docker, which records container and interface in `external_ids`.
+    OvsDocker {
+        container: String,
+        ifname: String,
+    },
+    /// pipework, which encodes them in the name: `veth1pl4242` is eth1 of process 4242.
+    Pipework {
+        pid: u32,
+        ifname: String,
+    },
+    Unknown,
+}
+
+impl OvsPortOwner {
+    pub fn from_port(port: &OvsPortRow) -> Self {
+        if let Some(mark) = port
+            .owner_mark()
+            .and_then(|mark| mark.strip_prefix(OWNER_MARK_PREFIX))
+        {
+            return match (
+                port.owner_mark().and_then(StoreId::from_owner_mark),
+                mark.split_once('/'),
+            ) {
+                (Some(store), Some((_, owner))) => Self::Attachment(Some(store), owner.to_owned()),
+                (None, Some(_)) => Self::Attachment(None, mark.to_owned()),
+                _ => Self::Netpipe,
+            };
+        }
+        let noted = |key: &str| {
+            let interfaces = port.interfaces.iter();
+            let mut found = interfaces.filter_map(|interface| interface.external_ids.get(key));
+            found.next().cloned()
+        };
+        if let (Some(container), Some(ifname)) = (noted("container_id"), noted("container_iface")) {
+            return Self::OvsDocker { container, ifname };
+        }
+        parse_pipework_port_name(&port.name).unwrap_or(Self::Unknown)
+    }
+
+    /// The foreign tool that manages the port.
+    pub fn foreign_tool_name(&self) -> Option<&'static str> {
+        match self {
+            Self::OvsDocker { .. } => Some("ovs-docker"),
+            Self::Pipework { .. } => Some("pipework"),
+            _ => None,
+        }
+    }
+}
+
+/// Parses pipework's name for a host end (`LOCAL_IFNAME` in its script).
+fn parse_pipework_port_name(name: &str) -> Option<OvsPortOwner> {
+    let (ifname, pid) = name.strip_prefix('v')?.rsplit_once("pl")?;
+    let digits = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());
+    let pid = pid.parse().ok().filter(|_| digits)?;
+    (!ifname.is_empty()).then(|| OvsPortOwner::Pipework {
+        pid,
+        ifname: ifname.to_owned(),
+    })
+}
+
+impl fmt::Display for OvsPortOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Attachment(_, owner) => write!(f, "netpipe: {}", escape_truncated(owner)),
+            Self::Netpipe => f.write_str("netpipe"),
+            Self::OvsDocker { container, ifname } => write!(
+                f,
+                "ovs-docker: {} of container {}",
+                escape_truncated(ifname),
+                escape_truncated(container)
+            ),
+            Self::Pipework { pid, ifname } => {
+                write!(f, "pipework: {} of process {pid}", escape_truncated(ifname))
+            }
+            Self::Unknown => f.write_str("-"),
+        }
+    }
+}
+
+pub fn is_netpipe_bridge(bridge: &OvsBridgeRow) -> bool {
+    bridge.owner_mark().is_some_and(is_bridge_owner_mark)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::OvsPortOwner;
+    use netpipe_sys::ovsdb::{OWNER_MARK_EXTERNAL_ID, OvsInterfaceRow, OvsPortRow};
+
+    fn sample_port(name: &str, mark: Option<&str>, noted: &[(&str, &str)]) -> OvsPortRow {
+        let owned = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
+        OvsPortRow {
+            name: name.into(),
+            external_ids: mark
+                .map(|mark| (OWNER_MARK_EXTERNAL_ID.into(), mark.into()))
+                .into_iter()
+                .collect(),
+            interfaces: vec![OvsInterfaceRow {
+                external_ids: noted.iter().map(owned).collect(),
+                ..OvsInterfaceRow::default()
+            }],
+            ..OvsPortRow::default()
+        }
+    }
+
+    #[test]
+    fn each_tool_is_known_by_what_it_leaves() {
+        let noted = [("container_id", "web"), ("container_iface", "eth1")];
+        for (port, said) in [
+            (
+                sample_port("x", Some("netpipe:0123abcd/h1/web/eth1"), &[]),
+                "netpipe: h1/web/eth1",
+            ),
+            (
+                sample_port("x", Some("netpipe:h1/web/eth1"), &[]),
+                "netpipe: h1/web/eth1",
+            ),
+            (sample_port("x", Some("netpipe:port"), &noted), "netpipe"),
+            (
+                sample_port("ab12_l", None, &noted),
+                "ovs-docker: eth1 of container web",
+            ),
+            (sample_port("ab12_l", None, &noted[..1]), "-"),
+            (
+                sample_port("veth1pl4242", None, &[]),
+                "pipework: eth1 of process 4242",
+            ),
+            (sample_port("veth1pl", None, &[]), "-"),
+            (sample_port("vpl12", None, &[]), "-"),
+            (sample_port("veth1", Some("somebody"), &[]), "-"),
+        ] {
+            assert_eq!(OvsPortOwner::from_port(&port).to_string(), said);
+        }
+    }
+}

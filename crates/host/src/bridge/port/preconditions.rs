@@ -1,0 +1,352 @@
+//! Reads the state of a bridge and a NIC, and builds a port record from it.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::{BridgePortRequest, network_managers};
+use crate::bridge::linux_bridge;
+use crate::{direct_route, lifecycle};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::{Context, links};
+use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, nic_routes_to_move};
+use netpipe_registry::keys;
+use netpipe_registry::port::{DirectRouteRecord, MovedNicConfig, NicPortRecord};
+use netpipe_registry::record::RECORD_VERSION;
+use netpipe_spec::{IfName, Sysctl};
+use netpipe_sys::arp_probe::NeighbourQuery;
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::raw_ip_config::{self, RawAddress, RawRoute};
+use netpipe_sys::sysctl;
+
+/// The IPv6 sysctls that move to the bridge with the addresses.
+const COPIED_IPV6_SYSCTLS: [&str; 4] = ["disable_ipv6", "accept_ra", "autoconf", "use_tempaddr"];
+
+pub fn read_bridge_and_nic(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    bridge: &IfName,
+    nic: &IfName,
+) -> Result<BridgeAndNicSnapshot> {
+    let cannot = || format!("cannot look up `{bridge}` and `{nic}`");
+    let bridge_link = link::find(netlink, bridge.as_str()).or_fail_with(cannot)?;
+    let nic_link = link::find(netlink, nic.as_str()).or_fail_with(cannot)?;
+    let indices = [&bridge_link, &nic_link].map(|link| link.as_ref().map(|link| link.index));
+    let mut addresses = raw_ip_config::list_addresses(netlink).or_fail_with(cannot)?;
+    addresses.retain(|(link, _)| indices.contains(&Some(*link)));
+    let mut routes = raw_ip_config::list_routes(netlink).or_fail_with(cannot)?;
+    routes.retain(|(_, route)| !route.is_kernel_local_or_multicast());
+    let settings = COPIED_IPV6_SYSCTLS.iter().filter_map(|name| {
+        let key = format!("net/ipv6/conf/{bridge}/{name}");
+        sysctl::get(&key).map(|value| Sysctl::new(key, value))
+    });
+    let following = direct_route::list_readable_records(ctx)?.into_iter();
+    let following = following.filter(|route| !route.pinned && !route.adopted);
+    let following = following.map(|route| route.to_raw_route());
+    Ok(BridgeAndNicSnapshot {
+        is_bridge_managed: network_managers::detect_link_manager(bridge_link.as_ref())
+            .manager()
+            .is_some(),
+        bridge: bridge_link,
+        nic: nic_link,
+        addresses,
+        routes,
+        settings: settings.collect(),
+        follow: following.collect(),
+    })
+}
+
+/// A new record. A repair takes whatever addresses the NIC has after a boot, also none.
+pub fn build_port_record(
+    ctx: &Context,
+    request: &BridgePortRequest,
+    facts: &BridgeAndNicSnapshot,
+    is_repair: bool,
+) -> Result<NicPortRecord> {
+    let (bridge, nic) = (
+        require_bridge(request, facts)?,
+        require_usable_nic(request, facts)?,
+    );
+    let was_port = nic.master == Some(bridge.index);
+    if let Some(master) = nic.master.filter(|_| !was_port) {
+        let master = link::get_by_index(&mut ctx.open_host_netlink()?, master);
+        let name = master.ok().flatten().map_or("?".into(), |link| link.name);
+        return Err(
+            Error::conflict(format!("`{}` is a port of `{name}` already", nic.name)).with_hint(
+                format!("take it out first: {}", port_removal_hint(ctx, &nic.name)),
+            ),
+        );
+    }
+    reject_port_of_other_bridge(ctx, request)?;
+    let moved = match request.take {
+        true => Some(build_moved_config(
+            ctx, request, facts, bridge, nic, is_repair,
+        )?),
+        false => {
+            reject_nic_with_addresses(facts, nic, was_port)?;
+            None
+        }
+    };
+    Ok(NicPortRecord {
+        version: RECORD_VERSION,
+        host: ctx.host.clone(),
+        bridge: request.bridge.clone(),
+        nic: request.nic.clone(),
+        lifecycle: lifecycle::new_pending_lifecycle(ctx)?,
+        nic_mac: nic.mac,
+        nic_up: nic.up,
+        was_port,
+        moved,
+        topology: ctx.origin.topology_name().cloned(),
+    })
+}
+
+/// Refuses a NIC that is recorded as another bridge's port: the repairs of the two records would take
+/// it from each other.
+fn reject_port_of_other_bridge(ctx: &Context, request: &BridgePortRequest) -> Result<()> {
+    let all = ctx
+        .registry()?
+        .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
+    for other in all.into_iter().flatten() {
+        let NicPortRecord { bridge, nic, .. } = &other;
+        if *nic == request.nic
+            && *bridge != request.bridge
+            && lifecycle::is_active_in_this_boot(ctx, &other)?
+        {
+            let recorded = format!("`{nic}` is recorded as a port of `{bridge}`");
+            let hint = format!("take it out first: netpipe bridge port del {bridge} {nic}");
+            return Err(Error::conflict(recorded).with_hint(hint));
+        }
+    }
+    Ok(())
+}
+
+/// The command that takes an interface out of its bridge. netpipe's bridges may hold the
+/// interface's addresses, which only netpipe moves back.
+pub fn port_removal_hint(ctx: &Context, nic: &str) -> String {
+    let bridge = || {
+        let mut netlink = ctx.open_host_netlink().ok()?;
+        let port = link::find(&mut netlink, nic).ok()??;
+        let bridge = link::get_by_index(&mut netlink, port.master?).ok()??;
+        let name: IfName = bridge.name.parse().ok()?;
+        let records = super::list_records(ctx, &name).ok()?;
+        let is_recorded = records.iter().any(|record| record.nic.as_str() == nic);
+        (is_recorded || linux_bridge::is_created_by_netpipe(&bridge)).then_some(name)
+    };
+    match bridge() {
+        Some(bridge) => format!("netpipe bridge port del {bridge} {nic}"),
+        None => format!("ip link set {nic} nomaster"),
+    }
+}
+
+fn require_bridge<'a>(
+    request: &BridgePortRequest,
+    facts: &'a BridgeAndNicSnapshot,
+) -> Result<&'a Link> {
+    let name = &request.bridge;
+    let bridge = facts.bridge.as_ref().ok_or_else(|| {
+        Error::not_found(format!("there is no bridge `{name}`"))
+            .with_hint(format!("create it first: netpipe bridge add {name}"))
+    })?;
+    if bridge.is_bridge() {
+        return Ok(bridge);
+    }
+    Err(
+        linux_bridge::wrong_link_kind_error(name, bridge, "a bridge")
+            .with_hint("the bridge comes first, then the interface"),
+    )
+}
+
+fn require_usable_nic<'a>(
+    request: &BridgePortRequest,
+    facts: &'a BridgeAndNicSnapshot,
+) -> Result<&'a Link> {
+    let name = &request.nic;
+    let nic = facts.nic.as_ref().ok_or_else(|| {
+        Error::not_found(format!("there is no link `{name}` on this host"))
+            .with_hint("see `ip link`")
+    })?;
+    let refused = |why: &str| Error::conflict(format!("`{name}` {why}"));
+    if nic.is_bridge() {
+        let refused = refused("is a bridge, and a bridge cannot be a port of another");
+        return Err(refused.with_hint("join two bridges by a veth pair, a port of each"));
+    }
+    if name.as_str() == "lo" {
+        return Err(refused("is the loopback, which cannot be a port"));
+    }
+    if links::has_owner_mark(nic) {
+        return Err(refused("is netpipe's own link").with_hint("see `netpipe list`"));
+    }
+    Ok(nic)
+}
+
+/// Refuses a NIC with addresses: they stop working on a port, whose frames go to the bridge.
+fn reject_nic_with_addresses(
+    facts: &BridgeAndNicSnapshot,
+    nic: &Link,
+    was_port: bool,
+) -> Result<()> {
+    let own = facts.nic_addresses_to_move().into_iter();
+    let own: Vec<_> = own.map(|address| address.ip.to_string()).collect();
+    if own.is_empty() || was_port {
+        return Ok(());
+    }
+    Err(Error::conflict(format!(
+        "`{}` has {}, which would not work any more on a port",
+        nic.name,
+        own.join(" and ")
+    ))
+    .with_hint("move it to the bridge with --take-address, or remove it"))
+}
+
+fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAddress) -> Error {
+    let name = &bridge.name;
+    Error::conflict(format!("`{name}` has the address {ip} as well"))
+        .with_hint(format!("remove one: ip address del {ip} dev {name}"))
+}
+
+fn build_moved_config(
+    ctx: &Context,
+    request: &BridgePortRequest,
+    facts: &BridgeAndNicSnapshot,
+    bridge: &Link,
+    nic: &Link,
+    is_repair: bool,
+) -> Result<MovedNicConfig> {
+    let is_expected = is_repair || facts.is_bridge_managed;
+    if !(is_repair && facts.nic_addresses_to_move().is_empty()) {
+        check_can_move_addresses(ctx, request, bridge)?;
+    }
+    let all = facts.addresses_on_link(Some(nic)).into_iter().cloned();
+    let (mut copied, addresses): (Vec<_>, Vec<_>) =
+        all.partition(|address| address.is_ipv6_link_local());
+    if addresses.is_empty() && !is_expected {
+        return Err(Error::conflict(format!("`{}` has no address", nic.name))
+            .with_hint("leave --take-address out"));
+    }
+    let held = facts.addresses_on_link(Some(bridge));
+    let is_held = |own: &RawAddress| held.iter().any(|held| held.is_same(own));
+    if let Some(twice) = addresses.iter().find(|own| is_held(own) && !is_expected) {
+        return Err(address_already_on_bridge_error(bridge, twice));
+    }
+    copied.retain(|own| !is_held(own));
+    let (connected, routes) = nic_routes_to_move(facts);
+    reject_multipath_routes(nic, &routes)?;
+    reject_pinned_direct_routes(ctx, &request.nic)?;
+    let settings = list_sysctls_to_copy(request, facts);
+    let mut saved = facts.settings.clone();
+    saved.retain(|now| settings.iter().any(|s| s.key == now.key));
+    Ok(MovedNicConfig {
+        bridge_mac: bridge.mac,
+        bridge_mtu: bridge.mtu,
+        bridge_up: bridge.up,
+        nic_mtu: Some(nic.mtu),
+        saved,
+        settings,
+        addresses,
+        copied,
+        routes,
+        connected,
+    })
+}
+
+fn reject_multipath_routes(nic: &Link, routes: &[RawRoute]) -> Result<()> {
+    let Some(shared) = routes.iter().find(|route| route.shared) else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "the route `{shared} dev {}` has several next hops or a next-hop object",
+        nic.name
+    ))
+    .with_hint("netpipe does not move such a route: remove it first, and add it again afterwards"))
+}
+
+/// Refuses to move the addresses of an interface to which a direct route is pinned.
+pub fn reject_pinned_direct_routes(ctx: &Context, dev: &IfName) -> Result<()> {
+    let all = direct_route::list_readable_records(ctx)?;
+    let is_bound = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
+    match all.iter().find(is_bound) {
+        None => Ok(()),
+        Some(DirectRouteRecord { subnet, .. }) => Err(Error::conflict(format!(
+            "the direct route to {subnet} has to leave by `{dev}`"
+        ))
+        .with_hint(format!(
+            "remove it first, and add it again afterwards: netpipe direct-route del {subnet}"
+        ))),
+    }
+}
+
+/// Checks that the bridge may take over the NIC's MAC and addresses.
+fn check_can_move_addresses(
+    ctx: &Context,
+    request: &BridgePortRequest,
+    bridge: &Link,
+) -> Result<()> {
+    let name = &request.bridge;
+    if !linux_bridge::is_created_by_netpipe(bridge) {
+        return Err(Error::conflict(format!(
+            "bridge `{name}` is not netpipe's, and its MAC would have to change"
+        ))
+        .with_hint(format!(
+            "use a bridge that `netpipe bridge add` created; or move the addresses yourself, and \
+             then: netpipe bridge port add {name} {}",
+            request.nic
+        )));
+    }
+    if bridge.stp {
+        return Err(Error::conflict(format!(
+            "bridge `{name}` runs the spanning tree, and a new port does not forward for 30 \
+             seconds"
+        ))
+        .with_hint(format!(
+            "turn it off: ip link set {name} type bridge stp_state 0"
+        )));
+    }
+    let holds = super::list_records(ctx, name)?
+        .into_iter()
+        .find(|other| other.nic != request.nic && other.moved.is_some());
+    match holds {
+        None => Ok(()),
+        Some(other) => Err(Error::conflict(format!(
+            "bridge `{name}` has the addresses of `{}` already",
+            other.nic
+        ))
+        .with_hint(format!(
+            "return them first: netpipe bridge port del {name} {}",
+            other.nic
+        ))),
+    }
+}
+
+/// The sysctls to copy from the NIC to the bridge, where they differ.
+fn list_sysctls_to_copy(request: &BridgePortRequest, facts: &BridgeAndNicSnapshot) -> Vec<Sysctl> {
+    let wanted = facts.settings.iter().filter_map(|now| {
+        let name = now.key.rsplit('/').next()?;
+        let value = sysctl::get(&format!("net/ipv6/conf/{}/{name}", request.nic))?;
+        // Never disable IPv6 on the bridge: it may have addresses of its own.
+        let disables = name == "disable_ipv6" && value != "0";
+        (value != now.value && !disables).then(|| Sysctl::new(now.key.clone(), value))
+    });
+    wanted.collect()
+}
+
+/// The gateways behind the interface, each with the source address for probing it.
+pub fn build_gateway_probes(
+    moved: &MovedNicConfig,
+    facts: &BridgeAndNicSnapshot,
+) -> Vec<NeighbourQuery> {
+    let own = facts.addresses_on_link(facts.nic.as_ref());
+    let own: Vec<_> = own.into_iter().chain(&moved.copied).collect();
+    let source = |gateway: IpAddr| {
+        let near = own.iter().find(|address| address.ip.contains(gateway));
+        let family = || own.iter().find(|a| a.ip.is_ipv4() == gateway.is_ipv4());
+        near.or_else(family).map(|address| address.ip.ip())
+    };
+    let gateways = moved.routes.iter().filter_map(|route| route.gateway);
+    let asked = BTreeSet::from_iter(gateways).into_iter();
+    let asked = asked.filter_map(|neighbour| {
+        let source = source(neighbour)?;
+        Some(NeighbourQuery { neighbour, source })
+    });
+    asked.collect()
+}

@@ -1,0 +1,155 @@
+//! Compares, repairs and prunes a port.
+
+use super::{
+    BridgePortRequest, create_port, network_managers, plan_add, plan_nic_restore, preconditions,
+};
+use crate::bridge::recorded_vlans::apply_and_check_loops;
+use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
+use netpipe_base::{Error, Result};
+use netpipe_context::undo::run_steps_or_roll_back;
+use netpipe_context::{Context, links};
+use netpipe_exec::Executor;
+use netpipe_plan::Step;
+use netpipe_plan::bridge_port::{
+    BridgeAndNicSnapshot, add_nic_to_bridge_steps, port_record_with_new_nic_config,
+};
+use netpipe_registry::lifecycle::{Lifecycle, LifecyclePhase};
+use netpipe_registry::port::NicPortRecord;
+use netpipe_spec::IfName;
+use netpipe_sys::lock::FileLock;
+use netpipe_sys::netlink::NetlinkSocket;
+
+/// Restores the port, and moves to the bridge what the NIC has got since.
+fn restore_port_config(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &NicPortRecord,
+    facts: &BridgeAndNicSnapshot,
+) -> Result<()> {
+    let next = port_record_with_new_nic_config(record, facts);
+    if let Some(next) = &next {
+        ctx.registry()?.update_record(record, next)?;
+    }
+    let record = next.as_ref().unwrap_or(record);
+    match add_nic_to_bridge_steps(record, facts, None).is_empty() {
+        true => Ok(()),
+        false => run_steps_or_roll_back(ctx, netlink, &plan_add(record, facts, None)),
+    }
+}
+
+impl RecordedPortRouteOrTunnel for NicPortRecord {
+    const REMOVED_MESSAGE: &'static str = "given back";
+
+    fn lifecycle(&self) -> Lifecycle {
+        self.lifecycle.clone()
+    }
+
+    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self {
+        Self {
+            lifecycle,
+            ..self.clone()
+        }
+    }
+
+    fn display_name(&self) -> String {
+        format!("port {} of {}", self.nic, self.bridge)
+    }
+
+    fn lock(&self, ctx: &Context) -> Result<Vec<FileLock>> {
+        ctx.lock_bridge_port_and_routes(&self.bridge, &self.nic)
+    }
+
+    fn finish_install(
+        &self,
+        ctx: &Context,
+        executor: &mut Executor<'_>,
+        is_new: bool,
+    ) -> Result<()> {
+        apply_and_check_loops(ctx, executor, &self.bridge, is_new)
+    }
+
+    fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        let facts = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        if network_managers::has_lost_dhcp_lease(self, &facts) {
+            return match facts.is_nic_in_bridge() {
+                true => Ok(plan_nic_restore(self, &facts, true)),
+                false => Err(network_managers::waiting_for_manager_error(
+                    self,
+                    "the network manager",
+                )),
+            };
+        }
+        let next =
+            port_record_with_new_nic_config(self, &facts).filter(|_| self.lifecycle.is_active());
+        Ok(add_nic_to_bridge_steps(
+            next.as_ref().unwrap_or(self),
+            &facts,
+            None,
+        ))
+    }
+
+    fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        let facts = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        // Rolling back an unfinished add keeps the NIC in the bridge if it was a port before.
+        let out = !self.was_port || self.lifecycle.phase() == LifecyclePhase::Leaving;
+        Ok(plan_nic_restore(self, &facts, out))
+    }
+
+    fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
+        if self.lifecycle.boot_id != ctx.boot_id()? {
+            let request = BridgePortRequest {
+                bridge: self.bridge.clone(),
+                nic: self.nic.clone(),
+                take: self.moved.is_some(),
+                confirm: None,
+                firewall: false,
+            };
+            return create_port(ctx, netlink, &request, Some(self), true).map(drop);
+        }
+        if let Some(name) = self.missing_links(netlink)?.first() {
+            return Err(Error::failed(format!("`{name}` no longer exists"))
+                .with_hint("`netpipe gc` restores what it can"));
+        }
+        let facts = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        if network_managers::has_lost_dhcp_lease(self, &facts) {
+            return match facts.is_nic_in_bridge() {
+                true => run_steps_or_roll_back(ctx, netlink, &plan_nic_restore(self, &facts, true)),
+                false => Err(network_managers::waiting_for_manager_error(
+                    self,
+                    "the network manager",
+                )),
+            };
+        }
+        restore_port_config(ctx, netlink, self, &facts)
+    }
+
+    fn missing_links(&self, netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
+        let mut missing = Vec::new();
+        for name in [&self.bridge, &self.nic] {
+            if links::find(netlink, name)?.is_none() {
+                missing.push(name.clone());
+            }
+        }
+        Ok(missing)
+    }
+
+    fn gc_reason(
+        &self,
+        ctx: &Context,
+        netlink: &mut NetlinkSocket,
+    ) -> Result<Option<&'static str>> {
+        lifecycle::reject_record_of_other_netns(ctx, self)?;
+        if self.lifecycle.boot_id != ctx.boot_id()? {
+            return Ok(None);
+        }
+        let missing = self.missing_links(netlink)?;
+        Ok(match missing.first() {
+            None => None,
+            Some(name) if *name == self.bridge => Some("returned, the bridge no longer exists"),
+            // The NIC may have been renamed or may return, so the bridge keeps its addresses until
+            // the user removes the port.
+            Some(_) if self.moved.is_some() => None,
+            Some(_) => Some("released, the interface no longer exists"),
+        })
+    }
+}

@@ -1,0 +1,247 @@
+//! Reads and checks the prerequisites of a route to another host's containers.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::DirectRouteRequest;
+use super::forwarding::ForwardingPlanner;
+use crate::lifecycle;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::Context;
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::port::DirectRouteRecord;
+use netpipe_registry::record::RECORD_VERSION;
+use netpipe_spec::{IfName, Sysctl};
+use netpipe_sys::addr::{self, InterfaceAddress};
+use netpipe_sys::firewall::{self, RuleSubnet};
+use netpipe_sys::forwarding::global_sysctl_key;
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::raw_ip_config::{self, RawRoute};
+use netpipe_sys::sysctl;
+
+const RT_TABLE_MAIN: u32 = 254;
+
+pub struct HostRoutingSnapshot {
+    links: Vec<Link>,
+    addresses: Vec<InterfaceAddress>,
+    routes: Vec<(u32, RawRoute)>,
+    bridges: Vec<IfName>,
+}
+
+impl HostRoutingSnapshot {
+    pub fn read(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Self> {
+        let cannot = || "cannot look up links, addresses and routes".to_owned();
+        let bridges = ctx
+            .registry()?
+            .list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+        let bridges = bridges.into_iter().flatten().filter(|it| it.made.is_some());
+        Ok(Self {
+            bridges: bridges.map(|bridge| bridge.name).collect(),
+            addresses: addr::list(netlink).or_fail_with(cannot)?,
+            routes: raw_ip_config::list_routes(netlink).or_fail_with(cannot)?,
+            // Read links last, so that every route's link is known even if it has just appeared.
+            links: link::list(netlink).or_fail_with(cannot)?,
+        })
+    }
+
+    fn link_name(&self, index: u32) -> &str {
+        let link = self.links.iter().find(|link| link.index == index);
+        link.map_or("?", |link| link.name.as_str())
+    }
+
+    pub fn forwarding_planner(&self, subnet: IpNetwork) -> ForwardingPlanner<'_> {
+        ForwardingPlanner {
+            ipv6: subnet.is_ipv6(),
+            links: &self.links,
+            addresses: &self.addresses,
+            bridges: &self.bridges,
+            get: &sysctl::get,
+        }
+    }
+
+    /// The interface of a recorded route. It may have become a bridge port since the record was made.
+    pub fn egress_dev(&self, record: &DirectRouteRecord) -> Result<IfName> {
+        match self.installed_route_devs(record).into_iter().next() {
+            Some(dev) => Ok(dev),
+            None if record.pinned => Ok(record.dev.clone()),
+            None => self.find_next_hop_dev(record.via, None),
+        }
+    }
+
+    /// The outgoing interfaces of the kernel routes that equal the recorded one.
+    pub fn installed_route_devs(&self, record: &DirectRouteRecord) -> Vec<IfName> {
+        let wanted = record.to_raw_route();
+        let all = self.routes.iter();
+        let same = all.filter(|(_, route)| route.is_same(&wanted));
+        let names = same.filter_map(|(index, _)| self.link_name(*index).parse().ok());
+        names
+            .filter(|name| !record.pinned || *name == record.dev)
+            .collect()
+    }
+
+    /// The interface on whose subnet a next hop is.
+    pub fn find_next_hop_dev(&self, via: IpAddr, dev: Option<&IfName>) -> Result<IfName> {
+        self.validate_next_hop(via, dev)?;
+        let is_asked = |address: &&InterfaceAddress| {
+            dev.is_none_or(|dev| self.link_name(address.link) == dev.as_str())
+        };
+        let near = self.addresses.iter().filter(is_asked);
+        let near: Vec<_> = near
+            .filter(|address| address.ip.contains(via) && address.ip.prefix() > 0)
+            .map(|address| (address, self.links.iter().find(|l| l.index == address.link)))
+            .collect();
+        let is_up = |link: &Link| link.up && link.carrier;
+        if let Some((address, _)) = near.iter().find(|(_, link)| link.is_some_and(is_up)) {
+            reject_network_or_broadcast(address.ip, via)?;
+            return self.link_name(address.link).parse();
+        }
+        if let Some((address, link)) = near.first() {
+            link.map_or(Ok(()), require_link_up)?;
+            let name = self.link_name(address.link);
+            let why = format!("`{via}` is in the subnet of `{name}`, which has no carrier");
+            return Err(Error::conflict(why).with_hint("check its cable or its ports"));
+        }
+        Err(Error::conflict(match dev {
+            Some(dev) => format!("`{via}` is in no subnet of `{dev}`"),
+            None => format!("`{via}` is in no subnet of this host's links"),
+        })
+        .with_hint("a direct route needs both hosts on one LAN; across routers use a tunnel"))
+    }
+
+    fn validate_next_hop(&self, via: IpAddr, dev: Option<&IfName>) -> Result<()> {
+        if self.addresses.iter().any(|address| address.ip.ip() == via) {
+            return Err(
+                Error::conflict(format!("`{via}` is this host's own address"))
+                    .with_hint("specify the address of the other host"),
+            );
+        }
+        let Some(name) = dev else {
+            return match via {
+                IpAddr::V6(v6) if v6.is_unicast_link_local() => Err(Error::usage(format!(
+                    "`{via}` is a link-local address, which is ambiguous"
+                ))
+                .with_hint("specify the link with --dev")),
+                _ => Ok(()),
+            };
+        };
+        let link = self.links.iter().find(|link| link.name == name.as_str());
+        require_link_up(link.ok_or_else(|| {
+            Error::not_found(format!("there is no link `{name}` on this host"))
+                .with_hint("see `ip link`")
+        })?)
+    }
+
+    /// Refuses a route that overlaps with another. Returns whether the same route already exists.
+    pub fn reject_overlapping_route(&self, record: &DirectRouteRecord) -> Result<bool> {
+        let wanted = record.to_raw_route();
+        let subnet = record.subnet;
+        let overlaps = |route: &RawRoute| {
+            let other = route.destination;
+            let same_family = other.is_ipv4() == subnet.is_ipv4();
+            let within = other.contains(subnet.network()) || subnet.contains(other.network());
+            route.table == RT_TABLE_MAIN
+                && route.is_unicast()
+                && !route.is_default()
+                && same_family
+                && within
+        };
+        let others = self.routes.iter().filter(|(_, route)| overlaps(route));
+        let mut there = false;
+        for (index, other) in others {
+            let name = self.link_name(*index);
+            if other.is_same(&wanted) && (!record.pinned || name == record.dev.as_str()) {
+                there = true;
+                continue;
+            }
+            return Err(Error::conflict(format!(
+                "it overlaps with the route `{other} dev {name}`"
+            ))
+            .with_hint("remove that one, or specify a subnet that no route leads to"));
+        }
+        Ok(there)
+    }
+}
+
+fn require_link_up(link: &Link) -> Result<()> {
+    match link.up {
+        true => Ok(()),
+        false => Err(Error::conflict(format!("`{}` is down", link.name))
+            .with_hint(format!("set it up: ip link set {} up", link.name))),
+    }
+}
+
+/// A subnet's network and broadcast addresses belong to no host (RFC 1122 section 3.2.1.3).
+fn reject_network_or_broadcast(subnet: IpNetwork, via: IpAddr) -> Result<()> {
+    let IpNetwork::V4(v4) = subnet else {
+        return Ok(());
+    };
+    let edges: [IpAddr; 2] = [v4.network().into(), v4.broadcast().into()];
+    match v4.prefix() < 31 && edges.contains(&via) {
+        true => Err(Error::usage(format!(
+            "`{via}` is not a host address in {}/{}",
+            v4.network(),
+            v4.prefix()
+        ))
+        .with_hint("specify the address of the other host")),
+        false => Ok(()),
+    }
+}
+
+pub fn build_route_record(
+    ctx: &Context,
+    request: &DirectRouteRequest,
+    facts: &HostRoutingSnapshot,
+) -> Result<DirectRouteRecord> {
+    let dev = facts.find_next_hop_dev(request.via, request.dev.as_ref())?;
+    let subnet = RuleSubnet::new(request.subnet)?;
+    let rules = match request.firewall {
+        true => firewall::required_route_accept_rules(subnet)?,
+        false => Vec::new(),
+    };
+    let saved = read_sysctls_to_save(ctx, request.subnet, &dev, facts)?;
+    let mut record = DirectRouteRecord {
+        version: RECORD_VERSION,
+        host: ctx.host.clone(),
+        subnet: request.subnet,
+        via: request.via,
+        dev,
+        pinned: request.dev.is_some(),
+        metric: request.metric,
+        lifecycle: lifecycle::new_pending_lifecycle(ctx)?,
+        adopted: false,
+        settings: Vec::new(),
+        saved,
+        firewall: request.firewall,
+        rules,
+    };
+    record.adopted = facts.reject_overlapping_route(&record)?;
+    Ok(record)
+}
+
+/// The sysctls from before the family's first route, which the last one restores.
+fn read_sysctls_to_save(
+    ctx: &Context,
+    subnet: IpNetwork,
+    dev: &IfName,
+    facts: &HostRoutingSnapshot,
+) -> Result<Vec<Sysctl>> {
+    let key = global_sysctl_key(subnet.is_ipv6());
+    if sysctl::get(key).is_none() {
+        return Err(Error::failed(format!("the kernel has no setting `{key}`"))
+            .with_hint("see whether IPv6 is disabled: cat /proc/cmdline"));
+    }
+    let boot = ctx.boot_id()?;
+    let mut earlier = super::list_records(ctx)?;
+    earlier.retain(|other| {
+        other.subnet.is_ipv4() == subnet.is_ipv4() && other.lifecycle.boot_id == boot
+    });
+    let forwarding = facts.forwarding_planner(subnet);
+    if earlier.is_empty() {
+        return Ok(forwarding.sysctls_to_save());
+    }
+    let earlier = earlier.into_iter().flat_map(|other| other.saved);
+    Ok(forwarding.saved_sysctls_with_uplink(earlier.collect(), dev.as_str()))
+}

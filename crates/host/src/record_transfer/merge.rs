@@ -1,0 +1,323 @@
+//! Merges a host's records into those of another store. No I/O.
+
+use std::collections::BTreeMap;
+
+use super::services;
+use netpipe_base::{Error, Result};
+use netpipe_plan::router::{allocation, renumber};
+use netpipe_registry::host_records::KeyValueMap;
+use netpipe_registry::keys;
+use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
+use netpipe_registry::tenant_numbers::UsedTenantNumbers;
+use netpipe_spec::{NetworkName, escape_truncated};
+
+/// The maximum number of conflicts that an error lists.
+const MAX_LISTED_CONFLICTS: usize = 20;
+
+type NamedNetworkRecords = Vec<(NetworkName, NetworkRecord)>;
+
+/// Whether a key of the host's local store moves with the host. The index of agents, for example, does not.
+pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
+    let shared = [keys::networks_prefix(), keys::all_addresses_prefix()];
+    shared
+        .into_iter()
+        .chain(keys::host_record_prefixes(host))
+        .any(|prefix| key.starts_with(&prefix))
+        && key != keys::tenant_numbers_key()
+        && !key.starts_with(&keys::freed_addresses_prefix())
+        && keys::parse_drained_host(key).is_none_or(|drained| drained == host)
+}
+
+fn decode_networks(pairs: &KeyValueMap) -> NamedNetworkRecords {
+    let read = |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::from_key_value(key, value);
+    pairs.iter().filter_map(read).collect()
+}
+
+/// The first network among these records that has default access lists or an exit.
+pub fn find_network_with_acl_or_exit(pairs: &KeyValueMap) -> Option<NetworkName> {
+    let mut all = decode_networks(pairs).into_iter();
+    all.find_map(|(name, record)| record.spec.has_access_lists_or_exit().then_some(name))
+}
+
+/// The pairs to write to import the host's `own` records. `stored` has the destination's networks and its values for the
+/// host's keys. Tenants with the same name are merged; other tenants may be renumbered.
+///
+/// # Errors
+/// A conflict that lists each network, service, port and address on which the two differ. It calls the destination
+/// `place`, such as "the fabric".
+pub fn plan_merge(
+    host: &str,
+    own: &KeyValueMap,
+    stored: &KeyValueMap,
+    place: &str,
+) -> Result<KeyValueMap> {
+    let (mut all, mut conflicts) = (decode_networks(stored), Vec::new());
+    let spent = stored.get_key_value(&keys::tenant_numbers_key());
+    let spent = spent.map(|(key, value)| decode::<UsedTenantNumbers>(key, value));
+    let (numbers, mut changed) = (spent.transpose()?.unwrap_or_default(), BTreeMap::new());
+    for (name, record) in decode_networks(own) {
+        let before = record.router;
+        match add_or_merge_network(&mut all, &name, record, &numbers, place) {
+            Ok(after) => changed.extend(before.zip(after)),
+            Err(error) => conflicts.push(format!("network `{name}`: {error}")),
+        }
+    }
+    let mut written = KeyValueMap::new();
+    for nth in 0..all.len() {
+        // A network of an earlier release has no number yet.
+        all[nth].1.segment = allocation::choose_segment_number(&all[nth].0, &all[nth].1.spec, &all);
+        let (key, record) = (keys::network_key(&all[nth].0), &all[nth].1);
+        let existing = stored
+            .get(&key)
+            .and_then(|value| decode::<NetworkRecord>(&key, value).ok());
+        if existing.as_ref() != Some(record) {
+            written.insert(key, encode(record)?);
+        }
+    }
+    for (key, value) in own
+        .iter()
+        .filter(|(key, _)| !key.starts_with(&keys::networks_prefix()))
+    {
+        if !is_transferable_key(host, key) {
+            return Err(Error::usage(format!(
+                "`{}` is not a key of this host",
+                escape_truncated(&String::from_utf8_lossy(key))
+            )));
+        }
+        let existing = stored.get(key);
+        if let Some(existing) = existing.filter(|_| key.starts_with(&keys::service_data_prefix())) {
+            let both = services::build_merged_value(key, value, existing, place, &mut conflicts)?;
+            written.extend((both != *existing).then(|| (key.clone(), both)));
+            continue;
+        }
+        conflicts
+            .extend(existing.and_then(|it| describe_address_conflict(host, key, value, it, place)));
+        let (key, value) = renumber::store_entry_with_new_uplink_name(key, value, &changed)?;
+        if stored.get(&key) != Some(&value) {
+            written.insert(key, value);
+        }
+    }
+    match conflicts.len() {
+        0 => Ok(written),
+        count => {
+            conflicts.truncate(MAX_LISTED_CONFLICTS);
+            conflicts.extend(
+                (count > MAX_LISTED_CONFLICTS)
+                    .then(|| format!("and {} more", count - MAX_LISTED_CONFLICTS)),
+            );
+            Err(Error::conflict(format!("this host's records conflict with {place}'s:\n  {}", conflicts.join("\n  ")))
+                .with_hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and try again")
+                .with_hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
+        }
+    }
+}
+
+/// Adds a network to `all`, or merges it with the one of the same name. Returns its tenant's number.
+fn add_or_merge_network(
+    all: &mut NamedNetworkRecords,
+    name: &NetworkName,
+    mut record: NetworkRecord,
+    numbers: &UsedTenantNumbers,
+    place: &str,
+) -> Result<Option<u16>> {
+    if let Some((_, existing)) = all.iter_mut().find(|(other, _)| other == name) {
+        if existing.spec != record.spec {
+            return Err(Error::conflict(format!(
+                "{place} has another one of this name"
+            )));
+        }
+        // A network without users was added explicitly, and must not be removed with its last user.
+        if record.users.is_empty() && existing.is_declared_by_docker() {
+            existing.users.clear();
+        }
+        record
+            .users
+            .retain(|user| !existing.users.is_empty() && !existing.users.contains(user));
+        existing.users.extend(record.users);
+        record
+            .kept_off
+            .retain(|entry| !existing.kept_off.contains(entry));
+        existing.kept_off.extend(record.kept_off);
+        // Without it, the members from earlier releases that still lag would never follow.
+        existing.original = existing.original.take().or(record.original);
+        existing.sharing.permanent |= record.sharing.permanent;
+        for topology in record.sharing.topologies {
+            if !existing.sharing.topologies.contains(&topology) {
+                existing.sharing.topologies.push(topology);
+            }
+        }
+        return Ok(existing.router);
+    }
+    let is_sibling = |other: &NetworkRecord| other.spec.tenant == record.spec.tenant;
+    if all
+        .iter()
+        .any(|(_, other)| is_sibling(other) && other.spec.exit != record.spec.exit)
+    {
+        return Err(Error::conflict(format!(
+            "its tenant has another exit in {place}"
+        )));
+    }
+    allocation::reject_network_conflict(
+        &record.spec,
+        all.iter().map(|(name, network)| (name, &network.spec)),
+    )?;
+    // A host of the fabric may still have a removed tenant of that number.
+    record.router = record.router.filter(|number| !numbers.is_used(*number));
+    let record = renumber::network_with_free_numbers(name, record, all, numbers)?;
+    all.push((name.clone(), record));
+    Ok(all.last().and_then(|(_, network)| network.router))
+}
+
+/// Describes the conflict if `key` is an address that has another holder in the destination.
+fn describe_address_conflict(
+    host: &str,
+    key: &[u8],
+    own: &[u8],
+    existing: &[u8],
+    place: &str,
+) -> Option<String> {
+    let (network, ip) = keys::parse_address(key).filter(|_| own != existing)?;
+    let described = |value| {
+        decode(key, value).map_or(
+            "a record that cannot be read".into(),
+            |address: AddressRecord| address.describe_owner(),
+        )
+    };
+    let is_own = decode(key, existing).is_ok_and(|address: AddressRecord| {
+        address.owner_host() == Some(host) && address.rival.is_none()
+    });
+    (!is_own).then(|| {
+        format!(
+            "{ip} of `{network}`: {} has it here, and {} in {place}",
+            described(own),
+            described(existing)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn plan_merge_into_fabric(
+        host: &str,
+        own: &KeyValueMap,
+        stored: &KeyValueMap,
+    ) -> Result<KeyValueMap> {
+        super::plan_merge(host, own, stored, "the fabric")
+    }
+
+    fn build_key_values(all: &[(&str, serde_json::Value)]) -> KeyValueMap {
+        let pair = |(key, value): &(&str, serde_json::Value)| {
+            (
+                format!("/netpipe/v1/{key}").into(),
+                value.to_string().into(),
+            )
+        };
+        all.iter().map(pair).collect()
+    }
+
+    fn network_json(tenant: &str, number: u16, subnet: &str) -> serde_json::Value {
+        json!({ "version": 1, "subnets": [subnet], "tenant": tenant, "router": number })
+    }
+
+    fn owned_address_json(host: &str) -> serde_json::Value {
+        json!({ "version": 1, "owner": { "host": host, "target": "web", "ifname": "eth1" } })
+    }
+
+    #[test]
+    fn tenants_of_one_name_become_one_and_others_keep_apart() {
+        let stored = build_key_values(&[("networks/shop", network_json("acme", 1, "10.1.0.0/24"))]);
+        let own = build_key_values(&[
+            ("networks/blog", network_json("emca", 1, "10.1.0.0/24")),
+            ("networks/more", network_json("acme", 7, "10.2.0.0/24")),
+            ("networks/shop", network_json("acme", 7, "10.1.0.0/24")),
+            ("users/h2/npr1/web/eth1", json!(null)),
+        ]);
+        let written = plan_merge_into_fabric("h2", &own, &stored).unwrap();
+        let numbers = decode_networks(&written)
+            .into_iter()
+            .map(|(name, network)| (name.to_string(), network.router));
+        assert_eq!(
+            Vec::from_iter(numbers),
+            [("blog".into(), Some(2)), ("more".into(), Some(1))]
+        );
+        assert!(written.contains_key(&b"/netpipe/v1/users/h2/npr2/web/eth1"[..]));
+        let both = stored.into_iter().chain(written).collect();
+        assert_eq!(
+            plan_merge_into_fabric("h2", &own, &both).unwrap(),
+            KeyValueMap::new(),
+            "a repetition"
+        );
+    }
+
+    #[test]
+    fn a_host_brings_no_number_that_a_removed_tenant_had() {
+        let spent = json!({ "version": 1, "spent": [[1, 2]], "cooling": [], "since": 0 });
+        let stored = build_key_values(&[("networks/tenants/numbers", spent)]);
+        let own = build_key_values(&[("networks/blog", network_json("emca", 1, "10.1.0.0/24"))]);
+        let written = decode_networks(&plan_merge_into_fabric("h2", &own, &stored).unwrap());
+        assert_eq!(written[0].1.router, Some(3));
+    }
+
+    #[test]
+    fn all_conflicts_are_named_at_once() {
+        let stored = build_key_values(&[
+            ("networks/shop", network_json("acme", 1, "10.1.0.0/24")),
+            ("addresses/br0/10.0.0.5", owned_address_json("h1")),
+        ]);
+        let own = build_key_values(&[
+            ("networks/more", network_json("acme", 1, "10.1.0.0/16")),
+            ("networks/shop", network_json("emca", 2, "10.1.0.0/24")),
+            ("addresses/br0/10.0.0.5", owned_address_json("h2")),
+        ]);
+        let message = plan_merge_into_fabric("h2", &own, &stored)
+            .unwrap_err()
+            .to_string();
+        for piece in [
+            "`more`: subnet 10.1.0.0/16 overlaps",
+            "`shop`: the fabric has another",
+            "10.0.0.5 of `br0`",
+            "`h1`",
+        ] {
+            assert!(message.contains(piece), "{message}");
+        }
+    }
+
+    #[test]
+    fn services_of_one_name_become_one_if_they_have_the_same_addresses() {
+        let api = |ip: &str| {
+            let record = json!({ "version": 1, "network": "shop", "addresses": [ip] });
+            build_key_values(&[("addresses/:services/acme/api", record)])
+        };
+        let stored = api("10.1.0.254");
+        assert_eq!(
+            plan_merge_into_fabric("h2", &stored, &stored).unwrap(),
+            KeyValueMap::new()
+        );
+        assert_eq!(
+            plan_merge_into_fabric("h2", &stored, &KeyValueMap::new()).unwrap(),
+            stored
+        );
+        let error = plan_merge_into_fabric("h2", &api("10.1.0.253"), &stored).unwrap_err();
+        let cause = "service `api` of tenant `acme` has 10.1.0.253 of `shop` here";
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+
+    #[test]
+    fn a_host_brings_no_key_of_another() {
+        for key in ["attachments/h1/web/eth1", "fabric/nodes/h2", "tokens/x"] {
+            assert!(
+                plan_merge_into_fabric(
+                    "h2",
+                    &build_key_values(&[(key, json!({}))]),
+                    &KeyValueMap::new()
+                )
+                .is_err(),
+                "{key}"
+            );
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The files of the sidecar that Compose projects extend, with this host's paths.
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+use super::files::read_if_exists;
+use super::{SetupFileChangeKind, SetupFileStep, SetupPaths};
+use netpipe_base::Result;
+use netpipe_context::{Context, HostGlobalOptions};
+
+/// Hosts without a setup copy these two files.
+const COMPOSE_YAML_TEMPLATE: &str =
+    include_str!("../../../../examples/compose/provider/netpipe.yaml");
+const HOOK_SCRIPT: &str = include_str!("../../../../examples/compose/provider/netpipe-hook");
+
+/// Tells netpipe's files from an administrator's own of the same names.
+const GENERATED_FILE_COMMENT: &str =
+    "# `netpipe setup` writes this file, and overwrites any changes.\n";
+
+const SETTINGS_DIRECTORY: &str = "/etc/netpipe";
+
+/// The places on the host that hooks need.
+struct SidecarPaths {
+    program: PathBuf,
+    settings: PathBuf,
+    state_dir: PathBuf,
+    engine: PathBuf,
+}
+
+pub(super) fn sidecar_file_paths(places: &SetupPaths) -> [PathBuf; 2] {
+    ["compose.yaml", "compose-hook"].map(|name| places.root.join("etc/netpipe").join(name))
+}
+
+fn is_foreign_file(path: &Path) -> bool {
+    !read_if_exists(path)
+        .is_ok_and(|text| text.is_none_or(|text| text.contains(GENERATED_FILE_COMMENT)))
+}
+
+pub(super) fn plan_install(
+    ctx: &Context,
+    options: &HostGlobalOptions,
+    places: &SetupPaths,
+    program: &Path,
+) -> Result<Vec<SetupFileStep>> {
+    let definition = render_compose_yaml(&host_paths_to_mount(ctx, options, places, program));
+    let script = HOOK_SCRIPT.replacen('\n', &format!("\n{GENERATED_FILE_COMMENT}"), 1);
+
+    let mut steps = Vec::new();
+    for (path, text) in sidecar_file_paths(places)
+        .into_iter()
+        .zip([definition, script])
+    {
+        if is_foreign_file(&path) {
+            ctx.warn(format!(
+                "`{}` is not netpipe's file; to use Compose hooks, move it and run `netpipe setup` again",
+                path.display()
+            ));
+            steps.push(SetupFileStep::new(path, SetupFileChangeKind::Kept));
+        } else {
+            steps.push(SetupFileStep::plan_write(path, text)?);
+        }
+    }
+    Ok(steps)
+}
+
+pub(super) fn plan_removal(places: &SetupPaths) -> impl Iterator<Item = SetupFileStep> {
+    sidecar_file_paths(places)
+        .into_iter()
+        .filter(|path| !is_foreign_file(path))
+        .map(SetupFileStep::plan_remove)
+}
+
+fn host_paths_to_mount(
+    ctx: &Context,
+    options: &HostGlobalOptions,
+    places: &SetupPaths,
+    program: &Path,
+) -> SidecarPaths {
+    let engine = options
+        .engine
+        .as_deref()
+        .map(|url| PathBuf::from(url.trim_start_matches("unix://")));
+    // An image's files will be at the root.
+    let is_image = !places.is_host && options.state_dir.is_none();
+    SidecarPaths {
+        program: program.to_owned(),
+        settings: if is_image {
+            SETTINGS_DIRECTORY.into()
+        } else {
+            places.root.join("etc/netpipe")
+        },
+        state_dir: ctx.state_dir.clone(),
+        engine: engine.unwrap_or_else(|| "/var/run/docker.sock".into()),
+    }
+}
+
+/// A path as a YAML string in which Compose expands no variable.
+fn quote_path_for_compose_yaml(path: &Path) -> String {
+    serde_json::Value::from(path.to_string_lossy().replace('$', "$$")).to_string()
+}
+
+/// The example's definition, up to its volumes, followed by those of this host.
+fn render_compose_yaml(paths: &SidecarPaths) -> String {
+    let common = COMPOSE_YAML_TEMPLATE
+        .split("    volumes:\n")
+        .next()
+        .unwrap_or_default();
+    let script = paths.settings.join("compose-hook");
+    let volumes = [
+        (&paths.program, Path::new("/usr/local/bin/netpipe")),
+        (&script, Path::new("/usr/local/sbin/netpipe")),
+        (&paths.engine, Path::new("/var/run/docker.sock")),
+        (&paths.settings, Path::new(SETTINGS_DIRECTORY)),
+        (&paths.state_dir, paths.state_dir.as_path()),
+    ];
+
+    let mut text = format!("{GENERATED_FILE_COMMENT}{common}    volumes:\n");
+    for (source, target) in volumes {
+        let _ = writeln!(
+            text,
+            "      - {{ type: bind, source: {}, target: {}, read_only: {} }}",
+            quote_path_for_compose_yaml(source),
+            quote_path_for_compose_yaml(target),
+            *source != paths.state_dir
+        );
+    }
+    text + "    environment: [NETPIPE_LOG]\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SidecarPaths, render_compose_yaml};
+
+    #[test]
+    fn the_definition_has_the_hosts_paths_as_text() {
+        let text = render_compose_yaml(&SidecarPaths {
+            program: "/opt/$a: \"b\"/netpipe".into(),
+            settings: "/etc/netpipe".into(),
+            state_dir: "/srv/state".into(),
+            engine: "/var/run/docker.sock".into(),
+        });
+
+        assert_eq!(text.matches("volumes:").count(), 1, "{text}");
+        assert!(
+            text.contains(r#"source: "/opt/$$a: \"b\"/netpipe""#),
+            "{text}"
+        );
+        assert!(
+            text.contains(r#"target: "/srv/state", read_only: false"#),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,108 @@
+//! Adds netpipe's runtime to Docker's daemon.json, for versions without CDI devices.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value, json};
+
+use super::runc_wrapper::HOOK_OPTION_PREFIX;
+use netpipe_base::{Error, Result, ResultExt as _};
+
+/// The runtime's name in Docker's settings.
+pub const RUNTIME_NAME: &str = "netpipe";
+
+const RUNTIMES_KEY: &str = "runtimes";
+
+/// The key of Docker's default runtime.
+const DEFAULT_RUNTIME_KEY: &str = "default-runtime";
+
+/// The path of `netpipe-runc`, and the options for its hook.
+pub struct DockerRuntimeEntry {
+    path: PathBuf,
+    arguments: Vec<String>,
+}
+
+impl DockerRuntimeEntry {
+    pub fn new(program: &Path, options: &[String]) -> Self {
+        let arguments = options
+            .iter()
+            .map(|word| format!("{HOOK_OPTION_PREFIX}{word}"));
+        Self {
+            path: program.with_file_name("netpipe-runc"),
+            arguments: arguments.collect(),
+        }
+    }
+
+    pub fn next_to_program(program: &Path) -> Self {
+        Self::new(program, &[])
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The settings with this runtime added. If they have it already, the text is returned
+    /// unchanged.
+    pub(super) fn render_daemon_json(&self, text: Option<String>) -> Result<String> {
+        let text = text.unwrap_or_default();
+        let mut settings = parse(&text)?;
+        let runtimes = settings.entry(RUNTIMES_KEY).or_insert_with(|| json!({}));
+        let Some(runtimes) = runtimes.as_object_mut() else {
+            return Err(Error::failed(
+                "`runtimes` in Docker's settings is not a JSON object",
+            ));
+        };
+        let mut own = json!({ "path": self.path });
+        if !self.arguments.is_empty() {
+            own["runtimeArgs"] = json!(self.arguments);
+        }
+        if runtimes.get(RUNTIME_NAME) == Some(&own) {
+            return Ok(text);
+        }
+        runtimes.insert(RUNTIME_NAME.to_owned(), own);
+        Ok(format!("{:#}\n", Value::Object(settings)))
+    }
+}
+
+pub(super) fn has_runtime(text: &str) -> bool {
+    parse(text).is_ok_and(|all| {
+        all.get(RUNTIMES_KEY)
+            .is_some_and(|it| it[RUNTIME_NAME].is_object())
+    })
+}
+
+/// The settings without netpipe's runtime.
+pub(super) fn render_without_runtime(text: &str) -> Result<String> {
+    // Settings that do not mention netpipe need not be valid JSON.
+    if !text.contains(RUNTIME_NAME) {
+        return Ok(text.to_owned());
+    }
+    let mut settings = parse(text)?;
+    let runtimes = settings
+        .get_mut(RUNTIMES_KEY)
+        .and_then(Value::as_object_mut);
+    let Some(runtimes) = runtimes.filter(|all| all.contains_key(RUNTIME_NAME)) else {
+        return Ok(text.to_owned());
+    };
+    runtimes.remove(RUNTIME_NAME);
+    if runtimes.is_empty() {
+        settings.remove(RUNTIMES_KEY);
+    }
+    // Docker refuses to start with an unknown default runtime.
+    if settings
+        .get(DEFAULT_RUNTIME_KEY)
+        .is_some_and(|name| name == RUNTIME_NAME)
+    {
+        settings.remove(DEFAULT_RUNTIME_KEY);
+    }
+    Ok(format!("{:#}\n", Value::Object(settings)))
+}
+
+fn parse(text: &str) -> Result<Map<String, Value>> {
+    let text = if text.trim().is_empty() { "{}" } else { text };
+    let settings: Value =
+        serde_json::from_str(text).or_fail_with(|| "Docker's settings are not JSON".into())?;
+    match settings {
+        Value::Object(settings) => Ok(settings),
+        _ => Err(Error::failed("Docker's settings are not a JSON object")),
+    }
+}

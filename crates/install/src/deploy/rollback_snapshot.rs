@@ -1,0 +1,114 @@
+//! The state of a host before it is set up or enters a fabric, and the way back to that state.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::uninstall::Uninstaller;
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::records::membership::{self, FabricFile};
+use netpipe_context::{HostGlobalOptions, StoreAccessMode, agent};
+use netpipe_engines::docker::mirrored_network;
+use netpipe_host::setup::{SetupPaths, SetupSnapshot};
+use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::drain::DrainWaiter;
+
+pub struct PreInstallSnapshot {
+    options: HostGlobalOptions,
+    snapshot: SetupSnapshot,
+    was_in_fabric: bool,
+    had_agent: bool,
+    backups: BTreeSet<PathBuf>,
+    /// Whether the host had neither records nor settings.
+    pub was_unused: bool,
+}
+
+fn is_running_deleted_binary(pid: u32) -> bool {
+    let program = fs::read_link(format!("/proc/{pid}/exe"));
+    program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
+}
+
+/// The directory of backups and its entries, if it exists.
+fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf> {
+    let directory = membership::backup_dir_path(&options.state_dir_or_default());
+    let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path()).chain([directory]);
+    paths.filter(|path| path.exists()).collect()
+}
+
+/// Leaves the fabric without waiting for connections to end.
+pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> Result<()> {
+    let (timeout, progress) = (Duration::ZERO, &|_: &str| ());
+    let wait = DrainWaiter { timeout, progress };
+    netpipe_fabric::leave(options, force, wait, &Interrupt::default()).map(drop)
+}
+
+impl PreInstallSnapshot {
+    pub fn capture(options: &HostGlobalOptions) -> Result<Self> {
+        let options = options.with_settings_file_defaults()?;
+        let state_dir = options.state_dir_or_default();
+        Ok(Self {
+            snapshot: SetupSnapshot::capture(SetupPaths::for_this_host(), &state_dir)?,
+            was_in_fabric: FabricFile::Membership.path(&state_dir).exists(),
+            had_agent: agent::running_pid(&state_dir).is_some(),
+            backups: list_existing_store_backups(&options),
+            was_unused: options.custom_state_dir().is_none()
+                && !state_dir.exists()
+                && !options.read_settings_file()?.path.exists(),
+            options,
+        })
+    }
+
+    /// A host that has been a voter keeps a copy of the store when it leaves.
+    fn remove_new_backups(&self) -> Result<()> {
+        let now = list_existing_store_backups(&self.options);
+        // A directory is sorted before its entries.
+        for path in now.iter().rev().filter(|it| !self.backups.contains(*it)) {
+            let removed = if path.is_dir() {
+                fs::remove_dir_all(path)
+            } else {
+                fs::remove_file(path)
+            };
+            removed.or_file_error("remove", path)?;
+        }
+        Ok(())
+    }
+
+    /// Runs every step even if one fails. `restore_programs` is called when netpipe's new services have stopped.
+    pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
+        let (options, interrupt) = (&self.options, Interrupt::default());
+        let (mut outcome, mut _suspended) = (Ok(()), None);
+        if !self.was_in_fabric
+            && membership::fabric_dir_path(&options.state_dir_or_default()).exists()
+        {
+            let leave = |force| leave_fabric_without_drain(options, force);
+            outcome = match leave(false) {
+                Ok(()) => self.remove_new_backups(),
+                Err(_) if self.was_unused => leave(true).and_then(|()| self.remove_new_backups()),
+                // The copy that is set aside may have records that this host had before.
+                Err(_) => leave(true),
+            };
+        }
+        if self.was_unused && options.state_dir_or_default().exists() {
+            let removed = Uninstaller::new(options, SetupPaths::for_this_host())
+                .and_then(|it| it.run(&interrupt, &|_| ()));
+            outcome = outcome.and(removed.map(drop));
+        } else if !self.had_agent && agent::running_pid(&options.state_dir_or_default()).is_some() {
+            // Docker can remove the networks that the agent has created only while the agent runs.
+            let ctx = options.build_context(StoreAccessMode::Claim, interrupt);
+            _suspended = ctx
+                .and_then(|ctx| mirrored_network::suspend_and_remove_unused(&ctx))
+                .ok();
+        }
+        outcome = outcome.and(self.snapshot.restore(restore_programs));
+        // An agent that has crashed leaves its controller running, and the next agent would adopt it.
+        let state_dir = options.state_dir_or_default();
+        if netpipe_fabric::controller_process::running_pid(&state_dir)
+            .is_some_and(is_running_deleted_binary)
+        {
+            outcome = outcome.and(netpipe_fabric::controller_process::stop(&state_dir));
+        }
+        outcome
+    }
+}

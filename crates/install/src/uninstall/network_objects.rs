@@ -1,0 +1,167 @@
+//! The links, routes and networks that netpipe has made on this host.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::process::{Command, Stdio};
+
+use ipnetwork::IpNetwork;
+
+use netpipe_attach::detach::{self, InterfaceSelector};
+use netpipe_base::Result;
+use netpipe_context::{Context, NetworkDriverCall, RequestOrigin, links};
+use netpipe_host::bridge::{self, ovs_bridge, ovs_port_owner, port};
+use netpipe_host::direct_route;
+use netpipe_host::tunnel::{self, ovs_tunnel};
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::port::NicPortRecord;
+use netpipe_registry::record::{AttachmentRecord, EngineNetworkName, PERMANENT_BRIDGE_OWNER_MARK};
+use netpipe_spec::{IfName, NetworkName, escape_truncated};
+use netpipe_store::{Op, Txn};
+use netpipe_tenants::ipam::network;
+
+pub(super) enum ObjectToRemove {
+    Attachment(Box<AttachmentRecord>),
+    Route(IpNetwork),
+    Tunnel(IfName),
+    Network(NetworkName),
+    Port { bridge: IfName, nic: IfName },
+    Bridge(IfName),
+}
+
+impl fmt::Display for ObjectToRemove {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Attachment(record) => {
+                write!(
+                    f,
+                    "interface {} of {}",
+                    record.owner.ifname, record.owner.target
+                )
+            }
+            Self::Route(subnet) => write!(f, "direct route {subnet}"),
+            Self::Tunnel(name) => write!(f, "tunnel {name}"),
+            Self::Network(name) => write!(f, "network {name}"),
+            Self::Port { bridge, nic } => write!(f, "{nic} from bridge {bridge}"),
+            Self::Bridge(name) => write!(f, "bridge {name}"),
+        }
+    }
+}
+
+/// All objects, each before those that it needs. The networks of a shared store are left to the other hosts.
+pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>> {
+    let (registry, mut all) = (ctx.registry()?, Vec::new());
+    let attachments = registry.attachments()?.records.into_iter();
+    all.extend(attachments.map(|record| ObjectToRemove::Attachment(record.into())));
+    let routes = direct_route::list_readable_records(ctx)?.into_iter();
+    all.extend(routes.map(|record| ObjectToRemove::Route(record.subnet)));
+    let tunnels = registry.tunnel_record_results()?.into_iter().flatten();
+    all.extend(tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
+    let of_switch = ovs_tunnel::list_unrecorded(ctx)?.into_iter();
+    all.extend(of_switch.map(|record| ObjectToRemove::Tunnel(record.name)));
+    let mut bridges = list_netpipe_bridges(ctx)?;
+    for (name, spec) in registry.readable_networks()? {
+        if !ctx.records.is_shared() {
+            all.push(ObjectToRemove::Network(name));
+        } else if spec.is_managed() && ctx.membership.is_none() {
+            // The bridge has the network's gateway for as long as the host follows this store.
+            bridges.retain(|bridge| spec.bridge.as_ref() != Some(bridge));
+        }
+    }
+    let ports = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
+    let ports = ports.into_iter().flatten();
+    all.extend(ports.map(|NicPortRecord { bridge, nic, .. }| ObjectToRemove::Port { bridge, nic }));
+    all.extend(bridges.into_iter().map(ObjectToRemove::Bridge));
+    Ok(all)
+}
+
+/// The bridges that have a record or netpipe's mark.
+fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
+    let recorded = ctx
+        .registry()?
+        .list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+    let recorded = recorded
+        .into_iter()
+        .flatten()
+        .filter(BridgeRecord::records_bridge_itself);
+    let mut all = BTreeSet::from_iter(recorded.map(|record| record.name));
+    let mut marked = links::list(&mut ctx.open_host_netlink()?)?;
+    marked.retain(|link| {
+        link.is_bridge() && link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
+    });
+    all.extend(marked.iter().filter_map(|link| link.name.parse().ok()));
+    if ctx.has_ovs() {
+        let mut own = ovs_bridge::list(ctx)?;
+        own.retain(|found| ovs_port_owner::is_netpipe_bridge(&found.bridge));
+        all.extend(
+            own.iter()
+                .filter_map(|found| found.bridge.name.parse().ok()),
+        );
+    }
+    Ok(all)
+}
+
+pub(super) fn remove_all(ctx: &Context) -> Result<()> {
+    for object in list_in_removal_order(ctx)? {
+        ctx.interrupt.fail_if_interrupted()?;
+        match object {
+            ObjectToRemove::Attachment(record) => remove_attachment(ctx, &record).map(|()| true),
+            ObjectToRemove::Route(subnet) => direct_route::delete_route_to_host_subnet(ctx, subnet),
+            ObjectToRemove::Tunnel(name) => tunnel::delete(ctx, &name),
+            ObjectToRemove::Network(name) => {
+                // Reservations would keep the network.
+                let addresses = Op::delete_prefix(keys::addresses_prefix(&name));
+                ctx.records.kv()?.txn(&Txn::unconditional([addresses]))?;
+                network::delete(ctx, &name)
+            }
+            ObjectToRemove::Port { bridge, nic } => port::delete(ctx, &bridge, &nic),
+            ObjectToRemove::Bridge(name) => {
+                bridge::delete(ctx, &name, ovs_bridge::exists(ctx, &name)?)
+            }
+        }?;
+    }
+    Ok(())
+}
+
+/// Removes an attachment, also one that an engine manages.
+fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let target = &record.owner.target;
+    let which = InterfaceSelector::Named(record.owner.ifname.clone());
+    let Some(network) = &record.engine_network else {
+        return detach::detach_interfaces(ctx, target, &which).map(drop);
+    };
+    // Podman cannot stop a container whose network has lost its plugin, and it has no daemon to ask.
+    if let EngineNetworkName::Podman(name) = &network.name {
+        let mut podman = Command::new("podman");
+        podman.args(["network", "disconnect", "--force", "--"]);
+        podman.arg(name).arg(&network.container);
+        let ended = podman.stdin(Stdio::null()).output();
+        if !ended.is_ok_and(|ended| ended.status.success()) {
+            let name = escape_truncated(name);
+            ctx.warn(format!(
+                "Podman has not disconnected `{target}` from `{name}`: remove that container"
+            ));
+        }
+    }
+    let call = NetworkDriverCall {
+        target: target.clone(),
+        sandbox: record.sandbox.clone(),
+        network: network.clone(),
+        binds_ports: false,
+    };
+    if ctx.registry()?.attachment(&record.owner)?.is_some() {
+        detach::detach_interfaces(&ctx.for_origin(RequestOrigin::Driver(call)), target, &which)?;
+    }
+    Ok(())
+}
+
+/// Removes everything that has netpipe's mark and no record.
+pub(super) fn remove_orphans(ctx: &Context) -> Result<()> {
+    let pruned = netpipe_reconcile::gc(ctx, true, |_, _| Ok(()), |_, _| {})?;
+    // A record that cannot be read must not prevent the removal for good.
+    pruned
+        .errors
+        .iter()
+        .for_each(|error| ctx.warn(error.to_string()));
+    Ok(())
+}

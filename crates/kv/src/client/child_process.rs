@@ -1,0 +1,141 @@
+//! Programs that a verb runs, while its own business goes on.
+
+use std::cell::Cell;
+use std::ffi::OsString;
+use std::future::Future;
+use std::io::{self, IsTerminal as _};
+use std::os::unix::process::ExitStatusExt;
+use std::pin::Pin;
+use std::process::{Child, Command, ExitStatus};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_spec::escape_truncated;
+
+#[derive(Debug)]
+pub struct SpawnedCommand {
+    name: String,
+    id: Pid,
+    child: Child,
+}
+
+impl SpawnedCommand {
+    /// Starts the program that these words name, with the descriptors of this process and with more
+    /// `variables`.
+    pub fn start(
+        (program, arguments): (&OsString, &[OsString]),
+        variables: &[(&str, OsString)],
+    ) -> Result<Self> {
+        let name = escape_truncated(&program.to_string_lossy());
+        let mut command = Command::new(program);
+        command.args(arguments).envs(variables.iter().cloned());
+        let child = command.spawn().map_err(|cause| {
+            let status = match cause.kind() {
+                io::ErrorKind::NotFound => 127,
+                _ => 126,
+            };
+            Error::exec_failed(status, format!("cannot run `{name}`")).with_cause(cause)
+        })?;
+        let id = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
+        Ok(Self { name, id, child })
+    }
+
+    /// Waits for its end, without keeping other tasks from their work.
+    pub async fn wait_for_exit(self) -> Result<ExitStatus> {
+        let Self {
+            name, mut child, ..
+        } = self;
+        tokio::task::spawn_blocking(move || child.wait())
+            .await
+            .map_err(io::Error::other)
+            .and_then(|status| status)
+            .or_fail_with(|| format!("cannot wait for `{name}`"))
+    }
+
+    pub async fn wait_for_success(self) -> Result<()> {
+        let name = self.name.clone();
+        let status = self.wait_for_exit().await?;
+        match status.success() {
+            true => Ok(()),
+            false => Err(Error::failed(format!("`{name}` failed: {status}"))),
+        }
+    }
+}
+
+/// How long a program may take until it handles signals, and how often that is looked at: nothing tells it.
+const SIGNAL_HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
+const SIGNAL_HANDLER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A program whose end is one of the things that its caller waits for.
+pub struct SignalableChild {
+    id: Pid,
+    /// Whether a SIGINT of a terminal's was left to the terminal, which sends it to the program, too.
+    heard: Cell<bool>,
+    end: Pin<Box<dyn Future<Output = Result<ExitStatus>>>>,
+}
+
+impl SignalableChild {
+    pub fn start(
+        command: (&OsString, &[OsString]),
+        variables: &[(&str, OsString)],
+    ) -> Result<Self> {
+        let running = SpawnedCommand::start(command, variables)?;
+        Ok(Self {
+            id: running.id,
+            heard: Cell::new(false),
+            end: Box::pin(running.wait_for_exit()),
+        })
+    }
+
+    /// Hands a signal on that this program has got.
+    pub fn forward_signal(&self, signal: Signal) {
+        let first = signal == Signal::SIGINT && !self.heard.replace(true);
+        if !(first && io::stdin().is_terminal()) {
+            // It may have ended just now.
+            let _ = kill(self.id, signal);
+        }
+    }
+
+    /// Sends a signal that would end a program which does not handle it: one that has just started has a
+    /// while to get there.
+    pub async fn send_signal_when_ready(&self, signal: Signal) {
+        let begun = Instant::now();
+        while !self.has_signal_handler(signal) && begun.elapsed() < SIGNAL_HANDLER_TIMEOUT {
+            tokio::time::sleep(SIGNAL_HANDLER_POLL_INTERVAL).await;
+        }
+        let _ = kill(self.id, signal);
+    }
+
+    /// Whether the program handles a signal (proc(5), `SigCgt`); one that has ended needs no care.
+    fn has_signal_handler(&self, signal: Signal) -> bool {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.id));
+        let status = status.unwrap_or_default();
+        let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+        let caught = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+        caught.is_none_or(|mask| mask >> (signal as i32 - 1) & 1 == 1)
+    }
+
+    /// Waits for the program to exit, and returns its status as a shell reports it.
+    pub async fn wait_for_exit(&mut self) -> Result<u8> {
+        self.end.as_mut().await.map(exit_status_to_shell_code)
+    }
+
+    /// The same, but waits forever if there is no program.
+    pub async fn wait_for_exit_if_started(program: &mut Option<Self>) -> Result<u8> {
+        match program {
+            Some(program) => program.wait_for_exit().await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// The status that a shell would have of a program: its own, or 128 and the signal's number.
+fn exit_status_to_shell_code(status: ExitStatus) -> u8 {
+    let code = status
+        .code()
+        .unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
+    u8::try_from(code).unwrap_or(1)
+}

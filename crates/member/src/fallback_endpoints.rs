@@ -1,0 +1,91 @@
+//! What a member tells its host: how to reach the other members while its own is stopped.
+
+use std::path::PathBuf;
+
+use crate::config::{MemberTlsConfig, MemberUrl};
+use crate::{RaftMember, RaftNode};
+use netpipe_store::client_config::ClientTlsFiles;
+use netpipe_store::local_member;
+
+/// Keeps the note beside the host's socket equal to the cluster's members.
+pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf) {
+    let config = node.config();
+    let tls = select_outgoing_tls_files(&config.client_tls, &config.peer_tls);
+    let note = || {
+        let mut members = node.members();
+        if members.is_empty() {
+            return;
+        }
+        members.retain(|(id, _)| *id != node.id());
+        let urls = members
+            .iter()
+            .flat_map(|(_, member)| dialable_client_urls(member, &tls));
+        if let Err(error) =
+            local_member::write_members_file(&socket, &urls.collect::<Vec<_>>(), &tls)
+        {
+            tracing::warn!(
+                "this host cannot use the other members while this one is away: {error}"
+            );
+        }
+    };
+    node.on_each_membership_change(note).await;
+}
+
+/// The member's own certificate, as a client's. That for peers is certain to be allowed as one, but
+/// counts only if both sides trust the same CA.
+fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -> ClientTlsFiles {
+    let is_same = client.ca == peer.ca && peer.cert.is_some();
+    let files = if is_same { peer } else { client };
+    match &client.ca {
+        None => ClientTlsFiles::default(),
+        Some(ca) => ClientTlsFiles {
+            ca: Some(ca.clone()),
+            cert: files.client_cert.clone().or_else(|| files.cert.clone()),
+            key: files.client_key.clone().or_else(|| files.key.clone()),
+            server_name: None,
+        },
+    }
+}
+
+/// The URLs of another member that lead to it from here, and are as protected as this member's.
+fn dialable_client_urls(member: &RaftMember, tls: &ClientTlsFiles) -> Vec<String> {
+    let parsed = |url: &String| url.parse::<MemberUrl>().ok();
+    let mut peers = member.peer_urls.iter().filter_map(parsed);
+    let is_here = peers.all(|url| url.is_loopback());
+    let urls = member.client_urls.iter().filter_map(parsed);
+    let is_any = |url: &MemberUrl| ["0.0.0.0", "::"].contains(&url.host.as_str());
+    urls.filter(|url| {
+        url.tls == tls.is_configured() && !is_any(url) && (is_here || !url.is_loopback())
+    })
+    .map(|url| url.to_string())
+    .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ClientTlsFiles, RaftMember, dialable_client_urls};
+
+    #[test]
+    fn only_urls_that_lead_to_the_member_safely_are_used() {
+        let urls = [
+            "https://b:1",
+            "http://b:2",
+            "https://localhost:3",
+            "https://0.0.0.0:4",
+        ];
+        let member = RaftMember {
+            peer_urls: vec!["https://b:2380".into()],
+            client_urls: urls.map(Into::into).into(),
+            ..RaftMember::default()
+        };
+        let tls = ClientTlsFiles {
+            ca: Some("ca".into()),
+            ..ClientTlsFiles::default()
+        };
+        assert_eq!(dialable_client_urls(&member, &tls), ["https://b:1"]);
+        assert_eq!(
+            dialable_client_urls(&member, &ClientTlsFiles::default()),
+            ["http://b:2"]
+        );
+    }
+}

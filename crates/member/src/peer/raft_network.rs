@@ -1,0 +1,286 @@
+//! Implements openraft's network.
+
+use std::future::Future;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt as _};
+use openraft::OptionalSend;
+use openraft::alias::{SnapshotOf, VoteOf};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use super::super::state_machine::LocalOrReceivedSnapshot;
+use super::super::{MemberId, RaftMember, TypeConfig};
+use super::client::{PeerConnectionPool, PeerConnectionPurpose, PeerStream};
+use super::frame::PeerFrameKind;
+use super::messages::{PeerCallError, SnapshotStart};
+use crate::stats;
+
+/// How many batches of entries are under way to one member at once.
+const MAX_IN_FLIGHT_APPENDS: usize = 32;
+
+/// How long entries go unanswered before the connection is given up.
+const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+pub(in super::super) struct RaftClientFactory(pub(in super::super) Arc<PeerConnectionPool>);
+
+#[derive(Debug)]
+pub(in super::super) struct RaftPeerClient {
+    links: Arc<PeerConnectionPool>,
+    target: MemberId,
+    purpose: PeerConnectionPurpose,
+}
+
+impl RaftClientFactory {
+    fn create_client(
+        &self,
+        target: MemberId,
+        node: &RaftMember,
+        purpose: PeerConnectionPurpose,
+    ) -> RaftPeerClient {
+        self.0.set_peer_urls(target, &node.peer_urls);
+        RaftPeerClient {
+            links: Arc::clone(&self.0),
+            target,
+            purpose,
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
+    type Network = RaftPeerClient;
+
+    async fn new_client(&mut self, target: MemberId, node: &RaftMember) -> RaftPeerClient {
+        self.create_client(target, node, PeerConnectionPurpose::Log)
+    }
+
+    async fn new_heartbeat_client(
+        &mut self,
+        target: MemberId,
+        node: &RaftMember,
+    ) -> RaftPeerClient {
+        self.create_client(target, node, PeerConnectionPurpose::Control)
+    }
+
+    async fn new_snapshot_client(&mut self, target: MemberId, node: &RaftMember) -> RaftPeerClient {
+        self.create_client(target, node, PeerConnectionPurpose::Snapshot)
+    }
+}
+
+impl From<PeerCallError> for RPCError<TypeConfig> {
+    fn from(error: PeerCallError) -> Self {
+        match error {
+            PeerCallError::NotSent(_) => Unreachable::new(&error).into(),
+            PeerCallError::Unknown(_) | PeerCallError::Failed(_) => {
+                NetworkError::new(&error).into()
+            }
+        }
+    }
+}
+
+fn io_error_to_rpc_error(error: &io::Error) -> RPCError<TypeConfig> {
+    NetworkError::new(error).into()
+}
+
+type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
+/// Entries under way: what is still to be sent, and how many were not answered.
+struct AppendPipeline<S> {
+    links: Arc<PeerConnectionPool>,
+    input: Option<S>,
+    channel: PeerStream,
+    pending: usize,
+    last: Instant,
+}
+
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
+    /// The next answer; sends meanwhile what there is to be sent. None when all was answered.
+    async fn send_until_next_response(&mut self) -> Option<AppendResult> {
+        loop {
+            let more = self.input.is_some() && self.pending < MAX_IN_FLIGHT_APPENDS;
+            if self.input.is_none() && self.pending == 0 {
+                return None;
+            }
+            tokio::select! {
+                biased;
+                answer = self.channel.receive(), if self.pending > 0 => {
+                    self.pending -= 1;
+                    self.last = Instant::now();
+                    return Some(answer.map_err(|error| io_error_to_rpc_error(&error)));
+                }
+                request = next_from_optional_stream(&mut self.input), if more => match request {
+                    Some(request) => {
+                        if self.pending == 0 {
+                            self.last = Instant::now();
+                        }
+                        self.pending += 1;
+                        let before = request.prev_log_id.as_ref().map_or(0, |id| id.index);
+                        // Heartbeats go to everybody.
+                        if !request.entries.is_empty() && self.links.lag.needs_snapshot(before) {
+                            return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
+                        }
+                        if let Err(error) = self.channel.send(PeerFrameKind::Append, &request).await {
+                            return Some(Err(io_error_to_rpc_error(&error)));
+                        }
+                    }
+                    None => self.input = None,
+                },
+                () = tokio::time::sleep_until(self.last + APPEND_RESPONSE_TIMEOUT), if self.pending > 0 => {
+                    return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
+                }
+            }
+        }
+    }
+}
+
+async fn next_from_optional_stream<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
+    input.as_mut()?.next().await
+}
+
+impl RaftPeerClient {
+    async fn call<T: DeserializeOwned>(
+        &self,
+        kind: PeerFrameKind,
+        question: &impl Serialize,
+        within: Duration,
+    ) -> Result<T, RPCError<TypeConfig>> {
+        let connection = self
+            .links
+            .get_or_connect(self.target, PeerConnectionPurpose::Control)
+            .await?;
+        Ok(connection.call(kind, question, within).await?)
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
+    type SnapshotData = LocalOrReceivedSnapshot;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // Those with entries wait for the other's disk.
+        let is_heartbeat = rpc.entries.is_empty();
+        let request = Box::pin(futures_util::stream::once(std::future::ready(rpc)));
+        let target = self.target;
+        let mut answers = self.stream_append(request, option).await?;
+        let begun = Instant::now();
+        match answers.next().await {
+            Some(answer) => {
+                let answer = answer?;
+                if is_heartbeat {
+                    stats::record_peer_round_trip(target, begun.elapsed());
+                }
+                Ok(answer.into())
+            }
+            None => Err(io_error_to_rpc_error(&io::ErrorKind::UnexpectedEof.into())),
+        }
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        Box::pin(async move {
+            let connection = self.links.get_or_connect(self.target, self.purpose).await?;
+            let pipeline = AppendPipeline {
+                links: Arc::clone(&self.links),
+                input: Some(input),
+                channel: connection.open_stream(),
+                pending: 0,
+                last: Instant::now(),
+            };
+            let answers = futures_util::stream::unfold(Some(pipeline), |pipeline| async move {
+                let mut pipeline = pipeline?;
+                let answer = pipeline.send_until_next_response().await?;
+                // After an error, what follows on the stream means nothing.
+                let goes_on = matches!(&answer, Ok(Ok(_)));
+                Some((answer, goes_on.then_some(pipeline)))
+            });
+            let answers: BoxStream<'s, AppendResult> = Box::pin(answers);
+            Ok(answers)
+        })
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(PeerFrameKind::Vote, &rpc, option.hard_ttl())
+            .await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(PeerFrameKind::PreVote, &rpc, option.hard_ttl())
+            .await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: VoteOf<TypeConfig>,
+        snapshot: SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let _sending = self.links.lag.track_snapshot_transfer();
+        let connection = self
+            .links
+            .get_or_connect(self.target, PeerConnectionPurpose::Snapshot)
+            .await
+            .map_err(RPCError::from)?;
+        let sent = send_snapshot(connection.open_stream(), vote, snapshot);
+        tokio::select! {
+            response = sent => response.map_err(|error| NetworkError::new(&error).into()),
+            closed = cancel => Err(closed.into()),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(PeerFrameKind::Transfer, &request, option.hard_ttl())
+            .await
+    }
+}
+
+/// Sends a snapshot piece by piece; the connection's backlog bounds how many are under way.
+async fn send_snapshot(
+    mut channel: PeerStream,
+    vote: VoteOf<TypeConfig>,
+    snapshot: SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>,
+) -> io::Result<SnapshotResponse<TypeConfig>> {
+    let begin = SnapshotStart {
+        vote,
+        meta: snapshot.meta,
+    };
+    channel.send(PeerFrameKind::Snapshot, &begin).await?;
+    let mut pieces = snapshot.snapshot.into_chunks()?;
+    while let Some(piece) = pieces.read_chunk().await? {
+        channel.send_raw(PeerFrameKind::Chunk, &piece).await?;
+    }
+    channel.send_raw(PeerFrameKind::Chunk, &[]).await?;
+    channel.receive().await
+}

@@ -1,0 +1,182 @@
+//! How many calls there were, and how they ended.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+
+use http_body::{Body, Frame};
+use prost_reflect::DescriptorPool;
+use tonic::codegen::Bytes;
+use tonic::{Code, Status};
+
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
+use netpipe_store::proto::FILE_DESCRIPTOR_SET;
+
+/// The codes of gRPC, by their number, as Prometheus' library for Go writes them.
+const GRPC_CODE_NAMES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+pub struct GrpcCallCounters(HashMap<String, Arc<GrpcMethodCounters>>);
+
+pub struct GrpcMethodCounters {
+    service: String,
+    name: String,
+    kind: &'static str,
+    /// Whether its answer is a stream, which can fail after it has begun.
+    pub streams: bool,
+    started: AtomicU64,
+    handled: [AtomicU64; GRPC_CODE_NAMES.len()],
+}
+
+impl GrpcMethodCounters {
+    pub fn record_started(&self) {
+        self.started.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn record_handled(&self, code: Code) {
+        if let Some(count) = self.handled.get(code as usize) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl GrpcCallCounters {
+    pub fn new() -> Self {
+        // A description that cannot be read is refused where it is needed.
+        let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap_or_default();
+        let mut methods = HashMap::new();
+        for method in pool
+            .services()
+            .flat_map(|s| s.methods().collect::<Vec<_>>())
+        {
+            let service = method.parent_service().full_name().to_owned();
+            let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
+                (true, true) => "bidi_stream",
+                (true, false) => "client_stream",
+                (false, true) => "server_stream",
+                (false, false) => "unary",
+            };
+            let path = format!("/{service}/{}", method.name());
+            let counts = GrpcMethodCounters {
+                service,
+                name: method.name().to_owned(),
+                kind,
+                streams: method.is_server_streaming(),
+                started: AtomicU64::new(0),
+                handled: Default::default(),
+            };
+            methods.insert(path, Arc::new(counts));
+        }
+        Self(methods)
+    }
+
+    pub fn find_method(&self, path: &str) -> Option<Arc<GrpcMethodCounters>> {
+        self.0.get(path).map(Arc::clone)
+    }
+
+    /// A body whose end is the end of a call.
+    pub fn wrap_in_metered_body(
+        body: tonic::body::Body,
+        method: Arc<GrpcMethodCounters>,
+    ) -> impl Body<Data = Bytes, Error = Status> + Send {
+        MeteredStreamBody {
+            body,
+            method: Some(method),
+        }
+    }
+
+    pub fn write_metrics(&self, to: &mut MetricsTextBuilder) {
+        let mut methods: Vec<_> = self.0.values().collect();
+        methods.sort_by(|a, b| (&a.service, &a.name).cmp(&(&b.service, &b.name)));
+        let labels = |code: &str, method: &GrpcMethodCounters| {
+            MetricLabels::from_pairs(&[
+                ("grpc_code", code),
+                ("grpc_method", &method.name),
+                ("grpc_service", &method.service),
+                ("grpc_type", method.kind),
+            ])
+        };
+        to.write_header(
+            MetricKind::Counter,
+            "grpc_server_handled_total",
+            "Total number of RPCs completed on the server, regardless of success or failure.",
+        );
+        for method in &methods {
+            for (code, count) in GRPC_CODE_NAMES.iter().zip(&method.handled) {
+                let count = count.load(Ordering::Relaxed);
+                to.write_sample("grpc_server_handled_total", &labels(code, method), count);
+            }
+        }
+        to.write_header(
+            MetricKind::Counter,
+            "grpc_server_started_total",
+            "Total number of RPCs started on the server.",
+        );
+        for method in methods {
+            let count = method.started.load(Ordering::Relaxed);
+            to.write_sample("grpc_server_started_total", &labels("", method), count);
+        }
+    }
+}
+
+/// The body of a stream: counts how it ends, a client that leaves included.
+struct MeteredStreamBody {
+    body: tonic::body::Body,
+    method: Option<Arc<GrpcMethodCounters>>,
+}
+
+impl MeteredStreamBody {
+    fn record_stream_end(&mut self, code: Code) {
+        if let Some(method) = self.method.take() {
+            method.record_handled(code);
+        }
+    }
+}
+
+impl Body for MeteredStreamBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        match &frame {
+            Poll::Ready(None) => self.record_stream_end(Code::Ok),
+            Poll::Ready(Some(Err(status))) => self.record_stream_end(status.code()),
+            Poll::Ready(Some(Ok(frame))) => {
+                if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
+                    self.record_stream_end(status.code());
+                }
+            }
+            Poll::Pending => {}
+        }
+        frame
+    }
+}
+
+impl Drop for MeteredStreamBody {
+    fn drop(&mut self) {
+        self.record_stream_end(Code::Cancelled);
+    }
+}

@@ -1,0 +1,229 @@
+//! A state as etcd's database, and back: what `snapshot save` gives, and `snapshot restore` takes.
+//!
+//! The buckets and what their rows hold are etcd 3.5's (`server/mvcc/buckets`, `mvcc/kvstore.go`,
+//! `lease/lessor.go`, `auth/store.go`, `etcdserver/api/v3alarm`, `etcdserver/api/membership`,
+//! `etcdserver/cindex`). Which members there are is of no use to who restores it, so it is written
+//! for whoever looks, and not read.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+
+use prost::Message;
+use redb::WriteTransaction;
+use serde_json::json;
+
+use super::alarms::{self, AlarmSet, MemberAlarm};
+use super::checkpoint_db::{AppliedPosition, CheckpointView};
+use super::state::{ALARMS_KEY, AUTH_KEY_PREFIX, LoadedCheckpoint};
+use crate::auth::{
+    AuthState, ROLE_KEY_PREFIX, SETTINGS_KEY, USER_KEY_PREFIX, encode_enabled_and_revision,
+};
+use crate::service::CLUSTER_VERSION;
+use netpipe_base::{Error, ResultExt as _};
+use netpipe_store::bolt::{BoltReader, BoltWriter};
+use netpipe_store::proto::{etcdserverpb as pb, mvccpb};
+use netpipe_store::state::{HistoryImporter, KvEvent, KvEventKind, MvccReader};
+use netpipe_store::{KeyValue, KvResult, Revision};
+
+/// How far the last compaction has come, and how far it is to come.
+const COMPACT_REVISION_KEYS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
+const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
+const AUTH_REVISION_KEY: &[u8] = b"authRevision";
+/// The end of a deletion's key.
+const TOMBSTONE_SUFFIX: u8 = b't';
+
+#[derive(Clone, PartialEq, Message)]
+struct LeaseProto {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl: i64,
+}
+
+/// Writes a state into an empty file; returns its length.
+pub(super) fn export_state(view: &CheckpointView, file: &File) -> KvResult<u64> {
+    let mut state = LoadedCheckpoint::new(view)?;
+    let reader = MvccReader::begin(&state.tables, 0)?;
+    let mut out = BoltWriter::new(file);
+    out.begin_bucket(b"alarm")?;
+    let alarms = state.alarms.iter().copied().map(pb::AlarmMember::from);
+    for alarm in alarms
+        .map(|alarm| alarm.encode_to_vec())
+        .collect::<BTreeSet<_>>()
+    {
+        out.append_pair(&alarm, &[])?;
+    }
+    out.begin_bucket(b"auth")?;
+    out.append_pair(AUTH_ENABLED_KEY, &[state.auth.enabled().into()])?;
+    out.append_pair(AUTH_REVISION_KEY, &state.auth.revision().to_be_bytes())?;
+    for (name, prefix) in [
+        (b"authRoles", ROLE_KEY_PREFIX),
+        (b"authUsers", USER_KEY_PREFIX),
+    ] {
+        out.begin_bucket(name)?;
+        for (name, row) in state
+            .tables
+            .list_system_rows(&[AUTH_KEY_PREFIX, prefix].concat())?
+        {
+            out.append_pair(&name, &row)?;
+        }
+    }
+    out.begin_bucket(b"cluster")?;
+    out.append_pair(b"clusterVersion", CLUSTER_VERSION.as_bytes())?;
+    out.begin_bucket(b"key")?;
+    reader.for_each_change(&mut |sub, event| Ok(write_key_event(&mut out, sub, event)?))?;
+    let compacted = reader.compacted_revision();
+    out.begin_bucket(b"lease")?;
+    state
+        .leases
+        .sort_unstable_by_key(|(id, _)| id.to_be_bytes());
+    for (id, ttl) in state.leases {
+        out.append_pair(&id.to_be_bytes(), &LeaseProto { id, ttl }.encode_to_vec())?;
+    }
+    write_members_and_meta(&mut out, &view.position, compacted)?;
+    Ok(out.finish()?)
+}
+
+/// Where a change is: its revision, and which change of that it is.
+fn encode_revision_key(revision: Revision, sub: u32) -> Vec<u8> {
+    let sub = i64::from(sub).to_be_bytes();
+    [&revision.to_be_bytes()[..], b"_", &sub].concat()
+}
+
+fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::io::Result<()> {
+    let mut place = encode_revision_key(event.kv.mod_revision, sub);
+    let kv = match event.kind {
+        KvEventKind::Put => event.kv.into(),
+        KvEventKind::Delete => {
+            place.push(TOMBSTONE_SUFFIX);
+            mvccpb::KeyValue {
+                key: event.kv.key,
+                ..mvccpb::KeyValue::default()
+            }
+        }
+    };
+    out.append_pair(&place, &kv.encode_to_vec())
+}
+
+fn write_members_and_meta(
+    out: &mut BoltWriter<'_>,
+    position: &AppliedPosition,
+    compacted: Revision,
+) -> std::io::Result<()> {
+    out.begin_bucket(b"members")?;
+    let members = position.membership.nodes().map(|(id, member)| {
+        let mut told = json!({"id": id, "peerURLs": member.peer_urls, "name": member.name});
+        if !member.client_urls.is_empty() {
+            told["clientURLs"] = json!(member.client_urls);
+        }
+        if member.learner {
+            told["isLearner"] = json!(true);
+        }
+        (format!("{id:x}"), told.to_string())
+    });
+    let members: BTreeSet<_> = members.collect();
+    for (id, member) in members {
+        out.append_pair(id.as_bytes(), member.as_bytes())?;
+    }
+    out.begin_bucket(b"members_removed")?;
+    out.begin_bucket(b"meta")?;
+    let (index, term) = position
+        .applied
+        .map_or((0, 0), |at| (at.index, at.leader_id.term));
+    out.append_pair(b"consistent_index", &index.to_be_bytes())?;
+    if compacted > 0 {
+        for name in COMPACT_REVISION_KEYS {
+            out.append_pair(name, &encode_revision_key(compacted, 0))?;
+        }
+    }
+    out.append_pair(b"term", &term.to_be_bytes())
+}
+
+/// Fills an empty state; returns its revision, and about how many bytes its rows take.
+pub(super) fn import_state(
+    from: &BoltReader,
+    txn: &WriteTransaction,
+) -> netpipe_base::Result<(Revision, u64)> {
+    let mut compacted = 0;
+    from.for_each_in_bucket(b"meta", &mut |name, value| {
+        if COMPACT_REVISION_KEYS.contains(&name) {
+            // etcd ends at its next start what it had begun.
+            compacted = compacted.max(decode_non_negative_i64(value)?);
+        }
+        Ok(())
+    })?;
+    let mut into = HistoryImporter::begin(txn, compacted)?;
+    let mut last = 0;
+    from.for_each_in_bucket(b"key", &mut |place, value| {
+        last = decode_non_negative_i64(place)?;
+        let sub = place.get(9..).map(decode_non_negative_i64).transpose()?;
+        let sub = sub.and_then(|sub| u32::try_from(sub).ok());
+        let sub = sub.ok_or_else(|| corrupt_snapshot_error("a revision is cut off"))?;
+        let kv = KeyValue::from(decode_protobuf::<mvccpb::KeyValue>(value)?);
+        if kv.key.is_empty() {
+            // `etcdutl snapshot restore --bump-revision` leaves a revision of nothing.
+            return Ok(());
+        }
+        let mod_revision = last;
+        let event = match place.get(17) {
+            Some(&TOMBSTONE_SUFFIX) => KvEvent::new_delete(kv.key, last, None),
+            _ => KvEvent::new_put(KeyValue { mod_revision, ..kv }, None),
+        };
+        Ok(into.add_change(sub, &event)?)
+    })?;
+    from.for_each_in_bucket(b"lease", &mut |_, value| {
+        let lease: LeaseProto = decode_protobuf(value)?;
+        Ok(into.add_lease(lease.id, lease.ttl)?)
+    })?;
+    import_alarms_and_auth(from, &mut into)?;
+    Ok(into.finish(last)?)
+}
+
+/// Reads what is not keys: alarms, users and roles.
+fn import_alarms_and_auth(
+    from: &BoltReader,
+    into: &mut HistoryImporter<'_>,
+) -> netpipe_base::Result<()> {
+    let mut alarms = AlarmSet::new();
+    from.for_each_in_bucket(b"alarm", &mut |alarm, _| {
+        alarms.extend(MemberAlarm::from_proto(&decode_protobuf(alarm)?));
+        Ok(())
+    })?;
+    into.add_system_row(ALARMS_KEY, &alarms::encode(&alarms)?)?;
+    let (mut enabled, mut revision) = (false, 0);
+    from.for_each_in_bucket(b"auth", &mut |name, value| {
+        match name {
+            AUTH_ENABLED_KEY => enabled = value == [1],
+            AUTH_REVISION_KEY => revision = decode_non_negative_i64(value)?.unsigned_abs(),
+            _ => {}
+        }
+        Ok(())
+    })?;
+    if revision > AuthState::default().revision() {
+        let row = encode_enabled_and_revision(enabled, revision);
+        into.add_system_row(&[AUTH_KEY_PREFIX, SETTINGS_KEY].concat(), &row)?;
+    }
+    for (bucket, prefix) in [
+        (b"authRoles", ROLE_KEY_PREFIX),
+        (b"authUsers", USER_KEY_PREFIX),
+    ] {
+        from.for_each_in_bucket(bucket, &mut |name, row| {
+            Ok(into.add_system_row(&[AUTH_KEY_PREFIX, prefix, name].concat(), row)?)
+        })?;
+    }
+    Ok(())
+}
+
+fn decode_non_negative_i64(row: &[u8]) -> netpipe_base::Result<i64> {
+    let number = row.first_chunk().map(|bytes| i64::from_be_bytes(*bytes));
+    let number = number.filter(|number| *number >= 0);
+    number.ok_or_else(|| corrupt_snapshot_error("a number is cut off"))
+}
+
+fn decode_protobuf<M: Message + Default>(bytes: &[u8]) -> netpipe_base::Result<M> {
+    M::decode(bytes).or_fail_with(|| "the snapshot is damaged: a row cannot be read".into())
+}
+
+fn corrupt_snapshot_error(why: &str) -> Error {
+    Error::failed(format!("the snapshot is damaged: {why}"))
+}

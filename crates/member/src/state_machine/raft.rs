@@ -1,0 +1,105 @@
+//! The machine as openraft sees it.
+
+use std::io;
+
+use futures_util::{Stream, TryStreamExt as _};
+use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
+
+use super::{AppliedPosition, LocalOrReceivedSnapshot, StateMachine};
+use crate::{ApplyOutcome, TypeConfig};
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = LocalOrReceivedSnapshot;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(
+        &mut self,
+    ) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
+        let AppliedPosition {
+            applied,
+            membership,
+        } = self.applied_position();
+        Ok((applied, membership))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let (outcome, wait) = {
+                let mut state = self.lock_state();
+                let outcome = match entry.payload {
+                    EntryPayload::Normal(command) => state.apply(entry.log_id.index, &command)?,
+                    EntryPayload::Blank => ApplyOutcome::empty(),
+                    EntryPayload::Membership(membership) => {
+                        let at = Some(entry.log_id);
+                        state.position.membership =
+                            StoredMembershipOf::<TypeConfig>::new(at, membership);
+                        ApplyOutcome::empty()
+                    }
+                };
+                state.position.applied = Some(entry.log_id);
+                (outcome, self.checkpoint_if_due(&mut state))
+            };
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
+            if wait {
+                self.wait_for_running_checkpoint().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        snapshot: LocalOrReceivedSnapshot,
+    ) -> io::Result<()> {
+        let position = AppliedPosition {
+            applied: meta.last_log_id,
+            membership: meta.last_membership.clone(),
+        };
+        self.install_snapshot_data(position, snapshot).await
+    }
+
+    /// The image as of the last checkpoint: it costs nothing to have, and is read as it is sent.
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>>> {
+        let snapshot = self.current_snapshot();
+        Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
+    }
+}
+
+impl StateMachine {
+    fn current_snapshot(&self) -> SnapshotOf<TypeConfig, LocalOrReceivedSnapshot> {
+        let view = self.lock_state().view.clone();
+        SnapshotOf::<TypeConfig, LocalOrReceivedSnapshot> {
+            meta: SnapshotMetaOf::<TypeConfig> {
+                last_log_id: view.position.applied,
+                last_membership: view.position.membership.clone(),
+            },
+            snapshot: LocalOrReceivedSnapshot::from_view(view),
+        }
+    }
+}
+
+/// A snapshot is the image: to build one is to checkpoint. Then the log is not needed up to there.
+impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
+    type SnapshotData = LocalOrReceivedSnapshot;
+
+    async fn build_snapshot(
+        &mut self,
+    ) -> io::Result<SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>> {
+        self.write_checkpoint().await?;
+        Ok(self.current_snapshot())
+    }
+}

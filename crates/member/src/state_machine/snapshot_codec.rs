@@ -1,0 +1,239 @@
+//! A state as a stream of bytes: what a member that is far behind gets, and what `snapshot save`
+//! writes into a file.
+//!
+//! ```text
+//! magic (8), format (4), length of the head (4), sum (8), the head
+//! length of a block (4), sum (8), the block: whole rows; and so on
+//! 0 (4), sum (8), the number of rows (8)
+//! ```
+//!
+//! Each sum is seeded with the one before, so that nothing can be missing or changed without
+//! notice. A block is made when it is asked for and read when it has arrived: no more than one is
+//! ever in memory.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use redb::ReadTransaction;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::checkpoint_db::{AppliedPosition, CheckpointView};
+use netpipe_base::Error;
+use netpipe_store::state::{SnapshotCursor, SnapshotRow};
+use netpipe_store::{KvError, KvResult, Revision};
+
+const MAGIC: &[u8; 8] = b"npsnap\r\n";
+const FORMAT_VERSION: u32 = 2;
+
+/// About how long a block is. The longest has one row more.
+const TARGET_BLOCK_BYTES: usize = 256 << 10;
+
+/// The most bytes of a block, or of the head, that are believed.
+const MAX_BLOCK_BYTES: usize = 64 << 20;
+
+/// The first bytes of a stream.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotHeader {
+    pub position: AppliedPosition,
+    pub revision: Revision,
+    /// The revision of the last compaction, or 0.
+    pub compacted: Revision,
+}
+
+#[derive(Debug)]
+pub(super) struct SnapshotEncoder {
+    rows: Arc<ReadTransaction>,
+    /// Until it was sent.
+    head: Option<SnapshotHeader>,
+    place: SnapshotCursor,
+    chain: u64,
+    ended: bool,
+}
+
+impl SnapshotEncoder {
+    pub(super) fn new(view: &CheckpointView) -> KvResult<Self> {
+        let (revision, compacted) = netpipe_store::state::read_store_revisions(&view.rows)?;
+        Ok(Self {
+            rows: view.rows.clone(),
+            head: Some(SnapshotHeader {
+                position: view.position.clone(),
+                revision,
+                compacted,
+            }),
+            place: SnapshotCursor::default(),
+            chain: 0,
+            ended: false,
+        })
+    }
+
+    pub(super) fn encode_next_chunk(&mut self) -> KvResult<Option<Vec<u8>>> {
+        if let Some(head) = self.head.take() {
+            let head = postcard::to_stdvec(&head).map_err(|cause| {
+                KvError::from_storage_error(
+                    Error::failed("cannot write a snapshot").with_cause(cause),
+                )
+            })?;
+            let mut out = [&MAGIC[..], &FORMAT_VERSION.to_be_bytes()].concat();
+            out.extend(self.frame_with_checksum(&head));
+            return Ok(Some(out));
+        }
+        if self.ended {
+            return Ok(None);
+        }
+        let mut rows = Vec::with_capacity(TARGET_BLOCK_BYTES + (TARGET_BLOCK_BYTES >> 3));
+        if netpipe_store::state::encode_next_rows(
+            &self.rows,
+            &mut self.place,
+            TARGET_BLOCK_BYTES,
+            &mut rows,
+        )? {
+            return Ok(Some(self.frame_with_checksum(&rows)));
+        }
+        self.ended = true;
+        let mut out = Vec::new();
+        if !rows.is_empty() {
+            out = self.frame_with_checksum(&rows);
+        }
+        let count = self.place.rows.to_be_bytes();
+        out.extend_from_slice(&0_u32.to_be_bytes());
+        out.extend_from_slice(&xxh3_64_with_seed(&count, self.chain).to_be_bytes());
+        out.extend_from_slice(&count);
+        Ok(Some(out))
+    }
+
+    /// A block with its length and its sum.
+    fn frame_with_checksum(&mut self, block: &[u8]) -> Vec<u8> {
+        self.chain = xxh3_64_with_seed(block, self.chain);
+        let len = u32::try_from(block.len()).unwrap_or(u32::MAX);
+        [&len.to_be_bytes()[..], &self.chain.to_be_bytes(), block].concat()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SnapshotDecoder<R> {
+    from: R,
+    head: SnapshotHeader,
+    block: Vec<u8>,
+    /// How much of the block was read.
+    done: usize,
+    chain: u64,
+    rows: u64,
+    ended: bool,
+}
+
+impl<R: Read> SnapshotDecoder<R> {
+    pub(super) fn new(mut from: R) -> KvResult<Self> {
+        let mut magic = [0; 12];
+        from.read_exact(&mut magic)
+            .map_err(eof_to_truncated_error)?;
+        let [magic @ .., f0, f1, f2, f3] = magic;
+        if magic != *MAGIC {
+            return Err(KvError::from_storage_error(
+                Error::failed("this is not a netpipe snapshot")
+                    .with_hint("a snapshot is what `netpipe kv snapshot save` writes"),
+            ));
+        }
+        let format = u32::from_be_bytes([f0, f1, f2, f3]);
+        if format != FORMAT_VERSION {
+            return Err(KvError::from_storage_error(
+                Error::failed(format!(
+                    "the snapshot has format {format}, this netpipe knows format {FORMAT_VERSION}"
+                ))
+                .with_hint("use the version of netpipe that wrote it"),
+            ));
+        }
+        let mut decoder = Self {
+            from,
+            head: SnapshotHeader {
+                position: AppliedPosition::default(),
+                revision: 1,
+                compacted: 0,
+            },
+            block: Vec::new(),
+            done: 0,
+            chain: 0,
+            rows: 0,
+            ended: false,
+        };
+        decoder.read_block()?;
+        decoder.head =
+            postcard::from_bytes(&decoder.block).map_err(|_| corrupt_snapshot_error("its head"))?;
+        decoder.done = decoder.block.len();
+        Ok(decoder)
+    }
+
+    pub(super) fn header(&self) -> &SnapshotHeader {
+        &self.head
+    }
+
+    fn read_block(&mut self) -> KvResult<()> {
+        let mut frame = [0; 12];
+        self.from
+            .read_exact(&mut frame)
+            .map_err(eof_to_truncated_error)?;
+        let [l0, l1, l2, l3, sum @ ..] = frame;
+        let len = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
+        if len > MAX_BLOCK_BYTES {
+            return Err(corrupt_snapshot_error("a block is too long"));
+        }
+        self.ended = len == 0;
+        self.block.clear();
+        self.done = 0;
+        // As much as there is, so that a length alone takes no memory.
+        let wanted = if self.ended { 8 } else { len };
+        let taken = self
+            .from
+            .by_ref()
+            .take(wanted as u64)
+            .read_to_end(&mut self.block);
+        if taken? < wanted {
+            return Err(eof_to_truncated_error(io::ErrorKind::UnexpectedEof.into()));
+        }
+        self.chain = xxh3_64_with_seed(&self.block, self.chain);
+        if self.chain != u64::from_be_bytes(sum) {
+            return Err(corrupt_snapshot_error("a checksum is wrong"));
+        }
+        Ok(())
+    }
+
+    fn next_row(&mut self) -> KvResult<Option<SnapshotRow>> {
+        while !self.ended && self.done >= self.block.len() {
+            self.read_block()?;
+            if self.ended && self.block != self.rows.to_be_bytes() {
+                return Err(corrupt_snapshot_error("rows are missing"));
+            }
+        }
+        if self.ended {
+            return Ok(None);
+        }
+        let mut rest = self.block.get(self.done..).unwrap_or_default();
+        let row = SnapshotRow::decode_next(&mut rest)?;
+        self.done = self.block.len() - rest.len();
+        self.rows += 1;
+        Ok(Some(row))
+    }
+}
+
+impl<R: Read> Iterator for &mut SnapshotDecoder<R> {
+    type Item = KvResult<SnapshotRow>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.next_row().transpose()
+    }
+}
+
+fn corrupt_snapshot_error(what: &str) -> KvError {
+    KvError::from_storage_error(
+        Error::failed(format!("the snapshot is damaged: {what}"))
+            .with_hint("take another one, or use an earlier one"),
+    )
+}
+
+fn eof_to_truncated_error(error: io::Error) -> KvError {
+    if error.kind() == io::ErrorKind::UnexpectedEof {
+        corrupt_snapshot_error("it was cut off")
+    } else {
+        error.into()
+    }
+}

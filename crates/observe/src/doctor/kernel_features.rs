@@ -1,0 +1,284 @@
+//! Probes the kernel for link kinds, for the queueing disciplines of traffic shaping, and for what tenants and NAT
+//! need. Each probe runs in a temporary network namespace.
+
+use super::used_features::UsedKernelFeatures;
+use crate::finding::{Finding, FindingCode};
+use netpipe_sys::feature_probe::{KernelLinkFeature, QdiscKind, ScratchNetns};
+use netpipe_sys::firewall::NftFeature;
+use netpipe_sys::netlink::KernelError;
+use netpipe_sys::netns::{self, Netns};
+use netpipe_sys::{kernel_module, module_blacklist};
+
+/// Returns one check for each kind, probed in a temporary network namespace.
+pub fn probe_links_and_qdiscs(used: &UsedKernelFeatures) -> Vec<Finding> {
+    match netns::create().and_then(ScratchNetns::open) {
+        Ok(mut scratch) => {
+            let links = KernelLinkFeature::ALL.map(|one| {
+                probe_link_kind(one, &mut scratch).hidden_unless_used(used.uses_link_kind(one))
+            });
+            let shaping = QdiscKind::ALL
+                .map(|one| probe_qdisc(one, &mut scratch).hidden_unless_used(used.uses_qdisc(one)));
+            links.into_iter().chain(shaping).collect()
+        }
+        Err(error) => {
+            let failed = FindingCode::HostUnusable.finding_from_error("scratch namespace", &error);
+            let links = KernelLinkFeature::ALL.map(link_check_label).into_iter();
+            let untried = links
+                .chain(QdiscKind::ALL.map(qdisc_check_label))
+                .map(|label| Finding::info(label, "not tried"));
+            std::iter::once(failed).chain(untried).collect()
+        }
+    }
+}
+
+fn link_check_label(feature: KernelLinkFeature) -> String {
+    format!("link {}", feature.name())
+}
+
+fn qdisc_check_label(discipline: QdiscKind) -> String {
+    format!("shape {}", discipline.tc_name())
+}
+
+fn probe_qdisc(discipline: QdiscKind, scratch: &mut ScratchNetns) -> Finding {
+    let (module, _) = discipline.module_and_kconfig();
+    if kernel_module::is_installed_but_unloaded(module) {
+        return unloaded_module_finding(
+            FindingCode::HostSetup,
+            qdisc_check_label(discipline),
+            module,
+            false,
+        );
+    }
+    match scratch.try_add_test_qdisc(discipline) {
+        Ok(()) => Finding::ok(qdisc_check_label(discipline), "the kernel has it"),
+        Err(error) => qdisc_error_finding(discipline, &error),
+    }
+}
+
+fn qdisc_error_finding(discipline: QdiscKind, error: &KernelError) -> Finding {
+    let label = qdisc_check_label(discipline);
+    if error.errno != libc::ENOENT {
+        let detail = format!("the kernel refuses to use one: {error}");
+        return FindingCode::HostSetup.finding(label, detail);
+    }
+    let (module, option) = discipline.module_and_kconfig();
+    let without = match discipline {
+        QdiscKind::Tbf => "rates",
+        QdiscKind::Netem => "delay, loss and the like",
+    };
+    let detail = format!(
+        "kernel has no {} support: `netpipe shape` without {without}",
+        discipline.tc_name()
+    );
+    FindingCode::HostSetup
+        .finding(label, detail)
+        .with_fix(format!(
+            "modprobe {module}, or use a kernel built with {option}"
+        ))
+}
+
+fn probe_link_kind(feature: KernelLinkFeature, scratch: &mut ScratchNetns) -> Finding {
+    // A probe would load the module, and some modules then create links on the host (ip_gre: gre0,
+    // gretap0, erspan0).
+    if let Some(module) = kernel_module::find_unloaded_for_link_kind(feature.link_kind()) {
+        return unloaded_module_finding(
+            missing_feature_code(feature),
+            link_check_label(feature),
+            &module,
+            true,
+        );
+    }
+    match scratch.try_create_test_link(feature) {
+        Ok(()) => Finding::ok(link_check_label(feature), "the kernel has it"),
+        Err(error) => link_error_finding(feature, &error),
+    }
+}
+
+/// The check of a module that the kernel has, and has not loaded.
+fn unloaded_module_finding(
+    code: FindingCode,
+    label: String,
+    module: &str,
+    by_alias: bool,
+) -> Finding {
+    blocked_module_finding(code, &label, module, by_alias).unwrap_or_else(|| {
+        let detail = format!("not tried: the kernel loads module {module} when it is needed");
+        Finding::info(label, detail)
+    })
+}
+
+fn blocked_module_finding(
+    code: FindingCode,
+    label: &str,
+    module: &str,
+    by_alias: bool,
+) -> Option<Finding> {
+    let cause = module_blacklist::find_blocking_setting(module, by_alias)?;
+    let detail = format!("module {module} is blocked by {cause}");
+    let fix = format!("lift that block, or load module {module} at boot before it applies");
+    Some(code.finding(label, detail).with_fix(fix))
+}
+
+/// How bad it is to lack a kind.
+fn missing_feature_code(feature: KernelLinkFeature) -> FindingCode {
+    match feature {
+        KernelLinkFeature::Veth | KernelLinkFeature::Bridge => FindingCode::HostUnusable,
+        _ => FindingCode::HostSetup,
+    }
+}
+
+fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Finding {
+    let code = missing_feature_code(feature);
+    if error.errno != libc::EOPNOTSUPP {
+        let detail = format!("the kernel refuses to create one: {error}");
+        return code.finding(link_check_label(feature), detail);
+    }
+    let (module, option) = feature.module_and_kconfig();
+    let detail = format!("kernel has no {} support", feature.name());
+    let fix = match feature {
+        // The bridge module is loaded, but was built without VLAN filtering.
+        KernelLinkFeature::VlanFiltering => format!("use a kernel built with {option}"),
+        _ => format!("modprobe {module}, or use a kernel built with {option}"),
+    };
+    code.finding(link_check_label(feature), detail)
+        .with_fix(fix)
+}
+
+const TENANTS_CHECK_LABEL: &str = "tenants";
+
+#[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
+pub fn probe_required_nftables() -> Finding {
+    // A probe would load them.
+    let is_loadable =
+        |part: &NftFeature| kernel_module::is_installed_but_unloaded(part.module_and_kconfig().0);
+    let (later, now): (Vec<_>, Vec<_>) = NftFeature::REQUIRED.into_iter().partition(is_loadable);
+    if let Some(check) = later.iter().find_map(|part| {
+        blocked_module_finding(
+            FindingCode::HostSetup,
+            TENANTS_CHECK_LABEL,
+            part.module_and_kconfig().0,
+            true,
+        )
+    }) {
+        return check;
+    }
+    let first_refused = || {
+        let mut parts = now.iter().filter(|_| !later.contains(&NftFeature::Tables));
+        parts.find_map(|part| Some((*part, part.create_test_table().err()?)))
+    };
+    let scratch = netns::create().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
+    match scratch.and_then(|scratch| scratch.run_inside(first_refused)) {
+        // The check of the scratch namespace says why.
+        Err(_) => Finding::info(TENANTS_CHECK_LABEL, "not tried"),
+        Ok(Some((part, error))) => nftables_error_finding(part, &error),
+        Ok(None) if later.is_empty() => Finding::ok(
+            TENANTS_CHECK_LABEL,
+            "the kernel has nftables with connection tracking and NAT",
+        ),
+        Ok(None) => {
+            let modules: Vec<_> = later
+                .iter()
+                .map(|part| part.module_and_kconfig().0)
+                .collect();
+            let detail = format!(
+                "the kernel loads these modules when they are needed: {}",
+                modules.join(", ")
+            );
+            Finding::info(TENANTS_CHECK_LABEL, detail)
+        }
+    }
+}
+
+/// The parts of nftables that the kernel refuses, and without which tenants are guarded less well.
+#[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
+pub fn probe_optional_nftables() -> Vec<Finding> {
+    // A probe would load it.
+    let is_loadable =
+        |part: NftFeature| kernel_module::is_installed_but_unloaded(part.module_and_kconfig().0);
+    let refused = |(part, loss): (NftFeature, &str)| {
+        let error = (!is_loadable(part)).then(|| part.create_test_table().err())??;
+        let detail = format!("{loss}: the kernel refuses a rule: {error}");
+        let fix = match error.errno {
+            libc::EPERM => "run netpipe outside a user namespace".to_owned(),
+            _ => format!("use a kernel built with {}", part.module_and_kconfig().1),
+        };
+        Some(
+            FindingCode::HostSetup
+                .finding("guards", detail)
+                .with_fix(fix),
+        )
+    };
+    let all = || {
+        let has_tables =
+            !is_loadable(NftFeature::Tables) && NftFeature::Tables.create_test_table().is_ok();
+        let parts = NftFeature::OPTIONAL.into_iter().filter(|_| has_tables);
+        parts.filter_map(refused).collect()
+    };
+    let scratch = netns::create().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
+    scratch
+        .and_then(|it| it.run_inside(all))
+        .unwrap_or_default()
+}
+
+fn nftables_error_finding(part: NftFeature, error: &KernelError) -> Finding {
+    let (module, option) = part.module_and_kconfig();
+    let detail =
+        format!("no networks with --tenant or --nat: the kernel refuses {module}: {error}");
+    let check = FindingCode::HostSetup.finding(TENANTS_CHECK_LABEL, detail);
+    match error.errno {
+        libc::EPERM => check,
+        _ => check.with_fix(format!(
+            "modprobe {module}, or use a kernel built with {option}"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{link_error_finding, qdisc_error_finding};
+    use crate::finding::FindingStatus;
+    use netpipe_sys::feature_probe::{KernelLinkFeature, QdiscKind};
+    use netpipe_sys::netlink::KernelError;
+
+    fn kernel_error(errno: i32) -> KernelError {
+        KernelError { errno, text: None }
+    }
+
+    #[test]
+    fn a_missing_kind_names_its_module() {
+        let check = link_error_finding(KernelLinkFeature::Vlan, &kernel_error(libc::EOPNOTSUPP));
+        assert_eq!(check.detail, "kernel has no 802.1Q support");
+        assert!(check.fix.unwrap().starts_with("modprobe 8021q"));
+        assert_eq!(check.status, FindingStatus::Warn);
+    }
+
+    #[test]
+    fn a_missing_discipline_names_its_module() {
+        let check = qdisc_error_finding(QdiscKind::Netem, &kernel_error(libc::ENOENT));
+        assert!(check.detail.starts_with("kernel has no netem support"));
+        assert!(check.fix.unwrap().starts_with("modprobe sch_netem"));
+        assert_eq!(
+            qdisc_error_finding(QdiscKind::Tbf, &kernel_error(libc::EPERM)).fix,
+            None
+        );
+    }
+
+    #[test]
+    fn without_veth_or_bridge_nothing_works() {
+        for feature in KernelLinkFeature::ALL {
+            let bad = link_error_finding(feature, &kernel_error(libc::EOPNOTSUPP)).status
+                == FindingStatus::Bad;
+            assert_eq!(bad, ["veth", "bridge"].contains(&feature.name()));
+        }
+    }
+
+    #[test]
+    fn another_refusal_is_not_a_missing_module() {
+        let check = link_error_finding(KernelLinkFeature::Gre, &kernel_error(libc::EPERM));
+        assert!(
+            check.detail.contains("Operation not permitted"),
+            "{check:?}"
+        );
+        assert_eq!(check.fix, None);
+    }
+}

@@ -1,0 +1,66 @@
+//! The optional features of the kernel that this host's records use. The lack of any other does not matter here.
+
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{FabricTransport, LinkKind};
+use netpipe_sys::feature_probe::{KernelLinkFeature, QdiscKind};
+use netpipe_tenants::lookup;
+
+#[derive(Debug, Default)]
+pub struct UsedKernelFeatures {
+    attachments: Vec<AttachmentRecord>,
+    /// The kinds of the tunnels' links.
+    tunnels: Vec<&'static str>,
+    has_vlan_network: bool,
+    pub has_tenants: bool,
+}
+
+impl UsedKernelFeatures {
+    pub fn read(ctx: &Context) -> Result<Self> {
+        let (registry, served) = (ctx.registry()?, lookup::read_managed_networks(ctx)?);
+        let tunnels = registry.tunnels()?.into_iter().filter(|it| !it.ovs);
+        let of_fabric = ctx.fabric_overlay().map(|overlay| match overlay.transport {
+            FabricTransport::Gre => KernelLinkFeature::Gretap.link_kind(),
+            _ => KernelLinkFeature::Vxlan.link_kind(),
+        });
+        let tunnels = tunnels.map(|tunnel| tunnel.encap.link_kind());
+        Ok(Self {
+            attachments: registry.attachments()?.records,
+            tunnels: tunnels.chain(of_fabric).collect(),
+            has_vlan_network: served.networks.values().any(|spec| spec.vlan.is_some()),
+            has_tenants: !served.tenants.is_empty(),
+        })
+    }
+
+    pub fn uses_link_kind(&self, feature: KernelLinkFeature) -> bool {
+        let any = |uses: fn(&AttachmentRecord) -> bool| self.attachments.iter().any(uses);
+        match feature {
+            KernelLinkFeature::Veth | KernelLinkFeature::Bridge => true,
+            KernelLinkFeature::VlanFiltering => {
+                self.has_vlan_network || any(|it| it.kind == LinkKind::Bridge && it.vlan.is_some())
+            }
+            KernelLinkFeature::Vlan => any(|it| it.nic.is_some() && it.vlan.is_some()),
+            KernelLinkFeature::ServiceVlan => {
+                any(|it| it.nic.as_ref().is_some_and(|it| it.svlan.is_some()))
+            }
+            KernelLinkFeature::Macvlan | KernelLinkFeature::Ipvlan | KernelLinkFeature::Dummy => {
+                let mut kinds = self.attachments.iter().map(|it| it.kind.as_str());
+                kinds.any(|kind| kind == feature.link_kind())
+            }
+            KernelLinkFeature::Gre
+            | KernelLinkFeature::Gretap
+            | KernelLinkFeature::Ip6gretap
+            | KernelLinkFeature::Vxlan
+            | KernelLinkFeature::Geneve => self.tunnels.contains(&feature.link_kind()),
+        }
+    }
+
+    pub fn uses_qdisc(&self, discipline: QdiscKind) -> bool {
+        let mut shapes = self.attachments.iter().filter_map(|it| it.shape.as_ref());
+        shapes.any(|shape| match discipline {
+            QdiscKind::Tbf => shape.rate.is_some(),
+            QdiscKind::Netem => shape.needs_netem(),
+        })
+    }
+}

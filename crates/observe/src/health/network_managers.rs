@@ -1,0 +1,52 @@
+//! Checks that the host's network managers leave netpipe's links alone.
+
+use crate::finding::{Finding, FindingCode};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_host::bridge::port;
+use netpipe_host::network_manager::{self, NetworkManagerAdvice};
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+
+const CHECK_NAME: &str = "network manager";
+
+pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
+    let check = |advice: NetworkManagerAdvice| Finding {
+        fix: (!advice.commands.is_empty()).then(|| advice.commands.join("\n")),
+        ..FindingCode::HostSetup.finding(CHECK_NAME, advice.problem)
+    };
+    Ok(collect_config_advice(ctx)?.into_iter().map(check).collect())
+}
+
+fn collect_config_advice(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
+    let registry = ctx.registry()?;
+    let (mut all, mut with_addresses) = (Vec::new(), Vec::new());
+    let ports = registry.list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
+    for record in ports.into_iter().flatten() {
+        all.extend(port::build_network_manager_advice(ctx, &record)?);
+        with_addresses.extend(record.moved.is_some().then_some(record.bridge));
+    }
+    let bridges = registry.list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+    let mut bridges: Vec<_> = bridges.into_iter().flatten().collect();
+    bridges
+        .retain(|bridge| bridge.records_bridge_itself() && !with_addresses.contains(&bridge.name));
+    for bridge in &bridges {
+        for nic in bridge.made.iter().flat_map(|made| &made.ports) {
+            all.extend(port::build_unrecorded_port_advice(ctx, &bridge.name, nic));
+        }
+    }
+    let tunnels = registry.tunnels()?;
+    let mut own = vec![
+        network_manager::VETH_LINK_PATTERN,
+        network_manager::SHIM_LINK_PATTERN,
+    ];
+    own.extend(bridges.iter().map(|it| (it.name.as_str(), "bridge")));
+    own.extend(
+        tunnels
+            .iter()
+            .filter(|it| !it.ovs)
+            .map(|it| (it.name.as_str(), it.encap.link_kind())),
+    );
+    all.extend(network_manager::find_catch_all_config(&own));
+    Ok(all)
+}

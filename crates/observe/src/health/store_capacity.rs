@@ -1,0 +1,59 @@
+//! Checks that a shared store has room. netpipe only prints the remedy, because other programs may need the history.
+
+use crate::finding::{Finding, FindingCode};
+use netpipe_context::Context;
+use netpipe_context::records::ELECTION_TIMEOUT;
+use netpipe_registry::keys;
+use netpipe_store::client_config::MemberCertsAndQuota;
+use netpipe_store::{RangeRequest, format_free_space_commands};
+
+const NEARLY_FULL_PERCENT: f64 = 80.0;
+
+pub fn check_capacity(ctx: &Context, members: &[MemberCertsAndQuota]) -> Option<Finding> {
+    let remote = ctx.records.shared_store_config()?;
+    let usages = members.iter().filter_map(|member| member.usage);
+    let percent = usages
+        .map(|it| 100.0 * it.used / it.quota)
+        .fold(0.0, f64::max);
+    // Inside the agent, the records come from a cache, which knows an outage but not its cause.
+    let is_suspect = ctx
+        .settings
+        .cache
+        .as_ref()
+        .is_some_and(|it| it.is_store_unresponsive())
+        && percent > 0.0;
+    if percent < NEARLY_FULL_PERCENT && !ctx.records.is_full() && !is_suspect {
+        return None;
+    }
+
+    let kv = remote.connect(&ctx.host, Some(ELECTION_TIMEOUT)).ok()?;
+    let revision = kv
+        .range(&RangeRequest::for_key(keys::host_last_write_key(&ctx.host)))
+        .ok()?
+        .revision;
+    let (code, state) = if kv.is_full() {
+        (
+            FindingCode::StoreFull,
+            "is full (its quota or a member's disk), so nothing new can be recorded".into(),
+        )
+    } else if percent >= NEARLY_FULL_PERCENT {
+        (
+            FindingCode::StoreNearlyFull,
+            format!("is nearly full, at {percent:.0} % of its quota"),
+        )
+    } else {
+        return None;
+    };
+
+    let rights = if ctx
+        .membership
+        .as_ref()
+        .is_some_and(|own| own.etcd.is_none())
+    {
+        "run the fix on a manager"
+    } else {
+        "the fix needs the store's root user, and drops the history of all keys"
+    };
+    let finding = code.finding("", format!("the store {state}; {rights}; if current keys fill the store, raise --quota-backend-bytes instead"));
+    Some(finding.with_fix(format_free_space_commands(revision)))
+}

@@ -1,0 +1,167 @@
+//! Changes of the host's own network: an interface's addresses and routes that move to
+//! its bridge, and routes to containers of other hosts.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::shell_command::{
+    format_announce_commands, format_iptables_deletes, ip_family_flag, join_lines,
+};
+use netpipe_spec::{IfName, Mac};
+use netpipe_sys::arp_probe::NeighbourQuery;
+use netpipe_sys::firewall::RouteAcceptRule;
+use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
+
+/// One change; all are on the host. Each is one kernel message unless said.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HostIpConfigStep {
+    /// Gives an interface an address as it was on another.
+    AddAddress {
+        dev: IfName,
+        address: RawAddress,
+    },
+    DelAddress {
+        dev: IfName,
+        address: RawAddress,
+    },
+    /// Gives an address a later end.
+    RenewAddress {
+        dev: IfName,
+        address: RawAddress,
+    },
+    /// Gives an IPv6 address another prefix length, and keeps it the source of its routes: several messages.
+    SetPrefix {
+        dev: IfName,
+        ip: IpNetwork,
+        before: IpNetwork,
+    },
+    /// Adds a route, before those of the same destination by other interfaces.
+    AddRoute {
+        dev: IfName,
+        route: RawRoute,
+    },
+    DelRoute {
+        dev: IfName,
+        route: RawRoute,
+    },
+    SetMac {
+        name: IfName,
+        mac: Mac,
+        before: Mac,
+    },
+    SetAdmin {
+        name: IfName,
+        up: bool,
+    },
+    /// Lowers the MTU of a bridge to that of its new port, unless the kernel did.
+    LimitMtu {
+        bridge: IfName,
+        mtu: u32,
+        before: u32,
+    },
+    /// Gives a bridge its MTU back that [`LanStep::LimitMtu`] lowered, unless the kernel did.
+    RestoreMtu {
+        bridge: IfName,
+        /// The port's MTU in bytes, which the bridge has if it was lowered.
+        limited: u32,
+        before: u32,
+    },
+    /// Waits for neighbours to answer; changes nothing.
+    Confirm {
+        dev: IfName,
+        mac: Mac,
+        questions: Vec<NeighbourQuery>,
+        /// How long, in seconds.
+        seconds: u32,
+    },
+    /// Tells neighbours of addresses of the host: several frames.
+    Announce {
+        dev: IfName,
+        mac: Mac,
+        addresses: Vec<IpAddr>,
+    },
+    /// Lets packets of a route's subnet pass the host's firewall: one transaction.
+    AddRules(Vec<RouteAcceptRule>),
+    DelRules(Vec<RouteAcceptRule>),
+}
+
+impl HostIpConfigStep {
+    /// The step that takes this one back, or none if there is nothing to take back.
+    pub fn inverse(&self) -> Option<Self> {
+        Some(match self.clone() {
+            Self::AddAddress { dev, address } => Self::DelAddress { dev, address },
+            Self::DelAddress { dev, address } => Self::AddAddress { dev, address },
+            Self::SetPrefix { dev, ip, before } => Self::SetPrefix {
+                dev,
+                ip: before,
+                before: ip,
+            },
+            Self::AddRoute { dev, route } => Self::DelRoute { dev, route },
+            Self::DelRoute { dev, route } => Self::AddRoute { dev, route },
+            Self::SetMac {
+                name,
+                mac: before,
+                before: mac,
+            } => Self::SetMac { name, mac, before },
+            Self::SetAdmin { name, up } => Self::SetAdmin { name, up: !up },
+            Self::LimitMtu {
+                bridge,
+                mtu,
+                before,
+            } => Self::RestoreMtu {
+                bridge,
+                limited: mtu,
+                before,
+            },
+            Self::AddRules(rules) => Self::DelRules(rules),
+            Self::DelRules(rules) => Self::AddRules(rules),
+            Self::RenewAddress { .. }
+            | Self::RestoreMtu { .. }
+            | Self::Confirm { .. }
+            | Self::Announce { .. } => return None,
+        })
+    }
+
+    /// The equal commands of iproute2, iptables and arping.
+    pub fn to_shell_command(&self) -> String {
+        match self {
+            Self::AddAddress { dev, address } => format!("ip address add {address} dev {dev}"),
+            Self::DelAddress { dev, address } => format!("ip address del {} dev {dev}", address.ip),
+            Self::RenewAddress { dev, address } => {
+                format!("ip address replace {address} dev {dev}")
+            }
+            Self::SetPrefix { dev, ip, before } => {
+                format!("ip address del {before} dev {dev}\nip address add {ip} dev {dev} nodad")
+            }
+            Self::AddRoute { dev, route } => format_route_command("prepend", dev, route),
+            Self::DelRoute { dev, route } => format_route_command("del", dev, route),
+            Self::SetMac { name, mac, .. } => format!("ip link set {name} address {mac}"),
+            Self::SetAdmin { name, up } => {
+                format!("ip link set {name} {}", if *up { "up" } else { "down" })
+            }
+            Self::LimitMtu { bridge, mtu, .. } => format!("ip link set {bridge} mtu {mtu}"),
+            Self::RestoreMtu { bridge, before, .. } => format!("ip link set {bridge} mtu {before}"),
+            Self::Confirm {
+                dev,
+                questions,
+                seconds,
+                ..
+            } => join_lines(questions.iter().map(|question| match question.neighbour {
+                IpAddr::V4(v4) => format!(
+                    "arping -q -f -w {seconds} -I {dev} -s {} {v4}",
+                    question.source
+                ),
+                IpAddr::V6(v6) => format!("ndisc6 -q -1 -w {seconds}000 {v6} {dev}"),
+            })),
+            Self::Announce { dev, addresses, .. } => format_announce_commands("", dev, addresses),
+            Self::AddRules(rules) => join_lines(rules),
+            Self::DelRules(rules) => format_iptables_deletes(rules),
+        }
+    }
+}
+
+fn format_route_command(verb: &str, dev: &IfName, route: &RawRoute) -> String {
+    let family = ip_family_flag(route.destination);
+    format!("ip {family}route {verb} {route} dev {dev}")
+}

@@ -1,0 +1,179 @@
+//! A Linux bridge: the target gets one end of a veth pair, the bridge the other.
+
+use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
+use crate::vlan_step::VlanStep;
+use crate::{NetnsSide, Step, port_security};
+use netpipe_base::Result;
+use netpipe_registry::record::auto_bridge_owner_mark;
+use netpipe_resolve::attach_point::{ExistingOrMissingBridge, is_bridge_owner_mark};
+use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, PortVlans, StoreId, Sysctl, VlanId};
+use netpipe_sys::link::{Link, MulticastSnooping};
+
+/// Whether a bridge is one that netpipe made, so that its settings are netpipe's to change.
+pub fn is_created_by_netpipe(bridge: &Link) -> bool {
+    bridge.alias.as_deref().is_some_and(is_bridge_owner_mark)
+}
+
+/// Whether a multicast querier can cut ports off, because the bridge then withholds neighbour discovery from those
+/// that do not hear the queries (`br_multicast_querier_exists` in net/bridge/br_private.h).
+pub fn has_risky_mcast_snooping(bridge: &Link) -> bool {
+    match bridge.snooping {
+        MulticastSnooping::Off | MulticastSnooping::PerVlan => false,
+        MulticastSnooping::Passive => true,
+        MulticastSnooping::Querying => bridge.vlan_filtering,
+    }
+}
+
+/// The step that turns such snooping off, if the bridge is netpipe's. Releases up to 0.5.0 left it on.
+pub fn disable_mcast_snooping_step(bridge: &Link) -> Option<Step> {
+    let name = bridge.name.parse().ok()?;
+    (is_created_by_netpipe(bridge) && has_risky_mcast_snooping(bridge))
+        .then_some(Step::SetSnooping { name, on: false })
+}
+
+/// The MAC of a bridge that this attachment has made. It is pinned, for a bridge without
+/// one of its own takes its lowest port's, and changes it when that port goes.
+pub fn derive_bridge_mac(owner: &str, bridge: &IfName) -> Mac {
+    Mac::from_seed(format!("bridge {bridge} {owner}").as_bytes())
+}
+
+/// The steps that make a bridge for an attachment; it goes with its last one.
+pub fn create_bridge_steps(
+    name: &IfName,
+    store: Option<StoreId>,
+    owner: &str,
+    mtu: Option<u32>,
+    accept_ra: Option<&str>,
+) -> Vec<Step> {
+    let mtu = mtu.filter(|mtu| *mtu != DEFAULT_MTU);
+    let mac = derive_bridge_mac(owner, name);
+    let mark = auto_bridge_owner_mark(store);
+    let mut steps = vec![Step::AddBridge {
+        name: name.clone(),
+        mac,
+        mtu,
+        stp: false,
+        birth: Some(mark.clone()),
+    }];
+    let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU));
+    steps.extend(disable_accept_ra_step(name, accept_ra));
+    steps.extend([
+        Step::new_mark_created_link(NetnsSide::Host, name, mark),
+        Step::new_link_up(NetnsSide::Host, name),
+    ]);
+    steps
+}
+
+/// Whether a command that was killed had made this bridge for an attachment, and did not come to
+/// its mark.
+pub fn is_half_created(bridge: &Link, store: Option<StoreId>) -> bool {
+    bridge.is_unmarked_in_creation_group(Some(&auto_bridge_owner_mark(store)))
+}
+
+/// The steps that such a command did not come to; none for any other bridge.
+pub fn finish_creation_steps(
+    bridge: &Link,
+    store: Option<StoreId>,
+    accept_ra: Option<&str>,
+) -> Result<Vec<Step>> {
+    if !is_half_created(bridge, store) {
+        return Ok(Vec::new());
+    }
+    let name: IfName = bridge.name.parse()?;
+    let mut steps: Vec<_> = disable_accept_ra_step(&name, accept_ra)
+        .into_iter()
+        .collect();
+    steps.push(Step::new_mark_created_link(
+        NetnsSide::Host,
+        &name,
+        auto_bridge_owner_mark(store),
+    ));
+    steps.extend((!bridge.up).then(|| Step::new_link_up(NetnsSide::Host, &name)));
+    Ok(steps)
+}
+
+/// The step after which the host itself follows no router that a container of the bridge
+/// pretends to be; none if it would not anyway.
+pub fn disable_accept_ra_step(name: &IfName, accept_ra: Option<&str>) -> Option<Step> {
+    let before = accept_ra.filter(|value| *value != "0")?;
+    let setting = Sysctl::new(format!("net/ipv6/conf/{name}/accept_ra"), "0");
+    Some(Step::new_set_sysctl(NetnsSide::Host, setting, before))
+}
+
+/// Whether a bridge has VLAN filtering, and a new port's default VLAN, if any.
+fn vlan_filtering_and_pvid(bridge: &ExistingOrMissingBridge) -> (bool, Option<VlanId>) {
+    match bridge {
+        // The kernel's own (`br_vlan_init` in net/bridge/br_vlan.c).
+        ExistingOrMissingBridge::Missing(_) => (false, VlanId::new(1)),
+        ExistingOrMissingBridge::Existing(link) => (link.vlan_filtering, link.default_pvid),
+    }
+}
+
+/// The steps that give the target a link into the bridge, without addresses yet. The
+/// bridge and its port are up before the target's end is, so that the bridge forwards
+/// what the target announces.
+///
+/// # Errors
+/// Never for the record of an attachment to a bridge: it names the host's end.
+pub fn attach_steps(
+    wanted: &LinkPlanInput<'_>,
+    bridge: &ExistingOrMissingBridge,
+) -> Result<Vec<Step>> {
+    let record = wanted.record;
+    let owner = record.owner.to_string();
+    let (host_ifname, _) = record.host_end()?;
+    let mut steps = Vec::new();
+    let (name, master) = match bridge {
+        ExistingOrMissingBridge::Missing(name) => {
+            let mtu = Some(record.mtu);
+            steps.extend(create_bridge_steps(
+                name,
+                record.store,
+                &owner,
+                mtu,
+                wanted.accept_ra,
+            ));
+            (name.clone(), None)
+        }
+        ExistingOrMissingBridge::Existing(link) => {
+            steps.extend(finish_creation_steps(link, record.store, wanted.accept_ra)?);
+            (link.name.parse()?, Some(link.index))
+        }
+    };
+    let (filters, default_pvid) = vlan_filtering_and_pvid(bridge);
+    if record.vlan.is_some() && !filters {
+        steps.push(Step::Vlan(VlanStep::new_enable_filtering(&name)));
+    }
+    if let (ExistingOrMissingBridge::Existing(link), Some(_)) = (bridge, &record.vlan) {
+        steps.extend(disable_mcast_snooping_step(link));
+    }
+    if !wanted.rules.is_empty() {
+        steps.push(Step::AddRules(wanted.rules.to_vec()));
+    }
+    steps.push(add_veth_pair_step(record, Some(name.clone()), master)?);
+    for flag in &record.bridge_flags {
+        match bridge {
+            _ if flag.is_port_flag() => {
+                steps.push(Step::new_enable_bridge_flag(host_ifname, *flag));
+            }
+            ExistingOrMissingBridge::Existing(link) if link.flags.contains(flag) => {}
+            _ => steps.push(Step::new_enable_bridge_flag(&name, *flag)),
+        }
+    }
+    // The target's end is still down, so nothing has come through in the default VLAN.
+    if let Some(vlan) = &record.vlan {
+        steps.push(Step::Vlan(VlanStep::SetPortVlans {
+            port: host_ifname.clone(),
+            own: false,
+            wanted: vlan.into(),
+            before: PortVlans::from_default_pvid(default_pvid),
+        }));
+    }
+    steps.push(Step::new_set_owner_mark(
+        NetnsSide::Host,
+        host_ifname,
+        record.owner_mark(),
+    ));
+    steps.extend(port_security::secure_and_bring_up_steps(record));
+    Ok(steps)
+}

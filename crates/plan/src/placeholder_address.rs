@@ -1,0 +1,146 @@
+//! Temporary addresses and routes that carry a link's traffic while the kernel rebuilds the real ones.
+//!
+//! The kernel can neither reorder IPv4 addresses nor change the prefix length of an IPv6 address. And when the first
+//! IPv4 address of a subnet goes, the routes of all others are missing for a moment (`__inet_del_ifa` in
+//! net/ipv4/devinet.c).
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::router::names::ip_with_prefix_len;
+use crate::{RouteWithIfName, Step};
+use netpipe_registry::record::LO_DISABLE_IPV6_SYSCTL;
+use netpipe_resolve::NetnsSnapshot;
+use netpipe_spec::IfName;
+use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::route::Route;
+
+/// The seconds after which the kernel deletes an address that a killed change has left behind.
+pub const PLACEHOLDER_LIFETIME_SECS: u32 = 60;
+
+/// Identifies a stand-in route, and lets the real route win.
+pub(crate) const PLACEHOLDER_ROUTE_METRIC: u32 = 0x7fff_6e70;
+
+/// `LOOPBACK_IFINDEX` in include/net/flow.h.
+const LOOPBACK_IFINDEX: u32 = 1;
+
+#[derive(Debug, Default)]
+pub(crate) struct PlaceholderAddressesAndRoutes {
+    addresses: Vec<IpAddr>,
+    routes: Vec<RouteWithIfName>,
+}
+
+impl PlaceholderAddressesAndRoutes {
+    /// Keeps an address and its subnet reachable.
+    pub fn include_address(&mut self, dev: &IfName, address: IpNetwork) {
+        if !self.addresses.contains(&address.ip()) {
+            self.addresses.push(address.ip());
+        }
+        let mut route = Route::new(
+            ip_with_prefix_len(address.network(), address.prefix()),
+            None,
+            0,
+            None,
+        );
+        route.source = Some(address.ip()).filter(IpAddr::is_ipv4);
+        self.include_route(dev, route);
+    }
+
+    /// Only the first route to a destination counts.
+    pub fn include_route(&mut self, dev: &IfName, mut route: Route) {
+        if self
+            .routes
+            .iter()
+            .all(|it| it.route.destination != route.destination)
+        {
+            route.metric = PLACEHOLDER_ROUTE_METRIC;
+            self.routes.push(RouteWithIfName {
+                dev: dev.clone(),
+                route,
+            });
+        }
+    }
+
+    /// The steps that add the stand-ins of `dev`, and those that delete them and any that a killed change has left.
+    pub fn into_add_and_delete_steps(
+        mut self,
+        dev: &IfName,
+        inside: &NetnsSnapshot,
+    ) -> (Vec<Step>, Vec<Step>) {
+        let Some(link) = inside.link(dev) else {
+            return Default::default();
+        };
+        // A link cannot have one IPv6 address twice.
+        let choose_link = |ip: IpAddr| {
+            if ip.is_ipv4() {
+                link.index
+            } else {
+                LOOPBACK_IFINDEX
+            }
+        };
+        let find_name = |index| inside.link_name(index)?.parse::<IfName>().ok();
+
+        let mut adding = Vec::new();
+        for ip in self.addresses {
+            let mut present = inside.addresses_on_link(choose_link(ip));
+            let has_copy = present.any(|it| {
+                it.ip.ip() == ip
+                    && (ip.is_ipv6() || it.ip == ip.into())
+                    && !is_placeholder_address(it)
+            });
+            if !has_copy && (ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, inside)) {
+                adding.extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
+            }
+        }
+
+        // A wide route must not take the traffic of a narrow one that is yet to come.
+        self.routes
+            .sort_by_key(|it| Reverse(it.route.destination.prefix()));
+        let left = Vec::from_iter(
+            inside
+                .routes
+                .iter()
+                .filter(|it| it.metric == PLACEHOLDER_ROUTE_METRIC),
+        );
+        self.routes.retain(|new| {
+            left.iter()
+                .all(|it| it.destination != new.route.destination)
+        });
+        if link.up {
+            adding.extend(self.routes.into_iter().map(Step::AddRoute));
+        }
+
+        let mut deleting = Vec::new();
+        for route in left.into_iter().cloned() {
+            deleting.extend(
+                find_name(route.link).map(|dev| Step::DelRoute(RouteWithIfName { dev, route })),
+            );
+        }
+        deleting.extend(adding.iter().rev().filter_map(Step::inverse));
+        for address in inside
+            .addresses
+            .iter()
+            .filter(|it| is_placeholder_address(it))
+        {
+            let ip = address.ip.ip();
+            if address.link == choose_link(ip) {
+                deleting.extend(find_name(address.link).map(|dev| Step::DelStandIn { dev, ip }));
+            }
+        }
+        (adding, deleting)
+    }
+}
+
+pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, inside: &NetnsSnapshot) -> bool {
+    let disabled = inside.sysctls.get(LO_DISABLE_IPV6_SYSCTL);
+    inside.link(dev).is_some_and(|link| link.carrier) && disabled.is_none_or(|it| it == "0")
+}
+
+fn is_placeholder_address(address: &InterfaceAddress) -> bool {
+    let (valid, _) = address.left;
+    address.ip == address.ip.ip().into()
+        && !address.prefix_route
+        && valid <= PLACEHOLDER_LIFETIME_SECS
+}

@@ -1,0 +1,138 @@
+//! The elements of the sets whose differences are applied.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use netpipe_spec::{IfName, Mac};
+use netpipe_sys::static_route::StaticRoute;
+
+/// One fact about a network namespace. In this order, each can be made after those before it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NetnsConfigObject {
+    Setting {
+        /// The link that it belongs to; none for one of the whole namespace.
+        link: Option<IfName>,
+        key: String,
+        value: &'static str,
+    },
+    /// A bridge in a router, with the MAC that gateways have on all hosts.
+    Bridge(IfName),
+    /// A bridge has multicast snooping off.
+    NoSnooping(IfName),
+    /// A link is a port of that bridge.
+    Master(IfName, IfName),
+    Mtu(IfName, u32),
+    Up(IfName),
+    Address(IfName, IpNetwork),
+    /// A VXLAN link sends the frames for a MAC to that address.
+    Fdb(IfName, Mac, IpAddr),
+    Neighbour(IfName, IpAddr, Mac),
+    Route(StaticRoute<IfName>),
+    /// A route for the packets with this mark, in a table of that number, and the rule that leads there.
+    MarkedRoute(u32, StaticRoute<IfName>),
+}
+
+/// The place of which the kernel has only one item, so that a new one replaces the old.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NetnsConfigObjectKey {
+    Mtu(IfName),
+    Fdb(IfName, Mac),
+    Neighbour(IfName, IpAddr),
+    Route(IpNetwork),
+    MarkedRoute(u32, IpNetwork),
+}
+
+impl NetnsConfigObject {
+    /// The MAC of the entries for frames that go to all hosts.
+    pub const FLOOD_MAC: Mac = Mac([0; 6]);
+
+    pub fn replacement_key(&self) -> Option<NetnsConfigObjectKey> {
+        match self {
+            Self::Fdb(link, mac, _) if *mac != Self::FLOOD_MAC => {
+                Some(NetnsConfigObjectKey::Fdb(link.clone(), *mac))
+            }
+            Self::Neighbour(link, ip, _) => {
+                Some(NetnsConfigObjectKey::Neighbour(link.clone(), *ip))
+            }
+            Self::Mtu(link, _) => Some(NetnsConfigObjectKey::Mtu(link.clone())),
+            Self::Route(route) => Some(NetnsConfigObjectKey::Route(route.to)),
+            Self::MarkedRoute(mark, route) => {
+                Some(NetnsConfigObjectKey::MarkedRoute(*mark, route.to))
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether it is a setting of the whole namespace.
+    pub fn is_global_sysctl(&self) -> bool {
+        matches!(self, Self::Setting { link: None, .. })
+    }
+
+    /// Whether a kernel may lack this setting: it has no IPv6, br_netfilter or connection tracking, or is older.
+    pub fn is_optional_sysctl(key: &str) -> bool {
+        matches!(key.split('/').nth(1), Some("ipv6" | "bridge" | "netfilter"))
+    }
+
+    pub fn new_global_sysctl(key: &str, value: &'static str) -> Self {
+        let (link, key) = (None, format!("net/{key}"));
+        Self::Setting { link, key, value }
+    }
+
+    /// A setting of a link, in a directory such as `ipv4/conf`.
+    pub fn new_link_sysctl(
+        directory: &str,
+        link: &IfName,
+        name: &str,
+        value: &'static str,
+    ) -> Self {
+        let (key, link) = (format!("net/{directory}/{link}/{name}"), Some(link.clone()));
+        Self::Setting { link, key, value }
+    }
+
+    /// The link with which it goes.
+    pub fn link_name(&self) -> Option<&IfName> {
+        match self {
+            Self::Setting { link, .. } => link.as_ref(),
+            Self::Bridge(link)
+            | Self::NoSnooping(link)
+            | Self::Master(link, _)
+            | Self::Mtu(link, _)
+            | Self::Up(link)
+            | Self::Address(link, _)
+            | Self::Fdb(link, ..)
+            | Self::Neighbour(link, ..) => Some(link),
+            Self::Route(route) | Self::MarkedRoute(_, route) => route.link.as_ref(),
+        }
+    }
+
+    /// Says that a namespace lacks it.
+    pub fn format_missing_message(&self) -> String {
+        match self {
+            Self::Setting { key, value, .. } => format!("the sysctl `{key}` is not {value}"),
+            Self::NoSnooping(link) => format!("`{link}` has multicast snooping on"),
+            Self::Up(link) => format!("`{link}` is down"),
+            Self::Mtu(link, mtu) => format!("the MTU of `{link}` is not {mtu}"),
+            other => format!("{other} is missing"),
+        }
+    }
+}
+
+impl fmt::Display for NetnsConfigObject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Setting { key, value, .. } => write!(f, "the sysctl `{key}={value}`"),
+            Self::NoSnooping(link) => write!(f, "the multicast snooping of `{link}`"),
+            Self::Up(link) => write!(f, "the state of `{link}`"),
+            Self::Mtu(link, mtu) => write!(f, "MTU {mtu} of `{link}`"),
+            Self::Address(link, ip) => write!(f, "address {ip} of `{link}`"),
+            Self::Bridge(link) => write!(f, "bridge `{link}`"),
+            Self::Master(link, bridge) => write!(f, "port `{link}` of `{bridge}`"),
+            Self::Fdb(link, mac, to) => write!(f, "the entry of `{link}` for {mac} at {to}"),
+            Self::Neighbour(link, ip, _) => write!(f, "neighbour {ip} of `{link}`"),
+            Self::Route(route) => write!(f, "route `{route}`"),
+            Self::MarkedRoute(mark, route) => write!(f, "route `{route}` for the mark {mark:#x}"),
+        }
+    }
+}

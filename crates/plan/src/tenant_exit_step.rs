@@ -1,0 +1,51 @@
+//! Changes to the host's routing for tenants with an exit.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::shell_command::ip_family_flag;
+use netpipe_spec::join_with_commas;
+use netpipe_sys::policy_routing::NonMainTableRoute;
+use netpipe_sys::tenant_exit_rule::TenantExitRule;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TenantExitRoutingStep {
+    AddRule(TenantExitRule),
+    DelRule(TenantExitRule),
+    /// With the name of the route's link.
+    AddRoute(NonMainTableRoute, String),
+    DelRoute(NonMainTableRoute),
+    /// Deletes the tracked outbound connections from each of these addresses, except those that are translated to the
+    /// second one.
+    Forget(BTreeMap<IpAddr, Option<IpAddr>>),
+}
+
+impl TenantExitRoutingStep {
+    pub fn to_shell_command(&self) -> String {
+        match self {
+            Self::AddRule(rule) => {
+                format!("ip {}rule add {rule}", ip_family_flag(rule.address.into()))
+            }
+            Self::DelRule(rule) => {
+                format!("ip {}rule del {rule}", ip_family_flag(rule.address.into()))
+            }
+            Self::AddRoute(NonMainTableRoute { table, route }, link) => {
+                let family = ip_family_flag(route.destination);
+                let onlink = if route.onlink { " onlink" } else { "" };
+                format!(
+                    "ip {family}route add {route} dev {link} table {table} proto static{onlink}"
+                )
+            }
+            Self::DelRoute(NonMainTableRoute { table, route }) => {
+                let family = ip_family_flag(route.destination);
+                format!("ip {family}route del {route} table {table}")
+            }
+            Self::Forget(all) => {
+                format!(
+                    "# flush the earlier connections of {}",
+                    join_with_commas(all.keys())
+                )
+            }
+        }
+    }
+}

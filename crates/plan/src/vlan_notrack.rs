@@ -1,0 +1,101 @@
+//! The table that keeps bridged VLANs out of the host's connection tracking.
+//!
+//! br_netfilter shows untagged frames to the host's connection tracking and NAT, whatever their VLAN. Fragments are
+//! then reassembled, and not split again if they leave with a tag (`br_nf_post_routing` in
+//! net/bridge/br_netfilter_hooks.c). The table names ports, because `meta ibrpvid` needs CONFIG_NFT_BRIDGE_META.
+
+use std::collections::BTreeSet;
+
+use netpipe_resolve::vlan_bridges::{NOTRACK_TABLE, UntrackedFrames, VlanBridge};
+use netpipe_sys::firewall::NftExpr::{
+    Accept, AnyHeaderBit, Frame, Header, In, Jump, NoTrack, ToMac, ToOwnMac,
+};
+use netpipe_sys::firewall::{
+    IpFamily, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftSet, NftTable, NftValue,
+    PacketSide, SetElement, SetKeyField,
+};
+
+/// Before br_netfilter (0). Behind the bridge family's own connection tracking (-200), which therefore keeps working.
+const CHAIN_PRIORITY: i32 = -100;
+
+fn bridge_ports_nft_set_name(frames: UntrackedFrames, family: IpFamily) -> &'static str {
+    match (frames, family) {
+        (UntrackedFrames::All, IpFamily::V4) => "ports4",
+        (UntrackedFrames::All, IpFamily::V6) => "ports6",
+        (UntrackedFrames::Fragments, IpFamily::V4) => "fragments4",
+        (UntrackedFrames::Fragments, IpFamily::V6) => "fragments6",
+    }
+}
+
+/// None if no port needs the table.
+pub fn build_notrack_table(bridges: &[VlanBridge]) -> Option<NftTable> {
+    let mut elements = BTreeSet::new();
+    let mut host_macs = BTreeSet::new();
+    for bridge in bridges {
+        for family in IpFamily::ALL
+            .into_iter()
+            .filter(|it| !bridge.tracked.contains(it))
+        {
+            for (port, frames) in &bridge.ports {
+                elements.insert(SetElement::new(
+                    bridge_ports_nft_set_name(*frames, family),
+                    &[NftValue::Link(port.clone())],
+                    &[],
+                ));
+                if *frames == UntrackedFrames::Fragments {
+                    host_macs.extend(bridge.host_macs.iter().copied());
+                }
+            }
+        }
+    }
+    if elements.is_empty() {
+        return None;
+    }
+
+    let mut base = vec![vec![ToOwnMac, Accept]];
+    let mut chains = Vec::new();
+    let mut sets = Vec::new();
+    // RFC 791 section 3.1, RFC 8200 section 4.5. A tagged frame has neither EtherType.
+    for (family, chain, ether_type, is_fragment) in [
+        (
+            IpFamily::V4,
+            "untagged4",
+            [0x08, 0x00],
+            AnyHeaderBit(6, 0x3fff),
+        ),
+        (IpFamily::V6, "untagged6", [0x86, 0xdd], Header(6, vec![44])),
+    ] {
+        let all = bridge_ports_nft_set_name(UntrackedFrames::All, family);
+        let fragments = bridge_ports_nft_set_name(UntrackedFrames::Fragments, family);
+        let port_in = |set: &str| In(set.into(), vec![SetKeyField::Link(PacketSide::Source)]);
+
+        let mut rules = vec![vec![port_in(all), NoTrack, Accept]];
+        rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
+        rules.push(vec![is_fragment, port_in(fragments), NoTrack]);
+
+        for port in bridges.iter().flat_map(|it| &it.gre6_ports) {
+            let from = NftExpr::Link(PacketSide::Source, port.clone());
+            base.insert(0, vec![from, Frame(12, ether_type.into()), Jump(chain)]);
+        }
+        base.push(vec![Frame(12, ether_type.into()), Jump(chain)]);
+        chains.push(NftChain::new_regular(chain, rules));
+        sets.extend([all, fragments].map(|name| NftSet::new(name, &[NftDataType::Link], &[])));
+    }
+    chains.push(NftChain::new_base(
+        "prerouting",
+        NfHook::Prerouting,
+        CHAIN_PRIORITY,
+        base,
+    ));
+
+    Some(NftTable {
+        layer: NftFamily::Bridge,
+        sets,
+        elements,
+        ..NftTable::new(
+            NOTRACK_TABLE,
+            "bridged VLANs are not tracked".into(),
+            chains,
+        )
+    })
+}

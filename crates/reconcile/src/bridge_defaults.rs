@@ -1,0 +1,85 @@
+//! What bridges need whatever their records say: no multicast snooping, and no tracking of their VLANs.
+
+use serde_json::{Value, json};
+
+use crate::object::{ObjectDiff, ReconciledObject, WatchKey};
+use crate::orphans::run_step_without_rollback;
+use netpipe_attach::check::DriftChecker;
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_exec::vlan_notrack;
+use netpipe_plan::link_kind::bridge::disable_mcast_snooping_step;
+use netpipe_resolve::vlan_bridges::{NOTRACK_TABLE, VlanConntrackState};
+use netpipe_spec::IfName;
+
+pub(super) struct SnoopingAndConntrackObject {
+    /// Releases up to 0.5.0 left snooping on, and wrote no table. Both are repaired, and `status` warns where they do
+    /// harm, but they must fail no `check` after an upgrade.
+    pub repairs: bool,
+}
+
+/// The bridges that a repair may concern.
+fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
+    let mut all = links::list(&mut ctx.open_host_netlink()?)?;
+    all.retain(|link| link.vlan_filtering || disable_mcast_snooping_step(link).is_some());
+    Ok(all
+        .iter()
+        .filter_map(|link| link.name.parse().ok())
+        .collect())
+}
+
+impl SnoopingAndConntrackObject {
+    /// The agent's object, if the host has such a bridge.
+    pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {
+        Ok((!list_snooping_or_vlan_bridges(ctx)?.is_empty()).then_some(Self { repairs: true }))
+    }
+}
+
+impl ReconciledObject for SnoopingAndConntrackObject {
+    fn label(&self) -> String {
+        "bridges".into()
+    }
+
+    fn json_id_fields(&self) -> Value {
+        json!({})
+    }
+
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let tracking = VlanConntrackState::read(&mut checker.ctx.open_host_netlink()?)?;
+        let mut lines = Vec::new();
+        for link in &tracking.links {
+            if self.repairs && disable_mcast_snooping_step(link).is_some() {
+                lines.push(format!("`{}` has multicast snooping on", link.name));
+            }
+        }
+        if (self.repairs || tracking.table.is_some()) && vlan_notrack::is_table_outdated(&tracking)
+        {
+            lines.push(format!("the table `{NOTRACK_TABLE}`, which exempts VLANs from connection tracking, is missing or outdated"));
+        }
+        Ok(ObjectDiff::from_lines(lines))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        let mut host = ctx.open_host_netlink()?;
+        for step in links::list(&mut host)?
+            .iter()
+            .filter_map(disable_mcast_snooping_step)
+        {
+            run_step_without_rollback(ctx, &mut host, step)?;
+        }
+        vlan_notrack::update_table(&mut host)
+    }
+
+    fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        list_snooping_or_vlan_bridges(ctx)?
+            .iter()
+            .try_for_each(|name| ctx.lock_bridge(name).map(drop))
+    }
+
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
+        let mut topics =
+            WatchKey::for_links(&list_snooping_or_vlan_bridges(ctx).unwrap_or_default());
+        topics.extend([WatchKey::BridgePorts, WatchKey::Routes]);
+        topics
+    }
+}

@@ -1,0 +1,63 @@
+//! The file of CDI devices, which has one device for each network, and the files of Podman's networks.
+
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use crate::object::{ObjectDiff, ReconciledObject, ReconciledObjects, WatchKey, box_objects};
+use netpipe_attach::check::DriftChecker;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_host::setup::cdi_devices;
+
+struct CdiSpecFile(PathBuf);
+
+pub(super) fn list_objects(ctx: &Context) -> ReconciledObjects {
+    box_objects(cdi_devices::find_spec_path(ctx).map(|path| Ok(CdiSpecFile(path))))
+}
+
+impl ReconciledObject for CdiSpecFile {
+    fn label(&self) -> String {
+        format!("devices {}", self.0.display())
+    }
+
+    fn json_id_fields(&self) -> Value {
+        json!({ "devices": self.0 })
+    }
+
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let line = cdi_devices::render_spec_if_outdated(checker.ctx, &self.0)?.map(|_| match self
+            .0
+            .exists()
+        {
+            true => "the file does not have the devices of this host's networks",
+            false => "the file is missing",
+        });
+        let of_podman = cdi_devices::list_outdated_podman_network_files(checker.ctx)?.into_iter();
+        let of_podman = of_podman.map(|path| match path.exists() {
+            true => format!("Podman's network `{}` is outdated", path.display()),
+            false => format!("Podman's network `{}` is missing", path.display()),
+        });
+        let lines = line.map(String::from).into_iter().chain(of_podman);
+        Ok(ObjectDiff::from_lines(lines.collect()))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        cdi_devices::sync_devices(ctx)
+    }
+
+    fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        cdi_devices::lock_spec_file(ctx).map(drop)
+    }
+
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
+        let of_podman = cdi_devices::find_podman_install(ctx)
+            .and_then(|podman| podman.desired_network_files(ctx).ok());
+        let files = of_podman.unwrap_or_default().into_keys();
+        files.chain([self.0.clone()]).map(WatchKey::File).collect()
+    }
+
+    fn name(&self) -> Option<String> {
+        Some("devices".into())
+    }
+}

@@ -1,0 +1,44 @@
+//! The claims of Compose services. The bridges and tunnels that they claim have records of their own.
+
+use serde_json::{Value, json};
+
+use crate::object::{DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject};
+use netpipe_attach::check::DriftChecker;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_engines::compose::ServiceEditCallbacks;
+use netpipe_registry::compose::ComposeServiceRecord;
+use netpipe_tenants::compose;
+
+impl ReconciledObject for ComposeServiceRecord {
+    fn label(&self) -> String {
+        format!("compose {}", ComposeServiceRecord::qualified_name(self))
+    }
+
+    fn json_id_fields(&self) -> Value {
+        json!({ "compose": ComposeServiceRecord::qualified_name(self) })
+    }
+
+    fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let is_unfinished = self.is_unfinished() || self.edit.is_some();
+        Ok(ObjectDiff::default().with_remedy(is_unfinished.then_some(DriftRemedy::Prune)))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        if self.edit.is_some() {
+            compose::undo_interrupted_edit(ctx, &ServiceEditCallbacks, self)?;
+        }
+        compose::prune_service_objects(ctx, self).map(drop)
+    }
+
+    fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
+        if self.edit.is_some() && compose::undo_interrupted_edit(ctx, &ServiceEditCallbacks, &self)?
+        {
+            return Ok(Some(PruneOutcome::Other(
+                "rolled back, its edit did not finish".into(),
+            )));
+        }
+        Ok(compose::prune_service_objects(ctx, &self)?
+            .then(|| PruneOutcome::Other("removed, it is down".into())))
+    }
+}

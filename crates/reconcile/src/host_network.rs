@@ -1,0 +1,234 @@
+//! The host's own network: bridges, tunnels, ports and direct routes.
+
+use serde_json::{Value, json};
+
+use crate::object::{
+    DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject, ReconciledObjects, UnreadableRecord,
+    WatchKey, box_objects,
+};
+use netpipe_attach::check::DriftChecker;
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::Context;
+use netpipe_context::messages::steps_to_shell_commands;
+use netpipe_host::lifecycle::{self, RecordedPortRouteOrTunnel};
+use netpipe_host::tunnel::ovs_tunnel;
+use netpipe_host::{bridge, tunnel};
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{IfName, escape_truncated};
+
+/// The bridges that were asked for, or have recorded VLANs. The other records only name a topology.
+pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
+    let mut all = ctx
+        .registry()?
+        .list_records(&keys::bridges_prefix(&ctx.host))?;
+    all.retain(|one| !matches!(one, Ok(BridgeRecord { made: None, port_vlans, .. }) if port_vlans.is_empty()));
+    Ok(box_objects(all))
+}
+
+/// The topics of something that has addresses or routes on these links.
+fn link_and_routing_watch_keys<'n>(links: impl IntoIterator<Item = &'n IfName>) -> Vec<WatchKey> {
+    [WatchKey::for_links(links), vec![WatchKey::Routing]].concat()
+}
+
+impl ReconciledObject for BridgeRecord {
+    fn label(&self) -> String {
+        format!("bridge {}", self.name)
+    }
+
+    fn json_id_fields(&self) -> Value {
+        json!({ "bridge": self.name })
+    }
+
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        bridge::repair::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        bridge::repair::repair_bridge(ctx, &self.name)
+    }
+
+    fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
+        bridge::repair::dry_run(ctx, self)
+    }
+
+    fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        drop(ctx.lock_link_changes()?);
+        ctx.lock_bridge(&self.name).map(drop)
+    }
+
+    /// Its own link comes first.
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
+        let ports = self.made.iter().flat_map(|made| &made.ports);
+        let ports = ports.chain(self.port_vlans.iter().map(|one| &one.port));
+        let mut all = link_and_routing_watch_keys([&self.name].into_iter().chain(ports));
+        if self.made.as_ref().is_some_and(|made| made.ovs) {
+            all.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
+        }
+        all
+    }
+}
+
+pub(super) fn list_tunnel_objects(ctx: &Context) -> Result<ReconciledObjects> {
+    let object = |one: std::result::Result<_, (String, Error)>| -> Box<dyn ReconciledObject> {
+        match one {
+            Ok(record) => Box::<TunnelRecord>::new(record),
+            Err((name, error)) => Box::new(UnreadableRecord {
+                label: format!("tunnel {}", escape_truncated(&name)),
+                fields: json!({ "tunnel": name, "kind": null, "state": null }),
+                error,
+            }),
+        }
+    };
+    let all = ctx.registry()?.tunnel_record_results()?;
+    Ok(all.into_iter().map(object).collect())
+}
+
+/// The methods that all records with a life cycle share.
+macro_rules! impl_lifecycle_methods {
+    () => {
+        fn label(&self) -> String {
+            RecordedPortRouteOrTunnel::display_name(self)
+        }
+
+        fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
+            Ok(steps_to_shell_commands(
+                &self.plan_creation(ctx, &mut ctx.open_host_netlink()?)?,
+                "",
+            ))
+        }
+
+        fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
+            Ok(lifecycle::recover_or_prune(ctx, &*self)?
+                .map(|what| PruneOutcome::Other(what.into())))
+        }
+
+        fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+            drop(ctx.lock_link_changes()?);
+            self.lock(ctx).map(drop)
+        }
+    };
+}
+
+impl ReconciledObject for TunnelRecord {
+    impl_lifecycle_methods!();
+
+    fn json_id_fields(&self) -> Value {
+        json!({ "tunnel": self.name, "kind": self.encap.kind, "state": self.state_label() })
+    }
+
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let diff = ObjectDiff::from_lines(tunnel::find_drift(checker.ctx, self)?);
+        Ok(diff.with_remedy(self.is_unfinished().then_some(DriftRemedy::Repair)))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        if let Some(name) = &self.bridge {
+            // Otherwise the tunnel would make a plain bridge in the place of the recorded one.
+            bridge::repair::recreate_if_missing(ctx, name)?;
+        }
+        netpipe_tenants::tunnel::resume_command_and_write_guard(ctx, self)?;
+        if self.ovs {
+            let _lock = self.lock(ctx)?;
+            ovs_tunnel::adopt_if_unrecorded(ctx, &self.name)?;
+        }
+        lifecycle::repair_resource(ctx, self)
+    }
+
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
+        let links = self.per_link_records();
+        let own = links.iter().map(|link| &link.name);
+        let mut all = link_and_routing_watch_keys(self.bridge.iter().chain(&self.dev).chain(own));
+        if self.ovs {
+            all.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
+        }
+        all
+    }
+}
+
+impl ReconciledObject for NicPortRecord {
+    impl_lifecycle_methods!();
+
+    fn json_id_fields(&self) -> Value {
+        json!({ "bridge": self.bridge, "port": self.nic })
+    }
+
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        lifecycle::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        lifecycle::repair_resource(ctx, self)
+    }
+
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
+        link_and_routing_watch_keys([&self.bridge, &self.nic])
+    }
+}
+
+impl ReconciledObject for DirectRouteRecord {
+    impl_lifecycle_methods!();
+
+    fn json_id_fields(&self) -> Value {
+        json!({ "subnet": self.subnet, "via": self.via })
+    }
+
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        lifecycle::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        lifecycle::repair_resource(ctx, self)
+    }
+
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
+        [
+            link_and_routing_watch_keys([&self.dev]),
+            vec![WatchKey::Firewall],
+        ]
+        .concat()
+    }
+
+    fn name(&self) -> Option<String> {
+        Some(self.subnet.to_string())
+    }
+}
+
+pub(super) fn list_unrecorded_ovs_tunnels(ctx: &Context) -> Result<ReconciledObjects> {
+    match ovs_tunnel::list_unrecorded(ctx) {
+        Ok(all) => Ok(box_objects(all.into_iter().map(Ok))),
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
+        Err(error) => Ok(vec![Box::new(UnreachableOvsdb {
+            database: ctx.ovsdb_address().to_string(),
+            why: error.to_string(),
+        })]),
+    }
+}
+
+/// An Open vSwitch that cannot be asked for its tunnels.
+struct UnreachableOvsdb {
+    database: String,
+    why: String,
+}
+
+impl ReconciledObject for UnreachableOvsdb {
+    fn label(&self) -> String {
+        "Open vSwitch".into()
+    }
+
+    fn json_id_fields(&self) -> Value {
+        json!({ "switch": self.database })
+    }
+
+    fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let line = format!("cannot list its tunnels: {}", self.why);
+        Ok(ObjectDiff::from_lines(vec![line]))
+    }
+
+    fn repair(&self, _ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        Err(Error::failed(&self.why)
+            .with_hint("start it, or pass its database with --ovs-db unix:/PATH"))
+    }
+}

@@ -1,0 +1,259 @@
+//! How records hold what the kernel's adapters tell. These types are the format on disk, which
+//! stays; serde copies between them and the adapters' types, whose fields may get other names:
+//! then `rename` keeps the old one here.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use netpipe_spec::{IfName, Sysctl};
+use netpipe_sys::firewall::{self, BridgeAcceptRule, RouteAcceptRule, RuleSubnet};
+use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
+use netpipe_sys::route::{Route, RouteWithIfName};
+
+/// Netlink attributes that are only handed on: kind, and value in hexadecimal.
+type RawNetlinkAttributes = Vec<(u16, String)>;
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "RawAddress")]
+struct StoredAddress {
+    ip: IpNetwork,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    peer: Option<IpAddr>,
+    scope: u8,
+    flags: u32,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    label: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    lifetime: Option<(u32, u32)>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    kept: RawNetlinkAttributes,
+    #[serde(skip)]
+    passing: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "RawRoute")]
+struct StoredRoute {
+    destination: IpNetwork,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    gateway: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    source: Option<IpAddr>,
+    metric: u32,
+    table: u32,
+    protocol: u8,
+    scope: u8,
+    kind: u8,
+    #[serde(default)]
+    tos: u8,
+    #[serde(default)]
+    source_prefix: u8,
+    #[serde(default)]
+    onlink: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    expires: Option<u32>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    kept: RawNetlinkAttributes,
+    #[serde(skip)]
+    shared: bool,
+    #[serde(skip)]
+    next_hop_id: Option<u32>,
+}
+
+/// A route of a target's main table.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Route")]
+struct StoredMainRoute {
+    destination: IpNetwork,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    gateway: Option<IpAddr>,
+    link: u32,
+    metric: u32,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    source: Option<IpAddr>,
+    protocol: u8,
+    scope: u8,
+    #[serde(default)]
+    onlink: bool,
+    #[serde(default)]
+    multipath: bool,
+    #[serde(skip_serializing_if = "is_zero", default)]
+    tos: u8,
+    #[serde(skip_serializing_if = "is_zero", default)]
+    source_prefix: u8,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    kept: RawNetlinkAttributes,
+}
+
+fn is_zero(number: &u8) -> bool {
+    *number == 0
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "RouteWithIfName")]
+struct StoredDevRoute {
+    dev: IfName,
+    #[serde(flatten, with = "StoredMainRoute")]
+    route: Route,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "firewall::IpFamily", rename_all = "lowercase")]
+enum StoredFamily {
+    V4,
+    V6,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "firewall::FirewallBackend", rename_all = "lowercase")]
+enum StoredBackend {
+    Nft,
+    Legacy,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "firewall::IptablesTable", rename_all = "lowercase")]
+enum StoredTable {
+    Filter,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "firewall::IptablesChain")]
+enum StoredChain {
+    #[serde(rename = "DOCKER-USER")]
+    DockerUser,
+    #[serde(rename = "FORWARD")]
+    Forward,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "firewall::MatchDirection", rename_all = "lowercase")]
+enum StoredDirection {
+    From,
+    To,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "BridgeAcceptRule")]
+struct StoredBridgeRule {
+    #[serde(with = "StoredFamily")]
+    family: firewall::IpFamily,
+    #[serde(with = "StoredBackend")]
+    backend: firewall::FirewallBackend,
+    #[serde(with = "StoredTable")]
+    table: firewall::IptablesTable,
+    #[serde(with = "StoredChain")]
+    chain: firewall::IptablesChain,
+    #[serde(
+        serialize_with = "serialize_bridge_name",
+        deserialize_with = "deserialize_bridge_name"
+    )]
+    bridge: firewall::RuleBridgeName,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "RouteAcceptRule")]
+struct StoredRouteRule {
+    #[serde(with = "StoredFamily")]
+    family: firewall::IpFamily,
+    #[serde(with = "StoredBackend")]
+    backend: firewall::FirewallBackend,
+    #[serde(with = "StoredTable")]
+    table: firewall::IptablesTable,
+    #[serde(with = "StoredChain")]
+    chain: firewall::IptablesChain,
+    #[serde(
+        serialize_with = "serialize_subnet",
+        deserialize_with = "deserialize_subnet"
+    )]
+    subnet: RuleSubnet,
+    #[serde(with = "StoredDirection")]
+    direction: firewall::MatchDirection,
+}
+
+fn serialize_bridge_name<S: Serializer>(
+    bridge: &firewall::RuleBridgeName,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    out.serialize_str(bridge.as_str())
+}
+
+fn deserialize_bridge_name<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<firewall::RuleBridgeName, D::Error> {
+    firewall::RuleBridgeName::new(&String::deserialize(input)?).map_err(D::Error::custom)
+}
+
+fn serialize_subnet<S: Serializer>(subnet: &RuleSubnet, out: S) -> Result<S::Ok, S::Error> {
+    subnet.get().serialize(out)
+}
+
+fn deserialize_subnet<'de, D: Deserializer<'de>>(input: D) -> Result<RuleSubnet, D::Error> {
+    RuleSubnet::new(IpNetwork::deserialize(input)?).map_err(D::Error::custom)
+}
+
+/// An adapter's type that records hold lists of.
+pub trait StoredFormat: Sized {
+    fn serialize_stored<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error>;
+    fn deserialize_stored<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;
+}
+
+macro_rules! impl_stored_format {
+    ($($adapter:ty as $format:ident),+ $(,)?) => {$(
+        impl StoredFormat for $adapter {
+            fn serialize_stored<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+                $format::serialize(self, out)
+            }
+
+            fn deserialize_stored<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+                $format::deserialize(input)
+            }
+        }
+    )+};
+}
+
+impl_stored_format!(
+    RawAddress as StoredAddress,
+    RawRoute as StoredRoute,
+    RouteWithIfName as StoredDevRoute,
+    BridgeAcceptRule as StoredBridgeRule,
+    RouteAcceptRule as StoredRouteRule,
+);
+
+struct SerdeAdapter<T>(T);
+
+impl<T: StoredFormat> Serialize for SerdeAdapter<&T> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize_stored(out)
+    }
+}
+
+impl<'de, T: StoredFormat> Deserialize<'de> for SerdeAdapter<T> {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        T::deserialize_stored(input).map(Self)
+    }
+}
+
+/// For `#[serde(with)]` on a list.
+pub fn serialize<T: StoredFormat, S: Serializer>(all: &[T], out: S) -> Result<S::Ok, S::Error> {
+    out.collect_seq(all.iter().map(SerdeAdapter))
+}
+
+pub fn deserialize<'de, T: StoredFormat, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Vec<T>, D::Error> {
+    let all = Vec::<SerdeAdapter<T>>::deserialize(input)?;
+    Ok(all.into_iter().map(|item| item.0).collect())
+}
+
+/// Settings as the kernel has them, some of which a user's grammar would refuse.
+pub fn deserialize_raw_sysctls<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Vec<Sysctl>, D::Error> {
+    let texts = Vec::<String>::deserialize(input)?;
+    let all = texts.iter().map(|text| Sysctl::parse_saved(text));
+    all.collect::<Result<_, _>>().map_err(D::Error::custom)
+}

@@ -1,0 +1,84 @@
+//! Finds out whether the programs of a container may configure its network namespace.
+
+use std::fs;
+use std::path::PathBuf;
+
+use netpipe_containers::starting;
+use netpipe_sys::capability::{self, Capability};
+use netpipe_sys::netns;
+
+/// Identifies the processes in a container's network namespace, without keeping the namespace alive.
+#[derive(Debug, Clone)]
+pub struct NetnsProcessSelector {
+    pub netns_inode: u64,
+    /// The container's first process, if its engine has reported it.
+    pub main_pid: Option<u32>,
+}
+
+impl NetnsProcessSelector {
+    /// Whether the container has `NET_ADMIN`, or another container that shares its namespace has, such as a VPN
+    /// sidecar. This may read all of /proc.
+    pub fn has_net_admin(&self) -> bool {
+        self.main_pid.is_some_and(has_net_admin_in_bounding_set)
+            || list_processes().any(|pid| self.contains_pid(pid) && self.was_granted_net_admin(pid))
+    }
+
+    fn contains_pid(&self, pid: u32) -> bool {
+        netns::inode_at_path(&build_proc_path(pid, "ns/net")) == Some(self.netns_inode)
+    }
+
+    /// Whether a runtime has started this process with `NET_ADMIN`. Other processes do not count: an administrator's
+    /// `nsenter` has every capability, and so has a sandbox in its own user namespace.
+    fn was_granted_net_admin(&self, pid: u32) -> bool {
+        let status = fs::read_to_string(build_proc_path(pid, "status")).unwrap_or_default();
+        let Some(parent) = parse_parent_pid(&status).filter(|parent| !self.contains_pid(*parent))
+        else {
+            return false;
+        };
+        // An entrypoint may drop the capability after it has set up a VPN, so the bundle is asked too. containerd's shim
+        // and conmon work in it.
+        is_init_of_container(&status) && has_net_admin_in_bounding_set(pid)
+            || starting::oci_bundle_grants_capability(
+                &build_proc_path(parent, "cwd"),
+                Capability::NetAdmin.name(),
+            )
+    }
+}
+
+fn build_proc_path(pid: u32, name: &str) -> PathBuf {
+    format!("/proc/{pid}/{name}").into()
+}
+
+fn has_net_admin_in_bounding_set(pid: u32) -> bool {
+    capability::is_in_bounding_set(pid, Capability::NetAdmin)
+}
+
+fn list_processes() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+fn parse_parent_pid(status: &str) -> Option<u32> {
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+    parent.trim().parse().ok()
+}
+
+/// Whether /proc/PID/status describes process 1 of a nested PID namespace.
+fn is_init_of_container(status: &str) -> bool {
+    let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+    pids.is_some_and(|pids| pids.split_whitespace().skip(1).last() == Some("1"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_init_of_container;
+
+    #[test]
+    fn only_the_first_process_of_a_nested_namespace_is_a_containers_init() {
+        assert!(is_init_of_container("Pid:\t812\nNSpid:\t812\t1\n"));
+        assert!(is_init_of_container("NSpid:\t812\t40\t1\n"));
+        for other in ["NSpid:\t1\n", "NSpid:\t812\n", "NSpid:\t812\t7\n", ""] {
+            assert!(!is_init_of_container(other), "{other}");
+        }
+    }
+}

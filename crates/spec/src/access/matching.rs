@@ -1,0 +1,365 @@
+//! Which entry of a list allows a connection, and which entry would.
+//!
+//! The kernel judges the packets. These functions come to the same result, to explain it.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    DomainPattern, InboundEntry, InboundList, InboundSource, OutboundDestination, OutboundEntry,
+    OutboundList, PortRange,
+};
+use crate::{DnsAlias, PortProtocol};
+
+/// The part of a connection that the ports of an entry are compared with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TrafficKind {
+    Port(PortProtocol, u16),
+    Ping,
+    /// A protocol without ports, by its number.
+    Other(u8),
+    /// The DNS query for a destination's name, which tells no port.
+    Lookup,
+}
+
+impl TrafficKind {
+    /// From the number of an IP protocol. No entry can name port 0.
+    pub fn from_protocol_and_port(protocol: u8, port: u16) -> Self {
+        match (protocol, port) {
+            (1 | 58, _) => Self::Ping,
+            (6, 1..) => Self::Port(PortProtocol::Tcp, port),
+            (17, 1..) => Self::Port(PortProtocol::Udp, port),
+            _ => Self::Other(protocol),
+        }
+    }
+
+    pub fn ports(self) -> Option<PortRange> {
+        match self {
+            Self::Port(protocol, port) => Some(PortRange::single(protocol, port)),
+            _ => None,
+        }
+    }
+
+    fn matches_ports(self, ports: PortRange) -> bool {
+        matches!(self, Self::Port(protocol, port) if ports.contains(protocol, port))
+    }
+}
+
+impl fmt::Display for TrafficKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Port(protocol, port) => PortRange::single(protocol, port).fmt(f),
+            Self::Ping => f.write_str("ping"),
+            Self::Other(number) => write!(f, "protocol-{number}"),
+            Self::Lookup => f.write_str("dns"),
+        }
+    }
+}
+
+/// A client, as a list `in` sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InboundClient {
+    pub address: IpAddr,
+    /// The words that stand for it, from the one that an entry should use to the widest.
+    pub known_as: Vec<InboundSource>,
+}
+
+impl InboundClient {
+    fn matches_source(&self, who: &InboundSource) -> bool {
+        match who {
+            InboundSource::Any => true,
+            InboundSource::Subnet(subnet) => subnet.contains(self.address),
+            _ => self.known_as.contains(who),
+        }
+    }
+
+    /// The word that an entry should use for it.
+    pub fn preferred_source(&self) -> InboundSource {
+        let first = self.known_as.first().cloned();
+        first.unwrap_or_else(|| InboundSource::Subnet(self.address.into()))
+    }
+
+    /// The entry that would allow this traffic from it.
+    pub fn suggest_allow_entry(&self, traffic: TrafficKind) -> InboundEntry {
+        InboundEntry {
+            ports: traffic.ports().into_iter().collect(),
+            from: vec![self.preferred_source()],
+        }
+    }
+}
+
+/// A destination outside the tenant, as a list `out` sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OutboundPeer {
+    /// None for a name that was not resolved.
+    pub address: Option<IpAddr>,
+    /// The names, in lower case, for which the container was given that address.
+    pub names: Vec<DnsAlias>,
+    pub is_lan: bool,
+}
+
+impl OutboundPeer {
+    fn matches_destination(&self, to: &OutboundDestination) -> bool {
+        match to {
+            OutboundDestination::Any => true,
+            OutboundDestination::Lan => self.is_lan,
+            OutboundDestination::Internet => !self.is_lan,
+            OutboundDestination::Subnet(subnet) => {
+                self.address.is_some_and(|ip| subnet.contains(ip))
+            }
+            OutboundDestination::Domain(domain) if domain.is_wildcard && self.is_lan => false,
+            OutboundDestination::Domain(domain) => self
+                .names
+                .iter()
+                .any(|name| domain.matches_name(name.as_str())),
+        }
+    }
+
+    /// The words that entries should use for it: its names, or else its address.
+    pub fn preferred_destinations(&self) -> Vec<OutboundDestination> {
+        let exact = |name: &DnsAlias| {
+            let (name, is_wildcard) = (name.clone(), false);
+            OutboundDestination::Domain(DomainPattern { name, is_wildcard })
+        };
+        match self.address.filter(|_| self.names.is_empty()) {
+            Some(ip) => vec![OutboundDestination::Subnet(ip.into())],
+            None => self.names.iter().map(exact).collect(),
+        }
+    }
+
+    pub fn lan_or_internet(&self) -> OutboundDestination {
+        if self.is_lan {
+            OutboundDestination::Lan
+        } else {
+            OutboundDestination::Internet
+        }
+    }
+
+    /// The entries that would allow this traffic to it.
+    pub fn suggest_allow_entries(&self, traffic: TrafficKind) -> Vec<OutboundEntry> {
+        let ports = traffic.ports();
+        let words = self.preferred_destinations().into_iter();
+        words.map(|to| OutboundEntry { to, ports }).collect()
+    }
+}
+
+impl InboundSource {
+    /// The word for a container's name, unless a list would read it as something else, such as `lan` or a port.
+    pub fn from_container_name(name: &str) -> Option<Self> {
+        let list = name
+            .parse::<InboundList>()
+            .ok()
+            .filter(|it| it.lint_warnings().is_empty())?;
+        let who = list.entries.first()?.from.first()?.clone();
+        matches!(&who, Self::Name(read) if read.as_str().eq_ignore_ascii_case(name)).then_some(who)
+    }
+}
+
+impl InboundList {
+    /// The entries that name a client, for whichever ports.
+    pub fn entries_for_client<'l>(
+        &'l self,
+        client: &'l InboundClient,
+    ) -> impl Iterator<Item = &'l InboundEntry> {
+        let all = self.entries.iter();
+        all.filter(|entry| entry.from.iter().any(|who| client.matches_source(who)))
+    }
+
+    /// The first entry that allows this traffic. A client may ping if it has any entry.
+    pub fn find_allowing_entry<'l>(
+        &'l self,
+        client: &'l InboundClient,
+        traffic: TrafficKind,
+    ) -> Option<&'l InboundEntry> {
+        self.entries_for_client(client).find(|entry| {
+            entry.ports.is_empty()
+                || traffic == TrafficKind::Ping
+                || entry
+                    .ports
+                    .iter()
+                    .any(|ports| traffic.matches_ports(*ports))
+        })
+    }
+}
+
+impl OutboundList {
+    /// The entries that name a destination, for whichever ports.
+    pub fn entries_for_destination<'l>(
+        &'l self,
+        to: &'l OutboundPeer,
+    ) -> impl Iterator<Item = &'l OutboundEntry> {
+        self.entries
+            .iter()
+            .filter(|entry| to.matches_destination(&entry.to))
+    }
+
+    /// The first entry that allows this traffic. An address allows no lookup of a name.
+    pub fn find_allowing_entry<'l>(
+        &'l self,
+        to: &'l OutboundPeer,
+        traffic: TrafficKind,
+    ) -> Option<&'l OutboundEntry> {
+        match traffic {
+            TrafficKind::Lookup => self.entries.iter().find(|entry| match &entry.to {
+                OutboundDestination::Internet => true,
+                OutboundDestination::Subnet(_) => false,
+                other => to.matches_destination(other),
+            }),
+            _ => self
+                .entries_for_destination(to)
+                .find(|entry| entry.ports.is_none_or(|ports| traffic.matches_ports(ports))),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::join_with_commas;
+
+    /// A client from its address, and the entry of a list with its words.
+    pub fn sample_client(address: &str, words: &str) -> InboundClient {
+        let list = words.parse::<InboundList>().unwrap();
+        InboundClient {
+            address: address.parse().unwrap(),
+            known_as: list.entries.into_iter().flat_map(|it| it.from).collect(),
+        }
+    }
+
+    pub fn sample_destination(address: &str, names: &str) -> OutboundPeer {
+        let names = names.split_whitespace();
+        OutboundPeer {
+            address: address.parse().ok(),
+            names: names.map(|name| name.parse().unwrap()).collect(),
+            is_lan: address.starts_with("192.168."),
+        }
+    }
+
+    pub fn tcp_traffic(port: u16) -> TrafficKind {
+        TrafficKind::from_protocol_and_port(6, port)
+    }
+
+    #[test]
+    fn the_entry_that_allows_a_client_is_found() {
+        let list = "80 53/udp from api, 9000-9010 from net:back lan, 10.9.0.0/16, 443 from any";
+        let list: InboundList = list.parse().unwrap();
+        let api = sample_client("10.1.0.5", "api shop-api-1 net:shop");
+        let job = sample_client("10.2.0.5", "job net:back");
+        let neighbour = sample_client("192.168.1.9", "lan");
+        for (from, traffic, expected) in [
+            (&api, tcp_traffic(80), Some("80 53/udp from api")),
+            (
+                &api,
+                TrafficKind::from_protocol_and_port(17, 53),
+                Some("80 53/udp from api"),
+            ),
+            (&api, TrafficKind::from_protocol_and_port(17, 80), None),
+            (
+                &api,
+                TrafficKind::from_protocol_and_port(58, 0),
+                Some("80 53/udp from api"),
+            ),
+            (&api, TrafficKind::from_protocol_and_port(47, 0), None),
+            (&api, tcp_traffic(9000), None),
+            (&job, tcp_traffic(9010), Some("9000-9010 from net:back lan")),
+            (&job, tcp_traffic(443), Some("443 from any")),
+            (
+                &neighbour,
+                tcp_traffic(9005),
+                Some("9000-9010 from net:back lan"),
+            ),
+            (&neighbour, tcp_traffic(80), None),
+            (
+                &sample_client("10.9.1.1", "none"),
+                tcp_traffic(0),
+                Some("10.9.0.0/16"),
+            ),
+        ] {
+            let found = list
+                .find_allowing_entry(from, traffic)
+                .map(ToString::to_string);
+            assert_eq!(found.as_deref(), expected, "{from:?} {traffic}");
+        }
+        assert_eq!(
+            InboundList::NONE.find_allowing_entry(&api, TrafficKind::Ping),
+            None
+        );
+    }
+
+    #[test]
+    fn the_entry_that_allows_a_destination_is_found() {
+        let list = "api.example.com:443, *.example.org, 198.51.100.0/24:25, lan:631";
+        let list: OutboundList = list.parse().unwrap();
+        for (address, names, traffic, expected) in [
+            ("203.0.113.1", "api.example.com", tcp_traffic(443), Some(0)),
+            ("203.0.113.1", "api.example.com", TrafficKind::Ping, None),
+            ("203.0.113.1", "", tcp_traffic(443), None),
+            ("", "api.example.com", TrafficKind::Lookup, Some(0)),
+            ("203.0.113.1", "a.b.example.org", TrafficKind::Ping, Some(1)),
+            ("192.168.1.9", "a.example.org", tcp_traffic(80), None),
+            ("192.168.1.9", "api.example.com", tcp_traffic(443), Some(0)),
+            ("198.51.100.7", "mail.example.net", tcp_traffic(25), Some(2)),
+            (
+                "198.51.100.7",
+                "mail.example.net",
+                TrafficKind::Lookup,
+                None,
+            ),
+            ("192.168.1.9", "", tcp_traffic(631), Some(3)),
+        ] {
+            let to = sample_destination(address, names);
+            let expected = expected.map(|nth: usize| &list.entries[nth]);
+            assert_eq!(
+                list.find_allowing_entry(&to, traffic),
+                expected,
+                "{to:?} {traffic}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_missing_entry_can_be_read_and_allows_the_traffic() {
+        let all = [
+            tcp_traffic(80),
+            TrafficKind::from_protocol_and_port(17, 53),
+            TrafficKind::Ping,
+            tcp_traffic(0),
+        ];
+        for traffic in all {
+            for from in [
+                sample_client("10.1.0.5", "api"),
+                sample_client("2001:db8::7", "none"),
+            ] {
+                let list: InboundList = from
+                    .suggest_allow_entry(traffic)
+                    .to_string()
+                    .parse()
+                    .unwrap();
+                assert!(list.find_allowing_entry(&from, traffic).is_some(), "{list}");
+            }
+            for names in ["", "a.example.com b.example.com"] {
+                let to = sample_destination("2001:db8::7", names);
+                let list: OutboundList = join_with_commas(to.suggest_allow_entries(traffic))
+                    .parse()
+                    .unwrap();
+                assert!(list.find_allowing_entry(&to, traffic).is_some(), "{list}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_keyword_is_no_name() {
+        assert_eq!(
+            InboundSource::from_container_name("Web")
+                .unwrap()
+                .to_string(),
+            "web"
+        );
+        for name in ["lan", "host", "none", "watch", "all", "80", "10.0.0.1", ""] {
+            assert_eq!(InboundSource::from_container_name(name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Reads a member's size and certificate with one request for `/metrics`.
+//!
+//! The gRPC call `Status` cannot replace this: it has no quota before etcd 3.6, and some releases answer only root.
+
+use std::io::{Read, Write};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, ClientConnection, Stream};
+
+use super::dial::read_pem_file;
+use crate::certificate::CertNamesAndExpiry;
+use crate::client_config::{KvClientConfig, MemberCertsAndQuota, QuotaUsage};
+
+const METRICS_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// etcd's metrics take about 200 kB.
+const MAX_RESPONSE_BYTES: u64 = 4 << 20;
+
+impl KvClientConfig {
+    /// Asks all members at once, and leaves out those that do not answer in time.
+    pub fn fetch_certs_and_quotas(&self) -> Vec<MemberCertsAndQuota> {
+        let Ok(access) = self.resolve_srv_endpoints() else {
+            return Vec::new();
+        };
+        let (sender, answers) = mpsc::channel();
+        for endpoint in &access.endpoints {
+            let url = endpoint.format_url(access.tls.is_configured());
+            let access = access.clone();
+            let sender = sender.clone();
+            let _ = std::thread::Builder::new()
+                .spawn(move || sender.send(access.fetch_member_certs_and_quota(url)));
+        }
+        drop(sender);
+
+        let deadline = Instant::now() + METRICS_FETCH_TIMEOUT;
+        let receive = || {
+            answers
+                .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+                .ok()
+        };
+        let mut members: Vec<_> = std::iter::from_fn(receive).flatten().collect();
+        members.sort_by(|a, b| a.url.cmp(&b.url));
+        members
+    }
+
+    fn fetch_member_certs_and_quota(&self, url: String) -> Option<MemberCertsAndQuota> {
+        let mut chain = Vec::new();
+        let usage = match url.split_once("://")? {
+            ("unix", path) => {
+                let socket = UnixStream::connect(path).ok()?;
+                socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
+                fetch_quota_usage(socket, "localhost")
+            }
+            ("http", address) => fetch_quota_usage(connect_tcp(address)?, address),
+            (_, address) => {
+                let mut tls = self.build_tls_client(address)?;
+                let usage =
+                    fetch_quota_usage(Stream::new(&mut tls, &mut connect_tcp(address)?), address);
+                let presented = tls.peer_certificates().unwrap_or_default();
+                chain.extend(
+                    presented
+                        .iter()
+                        .filter_map(|der| CertNamesAndExpiry::from_der(der)),
+                );
+                usage
+            }
+        };
+        Some(MemberCertsAndQuota { url, chain, usage })
+    }
+
+    fn build_tls_client(&self, address: &str) -> Option<ClientConnection> {
+        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .ok()?
+            .dangerous()
+            .with_custom_certificate_verifier(self.load_verifier().ok()?);
+        let config = match self.tls.cert.as_ref().zip(self.tls.key.as_ref()) {
+            Some((certificate, key)) => {
+                let pem = read_pem_file(certificate).ok()?;
+                let chain = CertificateDer::pem_slice_iter(&pem).map_while(Result::ok);
+                let key = PrivateKeyDer::from_pem_slice(&read_pem_file(key).ok()?).ok()?;
+                builder.with_client_auth_cert(chain.collect(), key).ok()?
+            }
+            None => builder.with_no_client_auth(),
+        };
+
+        let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
+        let name = self.tls.server_name.as_deref().unwrap_or(host).to_owned();
+        ClientConnection::new(Arc::new(config), ServerName::try_from(name).ok()?).ok()
+    }
+}
+
+fn connect_tcp(address: &str) -> Option<TcpStream> {
+    let mut addresses = address.to_socket_addrs().ok()?;
+    let socket =
+        addresses.find_map(|it| TcpStream::connect_timeout(&it, METRICS_FETCH_TIMEOUT / 2).ok())?;
+    socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
+    socket.set_nodelay(true).ok()?;
+    Some(socket)
+}
+
+fn fetch_quota_usage(mut stream: impl Read + Write, host: &str) -> Option<QuotaUsage> {
+    // With HTTP/1.0, the response has no chunks.
+    let request = format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n");
+    stream.write_all(request.as_bytes()).ok()?;
+
+    // A server may close the connection without TLS's notice, so an error does not void the complete lines.
+    let mut response = Vec::new();
+    let _ = stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
+    parse_quota_usage(&String::from_utf8_lossy(&response))
+}
+
+fn parse_quota_usage(metrics: &str) -> Option<QuotaUsage> {
+    let read_gauge = |name: &str| {
+        let (_, rest) = metrics.split_once(&format!("\n{name} "))?;
+        rest.split_once('\n')?.0.parse::<f64>().ok()
+    };
+    Some(QuotaUsage {
+        // etcd's quota limits its file, and a member's only the data.
+        used: read_gauge("netpipe_member_quota_used_bytes")
+            .or_else(|| read_gauge("etcd_mvcc_db_total_size_in_bytes"))?,
+        quota: read_gauge("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_quota_usage;
+
+    #[test]
+    fn only_a_complete_and_positive_quota_counts() {
+        let parse = |quota| {
+            let used = "\netcd_mvcc_db_total_size_in_bytes 16384";
+            let usage =
+                parse_quota_usage(&format!("{used}\netcd_server_quota_backend_bytes {quota}"));
+            usage.map(|it| (it.used, it.quota))
+        };
+        assert_eq!(parse("2.147483648e+09\n"), Some((16384.0, 2_147_483_648.0)));
+        assert_eq!(parse("2.14"), None);
+        assert_eq!(parse("-1\n"), None);
+    }
+}

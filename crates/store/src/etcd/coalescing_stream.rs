@@ -1,0 +1,128 @@
+//! Connections on which the frames of one message leave in one packet.
+//!
+//! h2 flushes after a request's head, and again between an answer and its trailers. Each packet wakes
+//! the other side, which takes longer than all else that a proxy does for a call.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
+use tonic::transport::server::Connected;
+
+/// The most bytes that wait for others.
+const WRITE_BUFFER_BYTES: usize = 4096;
+
+/// A stream whose flush first lets the other tasks run that are ready, which may have more to write.
+#[derive(Debug)]
+pub struct WriteCoalescingStream<S: AsyncWrite + Unpin> {
+    stream: BufWriter<S>,
+    has_grown: bool,
+}
+
+impl<S: AsyncWrite + Unpin> WriteCoalescingStream<S> {
+    pub fn new(stream: S) -> Self {
+        Self {
+            stream: BufWriter::with_capacity(WRITE_BUFFER_BYTES, stream),
+            has_grown: false,
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Drop for WriteCoalescingStream<S> {
+    /// TLS writes the alert that says why it ends a connection, and does not flush it.
+    fn drop(&mut self) {
+        let mut cx = Context::from_waker(Waker::noop());
+        let _ = Pin::new(&mut self.stream).poll_flush(&mut cx);
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for WriteCoalescingStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteCoalescingStream<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.has_grown = true;
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.has_grown) && !self.stream.buffer().is_empty() {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+impl<S: AsyncWrite + Connected + Unpin> Connected for WriteCoalescingStream<S> {
+    type ConnectInfo = S::ConnectInfo;
+
+    fn connect_info(&self) -> S::ConnectInfo {
+        self.stream.get_ref().connect_info()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Waker};
+
+    use tokio::io::AsyncWrite as _;
+
+    use super::WriteCoalescingStream;
+
+    #[test]
+    fn bytes_leave_once_nobody_adds_any() {
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut stream = WriteCoalescingStream::new(Vec::new());
+        for frame in ["head", "message"] {
+            let written = Pin::new(&mut stream).poll_write(&mut cx, frame.as_bytes());
+            assert!(written.is_ready());
+            assert!(Pin::new(&mut stream).poll_flush(&mut cx).is_pending());
+        }
+        assert_eq!(stream.stream.get_ref(), b"");
+        assert!(Pin::new(&mut stream).poll_flush(&mut cx).is_ready());
+        assert_eq!(stream.stream.get_ref(), b"headmessage");
+    }
+
+    #[test]
+    fn last_words_leave_without_a_flush() {
+        let (mut cx, mut sent) = (Context::from_waker(Waker::noop()), Vec::new());
+        let mut stream = WriteCoalescingStream::new(&mut sent);
+        assert!(
+            Pin::new(&mut stream)
+                .poll_write(&mut cx, b"alert")
+                .is_ready()
+        );
+        drop(stream);
+        assert_eq!(sent, b"alert");
+    }
+}

@@ -1,0 +1,99 @@
+//! Interprets a store's refusals and failures.
+
+use tonic::{Code, Status};
+
+use super::transport::{FailoverTransport, was_not_sent};
+use crate::{KvError, STORE_FULL_HINT};
+use netpipe_base::Error;
+
+const INVALID_TOKEN_MESSAGE: &str = "etcdserver: invalid auth token";
+const OLD_AUTH_REVISION_MESSAGE: &str = "etcdserver: revision of auth store is old";
+const EMPTY_USER_MESSAGE: &str = "etcdserver: user name is empty";
+const AUTH_DISABLED_MESSAGE: &str = "etcdserver: authentication is not enabled";
+const WRONG_PASSWORD_MESSAGE: &str =
+    "etcdserver: authentication failed, invalid user ID or password";
+const PERMISSION_DENIED_MESSAGE: &str = "etcdserver: permission denied";
+const NO_SPACE_MESSAGE: &str = "etcdserver: mvcc: database space exceeded";
+const LEARNER_UNSUPPORTED_MESSAGE: &str = "etcdserver: rpc not supported for learner";
+const TOO_MANY_REQUESTS_MESSAGE: &str = "etcdserver: too many requests";
+
+/// Whether a new token is wanted; etcd says so before it does anything.
+pub(super) fn needs_new_token(status: &Status) -> bool {
+    is_auth_token_error_text(status.message())
+}
+
+pub fn is_auth_token_error_text(text: &str) -> bool {
+    // Watches are refused without the first word.
+    let same = |known: &str| known.strip_prefix("etcdserver: ") == Some(text) || known == text;
+    [
+        INVALID_TOKEN_MESSAGE,
+        OLD_AUTH_REVISION_MESSAGE,
+        EMPTY_USER_MESSAGE,
+    ]
+    .into_iter()
+    .any(same)
+}
+
+/// Whether users or roles changed between the call's arrival and its turn.
+pub(super) fn is_old_auth_revision(status: &Status) -> bool {
+    status.message() == OLD_AUTH_REVISION_MESSAGE
+}
+
+pub(super) fn is_out_of_space(status: &Status) -> bool {
+    status.message() == NO_SPACE_MESSAGE
+}
+
+pub(super) fn is_auth_disabled(status: &Status) -> bool {
+    status.message() == AUTH_DISABLED_MESSAGE
+}
+
+/// Whether nothing was done and another member, or the same one later, may do it.
+pub fn was_not_executed(status: &Status) -> bool {
+    was_not_sent(status)
+        || [LEARNER_UNSUPPORTED_MESSAGE, TOO_MANY_REQUESTS_MESSAGE].contains(&status.message())
+}
+
+/// Whether another member may answer where this one did not. The request may have been done.
+pub fn is_member_unavailable(status: &Status) -> bool {
+    let by_code = matches!(
+        status.code(),
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
+    );
+    // An error of the transport has a cause; the answer of a member has none.
+    by_code || was_not_executed(status) || std::error::Error::source(status).is_some()
+}
+
+pub(super) fn status_to_kv_error(transport: &FailoverTransport, status: &Status) -> KvError {
+    if let Some(known) = KvError::from_etcd_message(status.message()) {
+        return known;
+    }
+    // Above its own limit and half a megabyte, etcd leaves the refusal to gRPC.
+    let too_large = status.code() == Code::ResourceExhausted;
+    if too_large && status.message().contains("larger than max") {
+        return KvError::RequestTooLarge;
+    }
+    KvError::from_storage_error(status_to_user_error(transport, status))
+}
+
+/// A failed call as netpipe's error: etcd's own words, and what to do.
+pub fn status_to_user_error(transport: &FailoverTransport, status: &Status) -> Error {
+    let text = status.message();
+    let why = || match text.is_empty() {
+        true => status.code().description().to_owned(),
+        false => text.to_owned(),
+    };
+    match text {
+        EMPTY_USER_MESSAGE => {
+            Error::failed("the store requires a user").with_hint("pass --kv-user")
+        }
+        WRONG_PASSWORD_MESSAGE => {
+            Error::failed(why()).with_hint("see --kv-user and --kv-password-file")
+        }
+        PERMISSION_DENIED_MESSAGE => Error::failed(why()).with_hint(
+            "give another --kv-user, or a role that may read and write the keys of netpipe",
+        ),
+        NO_SPACE_MESSAGE => Error::failed(why()).with_hint(STORE_FULL_HINT),
+        _ if is_member_unavailable(status) => transport.unreachable_error(&why()),
+        _ => Error::failed(format!("the store refused: {}", why())),
+    }
+}

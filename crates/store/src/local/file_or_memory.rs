@@ -1,0 +1,81 @@
+//! Where a store is read from: its file, or a copy in memory.
+
+use std::fs::File;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use super::disk::StorageFile;
+use netpipe_base::lock_ignoring_poison;
+
+#[derive(Debug)]
+pub(super) enum FileOrMemory {
+    File(Arc<File>),
+    /// All that was in the file. Writes to it are lost with it.
+    Copy(Mutex<Vec<u8>>),
+}
+
+impl FileOrMemory {
+    pub(super) fn copy_into_memory(file: &Arc<File>) -> io::Result<Self> {
+        let len = usize::try_from(StorageFile::len(file)?).map_err(io::Error::other)?;
+        let mut bytes = vec![0; len];
+        file.read(0, &mut bytes)?;
+        Ok(Self::Copy(Mutex::new(bytes)))
+    }
+}
+
+fn offset_to_usize(offset: u64) -> io::Result<usize> {
+    usize::try_from(offset).map_err(io::Error::other)
+}
+
+impl StorageFile for FileOrMemory {
+    fn len(&self) -> io::Result<u64> {
+        match self {
+            Self::File(file) => StorageFile::len(file),
+            Self::Copy(copy) => Ok(lock_ignoring_poison(copy).len() as u64),
+        }
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        match self {
+            Self::File(file) => file.read(offset, out),
+            Self::Copy(copy) => {
+                let (start, copy) = (offset_to_usize(offset)?, lock_ignoring_poison(copy));
+                let found = copy.get(start..start + out.len());
+                out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
+                Ok(())
+            }
+        }
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        match self {
+            Self::File(file) => file.write(offset, data),
+            Self::Copy(copy) => {
+                let (start, mut copy) = (offset_to_usize(offset)?, lock_ignoring_poison(copy));
+                let end = start + data.len();
+                if copy.len() < end {
+                    copy.resize(end, 0);
+                }
+                copy[start..end].copy_from_slice(data);
+                Ok(())
+            }
+        }
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        match self {
+            Self::File(file) => StorageFile::set_len(file, len),
+            Self::Copy(copy) => {
+                lock_ignoring_poison(copy).resize(offset_to_usize(len)?, 0);
+                Ok(())
+            }
+        }
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        match self {
+            Self::File(file) => file.sync(),
+            Self::Copy(_) => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Compactions, and the grants, renewals and revocations of leases.
+
+use std::ops::Bound;
+
+use crate::{KvError, KvResult, LeaseGrant, LeaseId, Revision};
+
+use super::codec::{encode_change_log_key, encode_history_key};
+use super::events::ChangeLogRow;
+use super::lease::{self, LeaseRow};
+use super::tables::MvccTables;
+use super::write::MvccWriter;
+use super::{MAX_LEASE_TTL_SECS, MIN_LEASE_TTL_SECS};
+
+/// Compacts all but the last revisions, so many of them; [`super::purge_compacted_rows`] removes the rows.
+pub fn mark_old_revisions_compacted(tables: &mut MvccTables, kept: Revision) -> KvResult<()> {
+    // At the begin of time no lease has expired.
+    let mut writer = MvccWriter::begin_and_expire_leases(tables, 0)?;
+    let oldest = writer.meta.revision - kept;
+    if oldest > writer.meta.compacted {
+        writer.mark_compacted(oldest)?;
+    }
+    writer.finish();
+    Ok(())
+}
+
+impl MvccWriter<'_> {
+    /// Deletes the versions superseded at or before `revision`; returns the current revision. The
+    /// events of `revision` itself stay available.
+    pub fn compact(&mut self, revision: Revision) -> KvResult<Revision> {
+        let current = self.mark_compacted(revision)?;
+        let end = encode_change_log_key(revision, 0);
+        let bounds = (Bound::Unbounded, Bound::Excluded(end.as_slice()));
+        let mut forgotten = Vec::new();
+        for entry in self.tables.changes.range(bounds)? {
+            let (place, row) = entry?;
+            let change = ChangeLogRow::decode(row.value())?;
+            let version = encode_history_key(change.key, change.previous_mod_revision()?);
+            forgotten.push((place.value().to_vec(), version));
+        }
+        for (change, version) in forgotten {
+            self.tables.changes.remove(&change);
+            self.tables.history.remove(&version);
+        }
+        Ok(current)
+    }
+
+    /// As [`MvccWriter::compact`], but the rows are left for [`super::purge_compacted_rows`]: they are invisible.
+    pub fn mark_compacted(&mut self, revision: Revision) -> KvResult<Revision> {
+        if revision <= self.meta.compacted {
+            return Err(KvError::Compacted);
+        }
+        if revision > self.meta.revision {
+            return Err(KvError::FutureRevision);
+        }
+        self.meta.compacted = revision;
+        Ok(self.meta.revision)
+    }
+
+    /// Grants a lease under an id that the caller chose; 0 is not an id here, since a replicated
+    /// store must choose before it replicates.
+    ///
+    /// # Errors
+    /// As [`crate::Kv::lease_grant`]; [`KvError::LeaseNotFound`] for the id 0.
+    pub fn lease_grant(&mut self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
+        if id == 0 {
+            return Err(KvError::LeaseNotFound);
+        }
+        if ttl > MAX_LEASE_TTL_SECS {
+            return Err(KvError::LeaseTtlTooLarge);
+        }
+        if lease::find(&self.tables.leases, id)?.is_some() {
+            return Err(KvError::LeaseExists);
+        }
+        let ttl = ttl.max(MIN_LEASE_TTL_SECS);
+        self.tables
+            .put_lease(id, LeaseRow::starting_at(ttl, self.now))?;
+        self.touched = true;
+        Ok(LeaseGrant {
+            id,
+            ttl,
+            revision: self.meta.revision,
+        })
+    }
+
+    /// Ends a lease and deletes its keys in one revision; returns the current revision.
+    pub fn lease_revoke(&mut self, id: LeaseId) -> KvResult<Revision> {
+        if lease::find(&self.tables.leases, id)?.is_none() {
+            return Err(KvError::LeaseNotFound);
+        }
+        for key in lease::list_attached_keys(&self.tables.leases, id)? {
+            if let Some(kv) = self.find_key(&key)? {
+                self.delete(&kv);
+            }
+        }
+        self.tables.delete_lease(id)?;
+        self.touched = true;
+        self.end_revision();
+        Ok(self.meta.revision)
+    }
+
+    /// Renews a lease from now on; returns its TTL in seconds, or 0 if there is none.
+    pub fn lease_keepalive(&mut self, id: LeaseId) -> KvResult<i64> {
+        let Some(lease) = lease::find(&self.tables.leases, id)? else {
+            return Ok(0);
+        };
+        self.tables
+            .put_lease(id, LeaseRow::starting_at(lease.ttl, self.now))?;
+        self.touched = true;
+        Ok(lease.ttl)
+    }
+}

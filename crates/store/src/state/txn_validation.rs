@@ -1,0 +1,146 @@
+//! The checks of a transaction before any look-up (etcd: `server/etcdserver/api/v3rpc/key.go`).
+
+use std::collections::HashSet;
+
+use crate::{DeleteRequest, KvError, KvResult, Op, PutRequest, RangeRequest, Txn};
+
+use super::key_span::KeySpan;
+use super::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
+
+/// Refuses a transaction that is larger than etcd takes, unless told otherwise. It is for who takes
+/// requests: what was agreed on once is done by all members alike.
+///
+/// # Errors
+/// [`KvError::RequestTooLarge`], [`KvError::TooManyOps`], and some of [`check_txn`]'s.
+pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
+    if estimate_txn_bytes(txn) > MAX_REQUEST_BYTES {
+        return Err(KvError::RequestTooLarge);
+    }
+    check_op_count_and_empty_keys(txn, MAX_TXN_OPS)
+}
+
+/// Checks the shape of a transaction: keys, and that none is changed twice.
+///
+/// # Errors
+/// [`KvError::EmptyKey`], [`KvError::ValueProvided`], [`KvError::LeaseProvided`] or
+/// [`KvError::DuplicateKey`].
+pub fn check_txn(txn: &Txn) -> KvResult<()> {
+    check_op_count_and_empty_keys(txn, usize::MAX)?;
+    if let ([_] | [], []) = (txn.success.as_slice(), txn.failure.as_slice())
+        && !matches!(txn.success.first(), Some(Op::Txn(_)))
+    {
+        return Ok(());
+    }
+    check_duplicate_keys(&txn.success)?;
+    check_duplicate_keys(&txn.failure)?;
+    Ok(())
+}
+
+/// Checks the limit, which a nested transaction shares with the longest list around it, and each
+/// request.
+fn check_op_count_and_empty_keys(txn: &Txn, limit: usize) -> KvResult<()> {
+    let longest = txn
+        .compares
+        .len()
+        .max(txn.success.len())
+        .max(txn.failure.len());
+    let left = limit.checked_sub(longest).ok_or(KvError::TooManyOps)?;
+    if txn.compares.iter().any(|compare| compare.key.is_empty()) {
+        return Err(KvError::EmptyKey);
+    }
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .try_for_each(|op| match op {
+            Op::Put(put) => check_put(put),
+            Op::DeleteRange(DeleteRequest { key, .. }) | Op::Range(RangeRequest { key, .. }) => {
+                if key.is_empty() {
+                    Err(KvError::EmptyKey)
+                } else {
+                    Ok(())
+                }
+            }
+            Op::Txn(nested) => check_op_count_and_empty_keys(nested, left),
+        })
+}
+
+fn check_put(put: &PutRequest) -> KvResult<()> {
+    if put.key.is_empty() {
+        return Err(KvError::EmptyKey);
+    }
+    if put.ignore_value && !put.value.is_empty() {
+        return Err(KvError::ValueProvided);
+    }
+    if put.ignore_lease && put.lease != 0 {
+        return Err(KvError::LeaseProvided);
+    }
+    Ok(())
+}
+
+/// The keys that a list of operations puts, and the spans it deletes.
+type PutsAndDeletes<'a> = (HashSet<&'a [u8]>, Vec<KeySpan<'a>>);
+
+/// Refuses a list that could change one key twice. Two deletes of a key are fine, for the second
+/// finds nothing; so are changes in the opposite branches of one nested transaction. The order of
+/// the checks is that of etcd's `checkIntervals`, which decides what is refused.
+fn check_duplicate_keys(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
+    let mut puts = HashSet::new();
+    let mut deletes: Vec<KeySpan<'_>> = ops
+        .iter()
+        .filter_map(|op| match op {
+            Op::DeleteRange(delete) => Some(KeySpan::new(&delete.key, &delete.range_end)),
+            _ => None,
+        })
+        .collect();
+    for op in ops {
+        let Op::Txn(nested) = op else { continue };
+        let (then_puts, then_deletes) = check_duplicate_keys(&nested.success)?;
+        let (else_puts, else_deletes) = check_duplicate_keys(&nested.failure)?;
+        let nested_puts: HashSet<_> = then_puts.union(&else_puts).copied().collect();
+        for key in nested_puts {
+            insert_unique_put_key(&mut puts, &deletes, key)?;
+        }
+        deletes.extend(then_deletes);
+        deletes.extend(else_deletes);
+    }
+    for op in ops {
+        if let Op::Put(put) = op {
+            insert_unique_put_key(&mut puts, &deletes, &put.key)?;
+        }
+    }
+    Ok((puts, deletes))
+}
+
+fn insert_unique_put_key<'a>(
+    puts: &mut HashSet<&'a [u8]>,
+    deletes: &[KeySpan<'_>],
+    key: &'a [u8],
+) -> KvResult<()> {
+    if deletes.iter().any(|span| span.contains(key)) || !puts.insert(key) {
+        return Err(KvError::DuplicateKey);
+    }
+    Ok(())
+}
+
+/// The size of a request: its byte strings, and for each part of it about what its numbers and
+/// its frame take in etcd's encoding.
+fn estimate_txn_bytes(txn: &Txn) -> usize {
+    const OP_OVERHEAD_BYTES: usize = 8;
+    let compares = txn.compares.iter().map(|compare| {
+        let value = match &compare.target {
+            crate::CompareTarget::Value(value) => value.len(),
+            _ => 0,
+        };
+        OP_OVERHEAD_BYTES + compare.key.len() + compare.range_end.len() + value
+    });
+    let ops = txn.success.iter().chain(&txn.failure).map(|op| {
+        OP_OVERHEAD_BYTES
+            + match op {
+                Op::Put(put) => put.key.len() + put.value.len(),
+                Op::DeleteRange(delete) => delete.key.len() + delete.range_end.len(),
+                Op::Range(range) => range.key.len() + range.range_end.len(),
+                Op::Txn(nested) => estimate_txn_bytes(nested),
+            }
+    });
+    compares.chain(ops).sum()
+}

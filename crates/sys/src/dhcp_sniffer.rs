@@ -1,0 +1,218 @@
+//! Watching a link's DHCPv4 messages. The client library takes no refusal (DHCPNAK) but to
+//! its first request, and says nothing of answers that it cannot use; both are seen here.
+
+use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
+
+use etherparse::{SlicedPacket, TransportSlice};
+use nix::errno::Errno;
+use tokio::io::unix::AsyncFd;
+
+use crate::arp_probe::open_packet_socket;
+use crate::dhcp::Dhcp4Lease;
+use crate::dhcp_message::{DHCPACK, DHCPNAK, parse_concatenated_options, parse_lease};
+use crate::netlink::KernelResult;
+use crate::socket::bpf_instruction;
+
+/// The parts of a message that matter here (RFC 2131 section 2).
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct SniffedMessage {
+    is_reply: bool,
+    xid: u32,
+    /// Option 53: 2 offer, 3 request, 5 ack, 6 nak.
+    kind: u8,
+    yiaddr: Ipv4Addr,
+    server: Option<Ipv4Addr>,
+    lease: Option<u32>,
+    times: (Option<u32>, Option<u32>),
+}
+
+const DHCPOFFER: u8 = 2;
+
+pub struct DhcpSniffer {
+    socket: AsyncFd<OwnedFd>,
+    own: Vec<u32>,
+    /// Why the last answer was of no use.
+    pub flaw: Option<String>,
+}
+
+impl DhcpSniffer {
+    pub fn open(link: u32) -> KernelResult<Self> {
+        let socket = open_packet_socket(link, libc::ETH_P_ALL, Some(&mut build_bpf_filter()))?;
+        Ok(Self {
+            socket: crate::watch::register_async_fd(socket)?,
+            own: Vec::new(),
+            flaw: None,
+        })
+    }
+
+    /// Waits until a server refuses what this client asked for. The client is whoever sends by this link.
+    pub async fn wait_for_nak(&mut self) {
+        loop {
+            let frame = self.receive_frame().await;
+            let message = udp_payload(&frame).and_then(parse_dhcp_message);
+            if message.is_some_and(|message| self.track_and_detect_nak(&message)) {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the answer to a request of this number: what a server gives, or none if it
+    /// refuses. Where there is no number yet, what comes is read all the same, for the socket
+    /// would be full of it by the time that matters.
+    pub(super) async fn wait_for_reply(&mut self, xid: Option<u32>) -> Option<Dhcp4Lease> {
+        loop {
+            let frame = self.receive_frame().await;
+            let Some(body) = udp_payload(&frame) else {
+                continue;
+            };
+            let Some(message) =
+                parse_dhcp_message(body).filter(|one| one.is_reply && Some(one.xid) == xid)
+            else {
+                continue;
+            };
+            match message.kind {
+                DHCPNAK => return None,
+                DHCPACK => match parse_lease(body) {
+                    None => continue,
+                    given => return given,
+                },
+                _ => {}
+            }
+        }
+    }
+
+    /// The next frame that passes the link.
+    async fn receive_frame(&mut self) -> Vec<u8> {
+        loop {
+            let Ok(mut ready) = self.socket.readable().await else {
+                return std::future::pending().await;
+            };
+            let mut frame = [0; 1600];
+            let read = ready.try_io(|socket| {
+                nix::unistd::read(socket.get_ref(), &mut frame).map_err(std::io::Error::from)
+            });
+            match read {
+                Ok(Ok(length)) => return frame[..length].to_vec(),
+                // A link that is down may be up again.
+                Ok(Err(error)) if error.raw_os_error() != Some(Errno::ENETDOWN as i32) => {
+                    return std::future::pending().await;
+                }
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Also notes the ids of this client's requests, and the flaw of each answer to them.
+    fn track_and_detect_nak(&mut self, message: &SniffedMessage) -> bool {
+        /// A client has two or three of these at a time; others' are bounded.
+        const MAX_TRACKED_XIDS: usize = 16;
+        if !message.is_reply {
+            if !self.own.contains(&message.xid) {
+                self.own.push(message.xid);
+                let surplus = self.own.len().saturating_sub(MAX_TRACKED_XIDS);
+                self.own.drain(..surplus);
+            }
+            return false;
+        }
+        if !self.own.contains(&message.xid) {
+            return false;
+        }
+        if message.kind == DHCPNAK {
+            self.flaw = Some("it refused the address".into());
+            return true;
+        }
+        self.flaw = Some(message.describe_why_unusable());
+        false
+    }
+}
+
+impl SniffedMessage {
+    fn describe_why_unusable(&self) -> String {
+        let (renew, rebind) = self.times;
+        let who = match self.server {
+            Some(server) => format!("server {server}"),
+            None => "a server without an identifier".into(),
+        };
+        let verb = match self.kind {
+            DHCPOFFER => "offered",
+            DHCPACK => "gave",
+            _ => return format!("{who} sent a message of type {}", self.kind),
+        };
+        let what = format!("{who} {verb} {}", self.yiaddr);
+        let Some(lease) = self.lease else {
+            return format!("{what} without a lease time");
+        };
+        let (t1, t2) = (renew.unwrap_or(lease / 2), rebind.unwrap_or(lease / 8 * 7));
+        match self.kind {
+            _ if lease < 4 => format!("{what} for {lease} s, which is too short to renew"),
+            _ if t1 >= t2 || t2 >= lease => {
+                format!("{what} for {lease} s, to be renewed after {t1} s and rebound after {t2} s")
+            }
+            DHCPOFFER => format!("{what}, and did not confirm it"),
+            _ => what,
+        }
+    }
+}
+
+/// The payload of a UDP frame.
+fn udp_payload(frame: &[u8]) -> Option<&[u8]> {
+    match SlicedPacket::from_ethernet(frame).ok()?.transport {
+        Some(TransportSlice::Udp(udp)) => Some(udp.payload()),
+        _ => None,
+    }
+}
+
+fn parse_dhcp_message(body: &[u8]) -> Option<SniffedMessage> {
+    let options = parse_concatenated_options(body)?;
+    let four = |at: usize| -> Option<[u8; 4]> { body.get(at..at + 4)?.try_into().ok() };
+    let value = |code: u8| options.get(&code).map_or(&[][..], Vec::as_slice);
+    let number = |code| value(code).try_into().ok().map(u32::from_be_bytes);
+    Some(SniffedMessage {
+        is_reply: body[0] == 2,
+        xid: u32::from_be_bytes(four(4)?),
+        kind: value(53).first().copied().unwrap_or(0),
+        yiaddr: four(16)?.into(),
+        server: value(54).first_chunk::<4>().copied().map(Ipv4Addr::from),
+        lease: number(51),
+        times: (number(58), number(59)),
+    })
+}
+
+/// A filter of the kernel's (linux/filter.h): IPv4, UDP, whole, to port 67 or 68.
+fn build_bpf_filter() -> [libc::sock_filter; 12] {
+    use libc::{
+        BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_LDX, BPF_MSH,
+        BPF_RET,
+    };
+    [
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, 0x0800, 0, 8),
+        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, 23, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, 17, 0, 6),
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 20, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JSET, 0x3fff, 4, 0),
+        bpf_instruction(BPF_LDX | BPF_B | BPF_MSH, 14, 0, 0),
+        bpf_instruction(BPF_LD | BPF_H | BPF_IND, 16, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, 68, 2, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, 67, 1, 0),
+        bpf_instruction(BPF_RET, 0, 0, 0),
+        bpf_instruction(BPF_RET, u32::MAX, 0, 0),
+    ]
+}
+
+#[cfg(test)]
+mod properties;
+
+#[cfg(test)]
+mod tests {
+    use super::{parse_dhcp_message, udp_payload};
+
+    #[test]
+    fn what_is_no_message_is_none() {
+        for frame in [&[][..], &[0; 300]] {
+            assert_eq!(udp_payload(frame).and_then(parse_dhcp_message), None);
+            assert_eq!(parse_dhcp_message(frame), None);
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! The rules netpipe adds, as values: where they sit, for whom, and their marks.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::bridge_name::RuleBridgeName;
+use super::nat_subnet_accept::LinkAndSubnetMatch;
+use super::route_accept::{MatchDirection, RouteAcceptRule, RuleSubnet};
+use super::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
+use crate::link::BridgeNfCallFlags;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum IpFamily {
+    /// IPv4: `table ip filter`, `iptables`.
+    V4,
+    /// IPv6: `table ip6 filter`, `ip6tables`.
+    V6,
+}
+
+impl IpFamily {
+    pub const ALL: [Self; 2] = [Self::V4, Self::V6];
+
+    pub fn from_ip(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(_) => Self::V4,
+            IpAddr::V6(_) => Self::V6,
+        }
+    }
+
+    pub(super) fn nfproto(self) -> u8 {
+        match self {
+            Self::V4 => NFPROTO_IPV4,
+            Self::V6 => NFPROTO_IPV6,
+        }
+    }
+
+    pub(super) fn is_bridge_nf_call_enabled(self, own: BridgeNfCallFlags) -> bool {
+        match self {
+            Self::V4 => own.v4,
+            Self::V6 => own.v6,
+        }
+    }
+
+    pub(super) fn iptables_program(self) -> &'static str {
+        match self {
+            Self::V4 => "iptables",
+            Self::V6 => "ip6tables",
+        }
+    }
+}
+
+impl fmt::Display for IpFamily {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::V4 => "IPv4",
+            Self::V6 => "IPv6",
+        })
+    }
+}
+
+/// Which of the kernel's two packet filters holds a rule. Both can be active at once,
+/// and then a packet needs an accept from each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FirewallBackend {
+    /// nf_tables: `nft`, and `iptables` of the nft flavour.
+    Nft,
+    Legacy,
+}
+
+impl fmt::Display for FirewallBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Nft => "nf_tables",
+            Self::Legacy => "legacy",
+        })
+    }
+}
+
+/// The table a rule sits in. A type, not a string: rules are read back from records,
+/// and what a record says must never become another table or a program's option.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum IptablesTable {
+    /// `filter`, iptables' default table.
+    Filter,
+}
+
+impl IptablesTable {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Filter => "filter",
+        }
+    }
+}
+
+/// The chain a rule sits in; see [`IptablesTable`] for why it is a type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum IptablesChain {
+    /// The chain Docker keeps for its user's rules and never flushes. Earlier netpipes put
+    /// their rules there.
+    #[serde(rename = "DOCKER-USER")]
+    DockerUser,
+    #[serde(rename = "FORWARD")]
+    Forward,
+}
+
+impl IptablesChain {
+    /// In the order in which a packet meets their rules.
+    pub const ALL: [Self; 2] = [Self::DockerUser, Self::Forward];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::DockerUser => "DOCKER-USER",
+            Self::Forward => "FORWARD",
+        }
+    }
+
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|chain| chain.as_str() == name)
+    }
+}
+
+/// One rule that accepts traffic from a bridge to itself, in one filter of one family.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BridgeAcceptRule {
+    pub family: IpFamily,
+    pub backend: FirewallBackend,
+    pub table: IptablesTable,
+    pub chain: IptablesChain,
+    pub bridge: RuleBridgeName,
+}
+
+impl fmt::Display for BridgeAcceptRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        ForwardAcceptRule::from(self).fmt(f)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AcceptedTraffic {
+    Bridge(RuleBridgeName),
+    Route(RuleSubnet, MatchDirection),
+    Nat(LinkAndSubnetMatch),
+}
+
+impl AcceptedTraffic {
+    pub(super) fn owner_comment(&self) -> String {
+        match self {
+            Self::Bridge(bridge) => bridge.owner_comment(),
+            Self::Route(subnet, _) => subnet.owner_comment(),
+            Self::Nat(flow) => flow.owner_comment(),
+        }
+    }
+
+    /// The condition in the order in which `iptables -S` prints it.
+    fn iptables_match_args(&self) -> Vec<String> {
+        match self {
+            Self::Bridge(bridge) => {
+                let bridge = bridge.as_str();
+                ["-i", bridge, "-o", bridge].map(str::to_owned).to_vec()
+            }
+            Self::Route(subnet, direction) => {
+                vec![
+                    direction.iptables_address_flag().to_owned(),
+                    subnet.to_string(),
+                ]
+            }
+            Self::Nat(flow) => flow.iptables_match_args(),
+        }
+    }
+}
+
+/// Any rule of netpipe's.
+///
+/// `Display` writes the `iptables` command that adds the same rule.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ForwardAcceptRule {
+    pub family: IpFamily,
+    pub backend: FirewallBackend,
+    pub table: IptablesTable,
+    pub chain: IptablesChain,
+    pub subject: AcceptedTraffic,
+}
+
+impl ForwardAcceptRule {
+    pub(super) fn new(
+        family: IpFamily,
+        backend: FirewallBackend,
+        chain: IptablesChain,
+        subject: AcceptedTraffic,
+    ) -> Self {
+        Self {
+            family,
+            backend,
+            table: IptablesTable::Filter,
+            chain,
+            subject,
+        }
+    }
+
+    pub(super) fn accepts_same_traffic(&self, other: &Self) -> bool {
+        let key = |rule: &Self| (rule.family, rule.backend);
+        key(self) == key(other) && self.subject == other.subject
+    }
+
+    /// The arguments that follow `-I CHAIN`, `-D CHAIN` or `-A CHAIN`, in the order in
+    /// which `iptables -S` prints them; `mark` is the comment as it is written there.
+    pub(super) fn iptables_args(&self, mark: &str) -> Vec<String> {
+        let mut words = self.subject.iptables_match_args();
+        words.extend(["-m", "comment", "--comment", mark, "-j", "ACCEPT"].map(str::to_owned));
+        words
+    }
+}
+
+impl From<&Self> for ForwardAcceptRule {
+    fn from(rule: &Self) -> Self {
+        rule.clone()
+    }
+}
+
+impl From<&BridgeAcceptRule> for ForwardAcceptRule {
+    fn from(rule: &BridgeAcceptRule) -> Self {
+        let subject = AcceptedTraffic::Bridge(rule.bridge.clone());
+        Self::new(rule.family, rule.backend, rule.chain, subject)
+    }
+}
+
+impl From<&RouteAcceptRule> for ForwardAcceptRule {
+    fn from(rule: &RouteAcceptRule) -> Self {
+        let subject = AcceptedTraffic::Route(rule.subnet, rule.direction);
+        Self::new(rule.family, rule.backend, rule.chain, subject)
+    }
+}
+
+impl ForwardAcceptRule {
+    pub(super) fn into_bridge_rule(self) -> Option<BridgeAcceptRule> {
+        let AcceptedTraffic::Bridge(bridge) = self.subject else {
+            return None;
+        };
+        Some(BridgeAcceptRule {
+            family: self.family,
+            backend: self.backend,
+            table: self.table,
+            chain: self.chain,
+            bridge,
+        })
+    }
+
+    pub(super) fn into_route_rule(self) -> Option<RouteAcceptRule> {
+        let AcceptedTraffic::Route(subnet, direction) = self.subject else {
+            return None;
+        };
+        Some(RouteAcceptRule {
+            family: self.family,
+            backend: self.backend,
+            table: self.table,
+            chain: self.chain,
+            subnet,
+            direction,
+        })
+    }
+}
+
+impl fmt::Display for ForwardAcceptRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let flavour = match self.backend {
+            FirewallBackend::Nft => "",
+            FirewallBackend::Legacy => "-legacy",
+        };
+        let (program, chain) = (self.family.iptables_program(), self.chain.as_str());
+        let matches = self.iptables_args(&self.subject.owner_comment()).join(" ");
+        write!(f, "{program}{flavour} -A {chain} {matches}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample_bridge_rule(
+        family: IpFamily,
+        backend: FirewallBackend,
+        chain: IptablesChain,
+    ) -> BridgeAcceptRule {
+        let bridge = RuleBridgeName::new("br0").unwrap();
+        BridgeAcceptRule {
+            family,
+            backend,
+            table: IptablesTable::Filter,
+            chain,
+            bridge,
+        }
+    }
+
+    #[test]
+    fn shows_the_command_it_equals() {
+        let nft = sample_bridge_rule(
+            IpFamily::V4,
+            FirewallBackend::Nft,
+            IptablesChain::DockerUser,
+        );
+        assert_eq!(
+            nft.to_string(),
+            "iptables -A DOCKER-USER -i br0 -o br0 -m comment --comment netpipe:br0 -j ACCEPT"
+        );
+        let legacy = sample_bridge_rule(
+            IpFamily::V6,
+            FirewallBackend::Legacy,
+            IptablesChain::Forward,
+        );
+        assert!(
+            legacy
+                .to_string()
+                .starts_with("ip6tables-legacy -A FORWARD -i br0 ")
+        );
+    }
+
+    #[test]
+    fn a_record_cannot_smuggle_an_option_in() {
+        let good = sample_bridge_rule(
+            IpFamily::V6,
+            FirewallBackend::Nft,
+            IptablesChain::DockerUser,
+        );
+        let json = serde_json::to_string(&good).unwrap();
+        assert_eq!(
+            json,
+            r#"{"family":"v6","backend":"nft","table":"filter","chain":"DOCKER-USER","bridge":"br0"}"#
+        );
+        assert_eq!(
+            serde_json::from_str::<BridgeAcceptRule>(&json).unwrap(),
+            good
+        );
+        for (from, to) in [
+            ("DOCKER-USER", "--modprobe=/tmp/x"),
+            ("br0", "-j"),
+            ("filter", "nat"),
+        ] {
+            assert!(serde_json::from_str::<BridgeAcceptRule>(&json.replace(from, to)).is_err());
+        }
+    }
+}

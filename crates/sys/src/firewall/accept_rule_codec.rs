@@ -1,0 +1,338 @@
+//! The expressions of the rules that `iptables-nft -i br0 -o br0 -j ACCEPT`, or `-s SUBNET` and
+//! `-d SUBNET`, would write, and the test whether a rule in the kernel is the same and carries
+//! netpipe's mark.
+//!
+//! Source: linux/netfilter/nf_tables.h; iptables/nft-shared.c of iptables 1.8.9.
+
+use ipnetwork::IpNetwork;
+
+use super::accept_rule::{AcceptedTraffic, IpFamily};
+use super::bridge_name::{IFNAMSIZ, RuleBridgeName};
+use super::foreign_rules::find_verdict_attribute;
+use super::nat_subnet_accept::LinkAndSubnetMatch;
+use super::nft_expr::{self, NftExpr};
+use super::route_accept::{MatchDirection, RuleSubnet};
+use super::uapi::*;
+use crate::netlink::attribute::{AttributeReader, AttributeWriter, parse_c_string};
+
+/// `NFTNL_UDATA_RULE_COMMENT` (libnftnl/udata.h): a byte of type, one of length, text.
+const UDATA_COMMENT: u8 = 0;
+
+/// Writes the attributes of the new rule that follow its table and chain.
+pub(super) fn encode_rule(body: &mut AttributeWriter, subject: &AcceptedTraffic) {
+    body.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
+        match subject {
+            AcceptedTraffic::Bridge(bridge) => {
+                encode_ifname_match(list, MatchDirection::From, bridge.as_str());
+                encode_ifname_match(list, MatchDirection::To, bridge.as_str());
+            }
+            AcceptedTraffic::Route(subnet, direction) => {
+                nft_expr::emit_subnet_match(list, direction.packet_side(), subnet.get());
+            }
+            AcceptedTraffic::Nat(flow) => {
+                encode_ifname_match(list, flow.direction, &flow.link);
+                nft_expr::emit_subnet_match(list, flow.direction.packet_side(), flow.subnet);
+            }
+        }
+        nft_expr::emit_named_expr_element(list, "counter", |_| {});
+        NftExpr::Accept.encode(list);
+    });
+    body.put(
+        NFTA_RULE_USERDATA,
+        &encode_comment(&subject.owner_comment()),
+    );
+}
+
+fn encode_ifname_match(list: &mut AttributeWriter, direction: MatchDirection, name: &str) {
+    nft_expr::emit_ifname_load(list, direction.packet_side(), 0);
+    // With its NUL the name is compared as a whole; without, as a prefix.
+    let whole = format!("{name}\0");
+    let bytes = name.strip_suffix('*').unwrap_or(&whole).as_bytes();
+    nft_expr::emit_cmp(list, NFT_CMP_EQ, bytes);
+}
+
+/// The bytes of an IPv6 address. No rule of netpipe's loads more.
+const MAX_ADDRESS_BYTES: u32 = 16;
+
+fn prefix_to_netmask(prefix: usize, length: usize) -> Vec<u8> {
+    let bits = |byte: usize| prefix.saturating_sub(byte * 8).min(8);
+    let byte = |byte| !(0xffu16 >> bits(byte)) as u8;
+    (0..length).map(byte).collect()
+}
+
+/// The comment as nft stores it: type, length with the NUL, text, NUL.
+pub(super) fn encode_comment(mark: &str) -> Vec<u8> {
+    let len = u8::try_from(mark.len() + 1).unwrap_or(u8::MAX);
+    let mut bytes = vec![UDATA_COMMENT, len];
+    bytes.extend_from_slice(mark.as_bytes());
+    bytes.push(0);
+    bytes
+}
+
+/// Reads a rule from the kernel: `Some` if it is exactly the rule [`encode_rule`] makes. A rule
+/// with anything more or less to it, or without the mark, is somebody else's. The first part is
+/// the handle, which is never given twice in a table.
+pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptedTraffic)> {
+    let handle = rule.find_be64(NFTA_RULE_HANDLE)?;
+    let mut shape = AcceptRuleParser::default();
+    for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
+        if kind == NFTA_LIST_ELEM {
+            shape.consume_expression(AttributeReader(element))?;
+        }
+    }
+    let mark = rule
+        .find(NFTA_RULE_USERDATA)
+        .and_then(parse_comment)
+        .or(shape.comment)?;
+    let subject = shape.matched_traffic()?;
+    (shape.accepts && mark == subject.owner_comment()).then_some((handle, subject))
+}
+
+pub(super) fn parse_comment(mut data: &[u8]) -> Option<&str> {
+    while let [kind, len, rest @ ..] = data {
+        let (value, tail) = rest.split_at_checked(usize::from(*len))?;
+        if *kind == UDATA_COMMENT {
+            return parse_c_string(value);
+        }
+        data = tail;
+    }
+    None
+}
+
+#[derive(Clone, Copy)]
+enum LoadedRegister {
+    Meta(u32),
+    /// So many bytes of the network header from there, of them so many bits.
+    Header {
+        offset: u32,
+        length: u32,
+        bits: u32,
+    },
+}
+
+#[derive(Default)]
+struct AcceptRuleParser<'a> {
+    loaded: Option<LoadedRegister>,
+    /// Names of links, with a `*` behind a prefix.
+    input: Option<String>,
+    output: Option<String>,
+    route: Option<(RuleSubnet, MatchDirection)>,
+    comment: Option<&'a str>,
+    accepts: bool,
+}
+
+impl<'a> AcceptRuleParser<'a> {
+    /// The subject of the rule's conditions; none for conditions that no rule of netpipe's has.
+    fn matched_traffic(&self) -> Option<AcceptedTraffic> {
+        match (&self.input, &self.output, self.route) {
+            (Some(input), Some(output), None) if input == output => {
+                RuleBridgeName::new(input).ok().map(AcceptedTraffic::Bridge)
+            }
+            (None, None, Some((subnet, direction))) => {
+                Some(AcceptedTraffic::Route(subnet, direction))
+            }
+            (Some(link), None, Some((subnet, direction @ MatchDirection::From)))
+            | (None, Some(link), Some((subnet, direction @ MatchDirection::To))) => {
+                LinkAndSubnetMatch::try_new(link, subnet.get(), direction)
+                    .ok()
+                    .map(AcceptedTraffic::Nat)
+            }
+            _ => None,
+        }
+    }
+
+    /// Takes in one expression; `None` for one that netpipe's rules do not have.
+    fn consume_expression(&mut self, element: AttributeReader<'a>) -> Option<()> {
+        let name = element.find_str(NFTA_EXPR_NAME)?;
+        if name == "counter" {
+            return Some(());
+        }
+        let data = element.find_nested(NFTA_EXPR_DATA)?;
+        match name {
+            "meta" => self.loaded = Some(LoadedRegister::Meta(data.find_be32(NFTA_META_KEY)?)),
+            "payload" => self.consume_payload_load(data)?,
+            "bitwise" => self.consume_bitwise_mask(data)?,
+            "cmp" => self.consume_cmp(data)?,
+            "immediate" => {
+                self.accepts =
+                    find_verdict_attribute(data)?.find_be32(NFTA_VERDICT_CODE)? == NF_ACCEPT;
+            }
+            // `iptables-restore` of a saved table turns the mark into a match.
+            "match" if data.find_str(NFTA_MATCH_NAME)? == "comment" => {
+                self.comment = Some(data.find_str(NFTA_MATCH_INFO)?);
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn consume_payload_load(&mut self, data: AttributeReader<'a>) -> Option<()> {
+        let length = data.find_be32(NFTA_PAYLOAD_LEN)?;
+        if length > MAX_ADDRESS_BYTES {
+            return None;
+        }
+        let header = data.find_be32(NFTA_PAYLOAD_BASE)? == NFT_PAYLOAD_NETWORK_HEADER;
+        self.loaded = Some(LoadedRegister::Header {
+            offset: data.find_be32(NFTA_PAYLOAD_OFFSET)?,
+            length,
+            bits: length.checked_mul(8)?,
+        });
+        header.then_some(())
+    }
+
+    /// A mask on what was loaded, that has its set bits first.
+    fn consume_bitwise_mask(&mut self, data: AttributeReader<'a>) -> Option<()> {
+        let Some(LoadedRegister::Header { length, bits, .. }) = &mut self.loaded else {
+            return None;
+        };
+        let value = |kind| data.find_nested(kind)?.find(NFTA_DATA_VALUE);
+        let (found, flipped) = (value(NFTA_BITWISE_MASK)?, value(NFTA_BITWISE_XOR)?);
+        *bits = found.iter().map(|byte| byte.count_ones()).sum();
+        let whole = found == prefix_to_netmask(*bits as usize, *length as usize);
+        (whole && flipped.iter().all(|byte| *byte == 0)).then_some(())
+    }
+
+    fn consume_cmp(&mut self, data: AttributeReader<'a>) -> Option<()> {
+        let value = data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
+        if data.find_be32(NFTA_CMP_OP)? != NFT_CMP_EQ {
+            return None;
+        }
+        match self.loaded.take()? {
+            LoadedRegister::Meta(key) => self.consume_ifname_cmp(key, value),
+            LoadedRegister::Header {
+                offset,
+                length,
+                bits,
+            } => {
+                let same_length = value.len() == length as usize;
+                let known = parse_subnet_match(offset, value, bits).filter(|_| same_length)?;
+                self.route.replace(known).is_none().then_some(())
+            }
+        }
+    }
+
+    fn consume_ifname_cmp(&mut self, key: u32, value: &'a [u8]) -> Option<()> {
+        let name =
+            parse_c_string(value).filter(|name| !name.ends_with('*') && value.len() <= IFNAMSIZ)?;
+        let name = match value.last()? {
+            0 => name.to_owned(),
+            _ if name.len() == value.len() => format!("{name}*"),
+            _ => return None,
+        };
+        let place = match key {
+            NFT_META_IIFNAME => &mut self.input,
+            NFT_META_OIFNAME => &mut self.output,
+            _ => return None,
+        };
+        place.replace(name).is_none().then_some(())
+    }
+}
+
+/// The subnet whose first bytes are these, and the address it is compared with: iptables
+/// loads no more bytes than the prefix has, where it ends with one.
+fn parse_subnet_match(
+    offset: u32,
+    first: &[u8],
+    bits: u32,
+) -> Option<(RuleSubnet, MatchDirection)> {
+    let all = IpFamily::ALL.into_iter();
+    let mut places =
+        all.flat_map(|family| MatchDirection::BOTH.map(|direction| (family, direction)));
+    let (family, direction) =
+        places.find(|(family, way)| way.packet_side().ip_header_offset(*family) == offset)?;
+    let ip: std::net::IpAddr = match family {
+        IpFamily::V4 => pad_with_zeros::<4>(first)?.into(),
+        IpFamily::V6 => pad_with_zeros::<16>(first)?.into(),
+    };
+    let network = IpNetwork::new(ip, u8::try_from(bits).ok()?).ok()?;
+    Some((RuleSubnet::new(network).ok()?, direction))
+}
+
+fn pad_with_zeros<const N: usize>(first: &[u8]) -> Option<[u8; N]> {
+    let mut all = [0; N];
+    all.get_mut(..first.len())?.copy_from_slice(first);
+    Some(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn round_trip_bridge_rule(name: &str, edit: impl FnOnce(&mut Vec<u8>)) -> Option<String> {
+        let subject = AcceptedTraffic::Bridge(RuleBridgeName::new(name).unwrap());
+        match round_trip_rule(&subject, edit)? {
+            AcceptedTraffic::Bridge(bridge) => Some(bridge.as_str().to_owned()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn route_traffic(subnet: &str, direction: MatchDirection) -> AcceptedTraffic {
+        AcceptedTraffic::Route(RuleSubnet::new(subnet.parse().unwrap()).unwrap(), direction)
+    }
+
+    fn round_trip_rule(
+        subject: &AcceptedTraffic,
+        edit: impl FnOnce(&mut Vec<u8>),
+    ) -> Option<AcceptedTraffic> {
+        let mut writer = AttributeWriter::default();
+        writer.put(NFTA_RULE_HANDLE, &9u64.to_be_bytes());
+        encode_rule(&mut writer, subject);
+        let mut bytes = writer.0;
+        edit(&mut bytes);
+        parse_own_rule(AttributeReader(&bytes)).map(|(_, subject)| subject)
+    }
+
+    #[test]
+    fn knows_its_own_rule() {
+        for name in ["br0", "b", "a23456789012345", "br-é"] {
+            assert_eq!(round_trip_bridge_rule(name, |_| {}).as_deref(), Some(name));
+        }
+    }
+
+    #[test]
+    fn knows_the_rules_of_its_routes() {
+        for subnet in [
+            "10.2.0.0/24",
+            "10.2.0.0/22",
+            "128.0.0.0/1",
+            "10.2.3.4/32",
+            "fd02::/61",
+        ] {
+            for direction in MatchDirection::BOTH {
+                let subject = route_traffic(subnet, direction);
+                assert_eq!(round_trip_rule(&subject, |_| {}), Some(subject));
+            }
+        }
+    }
+
+    #[test]
+    fn damaged_bytes_never_name_another_route() {
+        let subject = route_traffic("10.2.0.0/22", MatchDirection::To);
+        let mut len = 0;
+        round_trip_rule(&subject, |bytes| len = bytes.len());
+        for at in 0..len {
+            for value in 0..=u8::MAX {
+                let found = round_trip_rule(&subject, |bytes| bytes[at] = value);
+                // The mark names the subnet; both directions are netpipe's.
+                let mark = found.as_ref().map(AcceptedTraffic::owner_comment);
+                let same = mark.is_none_or(|mark| mark == subject.owner_comment());
+                assert!(same, "byte {at} = {value}: {found:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn damaged_bytes_never_panic_and_never_name_another_bridge() {
+        let mut len = 0;
+        round_trip_bridge_rule("br0", |bytes| len = bytes.len());
+        for at in 0..len {
+            for value in 0..=u8::MAX {
+                let found = round_trip_bridge_rule("br0", |bytes| bytes[at] = value);
+                assert!(
+                    matches!(found.as_deref(), None | Some("br0")),
+                    "byte {at} = {value}"
+                );
+            }
+        }
+    }
+}

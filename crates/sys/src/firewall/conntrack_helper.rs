@@ -1,0 +1,66 @@
+//! The helpers of connection tracking, which follow protocols that name a second connection in the first.
+//!
+//! Source: net/netfilter/nft_ct.c, nft_objref.c.
+
+use std::path::Path;
+
+use super::nft_expr::{L4Protocol, emit_named_expr_element};
+use crate::netlink::attribute::AttributeWriter;
+
+const NFT_OBJECT_CT_HELPER: u32 = 3;
+const NFTA_OBJ_NAME: u16 = 2;
+const NFTA_OBJ_TYPE: u16 = 3;
+const NFTA_OBJ_DATA: u16 = 4;
+const NFTA_CT_HELPER_NAME: u16 = 1;
+const NFTA_CT_HELPER_L4PROTO: u16 = 3;
+const NFTA_OBJREF_IMM_TYPE: u16 = 1;
+const NFTA_OBJREF_IMM_NAME: u16 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConntrackHelper {
+    name: &'static str,
+    pub transport: L4Protocol,
+    pub port: u16,
+}
+
+impl ConntrackHelper {
+    /// SIP's helper is left out, because it breaks phones that cope with NAT by themselves.
+    const ALL: [Self; 2] = [
+        Self {
+            name: "ftp",
+            transport: L4Protocol::Tcp,
+            port: 21,
+        },
+        Self {
+            name: "tftp",
+            transport: L4Protocol::Udp,
+            port: 69,
+        },
+    ];
+
+    /// The helpers that can be used without loading a module. A host that uses one has loaded it.
+    pub fn list_loaded() -> Vec<Self> {
+        let has_modules = Path::new("/proc/modules").exists();
+        let is_loaded = |helper: &Self| {
+            !has_modules || Path::new(&format!("/sys/module/nf_conntrack_{}", helper.name)).exists()
+        };
+        Self::ALL.into_iter().filter(is_loaded).collect()
+    }
+
+    /// The attributes of the table's object for it.
+    pub(super) fn encode_nft_object(self, body: &mut AttributeWriter) {
+        body.put_str(NFTA_OBJ_NAME, self.name);
+        body.put_be32(NFTA_OBJ_TYPE, NFT_OBJECT_CT_HELPER);
+        body.put_nested(NFTA_OBJ_DATA, |data| {
+            data.put_str(NFTA_CT_HELPER_NAME, self.name);
+            data.put(NFTA_CT_HELPER_L4PROTO, &[self.transport as u8]);
+        });
+    }
+
+    pub(super) fn encode_objref(self, list: &mut AttributeWriter) {
+        emit_named_expr_element(list, "objref", |data| {
+            data.put_be32(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_HELPER);
+            data.put_str(NFTA_OBJREF_IMM_NAME, self.name);
+        });
+    }
+}

@@ -1,0 +1,132 @@
+//! The treatment of forwarded packets in this network namespace, read-only: the facts behind
+//! [`missing_bridge_accept_rules`](super::missing_bridge_accept_rules), and all of them for `netpipe doctor`.
+
+use std::fmt;
+use std::io::ErrorKind;
+
+use serde::Serialize;
+
+use super::accept_rule::{FirewallBackend, IpFamily};
+use super::iptables_legacy;
+use super::nft_backend::NftBackend;
+use crate::link::{self, Link};
+use crate::netlink::NetlinkSocket;
+use crate::procfile;
+use netpipe_base::{Error, Result, ResultExt};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ChainPolicy {
+    Accept,
+    Drop,
+}
+
+impl fmt::Display for ChainPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Accept => "ACCEPT",
+            Self::Drop => "DROP",
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct FilterTableState {
+    pub backend: FirewallBackend,
+    /// The policy of FORWARD; `None` if the table has no such base chain.
+    pub forward_policy: Option<ChainPolicy>,
+    pub docker_user: bool,
+}
+
+impl FilterTableState {
+    pub(super) fn is_forward_policy_drop(&self) -> bool {
+        self.forward_policy == Some(ChainPolicy::Drop)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct IpFamilyFilterState {
+    pub family: IpFamily,
+    /// Whether br_netfilter hands bridged packets to this family's filters
+    /// (`net.bridge.bridge-nf-call-iptables`, `-ip6tables`).
+    pub bridge_netfilter: bool,
+    /// The bridges that have it done with their own packets, whatever the setting for all.
+    pub bridges: Vec<String>,
+    pub filters: Vec<FilterTableState>,
+    pub unread: Option<UnreadableTableWarning>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct UnreadableTableWarning {
+    pub detail: String,
+    pub fix: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ForwardFilterState {
+    /// IPv4, then IPv6.
+    pub families: Vec<IpFamilyFilterState>,
+}
+
+impl ForwardFilterState {
+    /// Reads the state of the calling thread's network namespace. Fails if the kernel does
+    /// not let this user list chains; a legacy table that cannot be read is no failure but
+    /// is noted in [`FamilyState::unread`].
+    pub fn read() -> Result<Self> {
+        let mut nft = NftBackend::open()?;
+        let mut netlink =
+            NetlinkSocket::open().or_fail_with(|| "cannot open a netlink socket".into())?;
+        let links = link::list(&mut netlink).or_fail_with(|| "cannot list the links".into())?;
+        let families = IpFamily::ALL
+            .into_iter()
+            .map(|family| read_ip_family_filter_state(family, &links, &mut nft));
+        Ok(Self {
+            families: families.collect::<Result<_>>()?,
+        })
+    }
+}
+
+fn read_ip_family_filter_state(
+    family: IpFamily,
+    links: &[Link],
+    nft: &mut NftBackend,
+) -> Result<IpFamilyFilterState> {
+    let mut filters: Vec<FilterTableState> =
+        nft.read_filter_table_state(family)?.into_iter().collect();
+    let mut unread = None;
+    match iptables_legacy::read_filter_table(family) {
+        Ok(found) => filters.extend(found.map(|found| found.filter)),
+        Err(error) => {
+            unread = Some(UnreadableTableWarning {
+                detail: error.to_string(),
+                fix: (!error.hints().is_empty()).then(|| error.hints().join("; ")),
+            });
+        }
+    }
+    let for_all = read_bridge_nf_call_sysctl(family)?;
+    let own = links
+        .iter()
+        .filter(|link| for_all.is_some() && family.is_bridge_nf_call_enabled(link.nf_call));
+    Ok(IpFamilyFilterState {
+        family,
+        bridge_netfilter: for_all.unwrap_or(false),
+        bridges: own.map(|link| link.name.clone()).collect(),
+        filters,
+        unread,
+    })
+}
+
+/// Whether br_netfilter hands this family's packets of all bridges to its filters, in the
+/// calling thread's network namespace; none without the module, when the file is missing and
+/// a bridge's own setting has no effect either.
+pub(super) fn read_bridge_nf_call_sysctl(family: IpFamily) -> Result<Option<bool>> {
+    let path = match family {
+        IpFamily::V4 => "/proc/sys/net/bridge/bridge-nf-call-iptables",
+        IpFamily::V6 => "/proc/sys/net/bridge/bridge-nf-call-ip6tables",
+    };
+    match procfile::read(path) {
+        Ok(value) => Ok(Some(!value.starts_with('0'))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::failed(format!("cannot read {path}")).with_cause(error)),
+    }
+}

@@ -1,0 +1,100 @@
+//! The parts of nf_tables that tenants and NAT need, and that a kernel may be built without.
+
+use super::accept_rule::IpFamily;
+use super::nft_expr::{ConnlimitGrouping, NftExpr, PacketSide, SetKeyField};
+use super::set::{NftDataType, NftSet};
+use super::table::{NfHook, NftChain, NftFamily, NftTable};
+use crate::netlink::KernelResult;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NftFeature {
+    Tables,
+    Tracking,
+    Routes,
+    Ports,
+    Masquerade,
+    Connections,
+    Rate,
+    Rewriting,
+    Arp,
+    Bridge,
+}
+
+impl NftFeature {
+    /// All others need the first.
+    pub const REQUIRED: [Self; 5] = [
+        Self::Tables,
+        Self::Tracking,
+        Self::Routes,
+        Self::Ports,
+        Self::Masquerade,
+    ];
+
+    /// The parts without which tenants still work, each with what is lost then.
+    pub const OPTIONAL: [(Self, &'static str); 5] = [
+        (Self::Connections, "connections are not limited"),
+        (Self::Rate, "a tenant's connections are not limited"),
+        (
+            Self::Rewriting,
+            "tenants reach no published ports of other hosts, and a route by a container may be bypassed",
+        ),
+        (Self::Arp, "a route by a container may be bypassed"),
+        (
+            Self::Bridge,
+            "only the host's table keeps unknown hosts out of a fabric's networks of layer 2",
+        ),
+    ];
+
+    /// Its module, and its option in the kernel's configuration.
+    pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Tables => ("nf_tables", "CONFIG_NF_TABLES_INET"),
+            Self::Tracking => ("nft_ct", "CONFIG_NFT_CT"),
+            Self::Routes => ("nft_fib_inet", "CONFIG_NFT_FIB_INET"),
+            Self::Ports => ("nft_nat", "CONFIG_NFT_NAT"),
+            Self::Masquerade => ("nft_masq", "CONFIG_NFT_MASQ"),
+            Self::Connections => ("nft_connlimit", "CONFIG_NFT_CONNLIMIT"),
+            Self::Rate => ("nft_limit", "CONFIG_NFT_LIMIT"),
+            Self::Rewriting => ("nf_tables", "CONFIG_NF_TABLES"),
+            Self::Arp => ("nf_tables", "CONFIG_NF_TABLES_ARP"),
+            Self::Bridge => ("nf_tables", "CONFIG_NF_TABLES_BRIDGE"),
+        }
+    }
+
+    /// Writes a table that uses this part. The table stays, so the calling thread has to be in a scratch
+    /// namespace.
+    pub fn create_test_table(self) -> KernelResult<()> {
+        let value = [NftDataType::Address(IpFamily::V4), NftDataType::Port];
+        let map = NftSet::new("ports", &[NftDataType::Port], &value);
+        let key = vec![SetKeyField::Port(PacketSide::Destination)];
+        let dnat = NftExpr::DnatMap(IpFamily::V4, map.name.clone(), key);
+        let groups = NftSet::new_dynamic("groups", NftDataType::Number);
+        let too_many = NftExpr::TooMany(groups.name.clone(), ConnlimitGrouping::InTurn(1), 1);
+        let (per_minute, burst) = (1, 1);
+        let (at, is_nat, term) = match self {
+            Self::Tables | Self::Arp | Self::Bridge => (NfHook::Input, false, NftExpr::Accept),
+            Self::Connections => (NfHook::Input, false, too_many),
+            Self::Rate => (NfHook::Input, false, NftExpr::TooFast { per_minute, burst }),
+            Self::Rewriting => (NfHook::Input, false, NftExpr::SetHops(IpFamily::V4, 1)),
+            Self::Tracking => (NfHook::Input, false, NftExpr::Established),
+            Self::Routes => (NfHook::Prerouting, false, NftExpr::WrongWay),
+            Self::Ports => (NfHook::Prerouting, true, dnat),
+            Self::Masquerade => (NfHook::Postrouting, true, NftExpr::Masquerade),
+        };
+        let (name, _) = self.module_and_kconfig();
+        let chain = NftChain {
+            is_nat,
+            ..NftChain::new_base(name, at, 0, vec![vec![term]])
+        };
+        let table = NftTable {
+            layer: match self {
+                Self::Arp => NftFamily::Arp,
+                Self::Bridge => NftFamily::Bridge,
+                _ => NftFamily::Inet,
+            },
+            sets: vec![map, groups],
+            ..NftTable::new(name, String::new(), vec![chain])
+        };
+        table.write_requiring_all_features()
+    }
+}

@@ -1,0 +1,84 @@
+//! The matches and actions by which a router answers through the host that a connection came by.
+//!
+//! Source: net/netfilter/nft_meta.c, nft_ct.c and nft_fib.c.
+
+use super::encode::{
+    emit_bitwise_and, emit_cmp, emit_immediate, emit_meta_load, emit_meta_set_from_register,
+    emit_meta_set_to_constant, emit_named_expr_element, emit_payload_load, ifname_pattern_to_bytes,
+};
+use crate::firewall::uapi::*;
+use crate::netlink::attribute::AttributeWriter;
+use netpipe_spec::Mac;
+
+const NFT_FIB_RESULT_OIFNAME: u32 = 2;
+const NFT_CT_ZONE: u32 = 17;
+const IP_CT_DIR_ORIGINAL: u8 = 0;
+
+/// The offset of the sender's MAC in an Ethernet header.
+pub(super) const SOURCE_MAC_OFFSET: u32 = 6;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FwmarkExpr {
+    /// The route to the packet's source leads through this link. It works only in `prerouting`.
+    SourceBehind(&'static str),
+    /// The packet has this mark.
+    Is(u32),
+    Set(u32),
+    /// The upper half of the connection's mark is that of this one.
+    ConnectionLike(u32),
+    /// The packet's frame was sent from this MAC.
+    SentFrom(Mac),
+    /// Gives the packet the mark of its connection.
+    FromConnection,
+    /// Tracks the client's packets in this zone. The server's answers need none.
+    ClientZone(u16),
+}
+
+impl FwmarkExpr {
+    pub(super) fn encode(self, list: &mut AttributeWriter) {
+        match self {
+            Self::SourceBehind(link) => {
+                emit_named_expr_element(list, "fib", |data| {
+                    data.put_be32(NFTA_FIB_DREG, NFT_REG32_00);
+                    data.put_be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIFNAME);
+                    data.put_be32(NFTA_FIB_FLAGS, NFTA_FIB_F_SADDR);
+                });
+                emit_cmp(list, NFT_CMP_EQ, &ifname_pattern_to_bytes(link));
+            }
+            Self::Is(mark) => {
+                emit_meta_load(list, NFT_META_MARK, 0);
+                emit_cmp(list, NFT_CMP_EQ, &mark.to_ne_bytes());
+            }
+            Self::Set(mark) => emit_meta_set_to_constant(list, NFT_META_MARK, &mark.to_ne_bytes()),
+            Self::ConnectionLike(mark) => {
+                let upper = 0xffff_0000_u32;
+                emit_ct_mark_load(list);
+                emit_bitwise_and(list, &upper.to_ne_bytes());
+                emit_cmp(list, NFT_CMP_EQ, &(mark & upper).to_ne_bytes());
+            }
+            Self::SentFrom(mac) => {
+                emit_payload_load(list, NFT_PAYLOAD_LL_HEADER, SOURCE_MAC_OFFSET, 6);
+                emit_cmp(list, NFT_CMP_EQ, &mac.0);
+            }
+            Self::ClientZone(zone) => {
+                emit_immediate(list, &zone.to_ne_bytes());
+                emit_named_expr_element(list, "ct", |data| {
+                    data.put_be32(NFTA_CT_KEY, NFT_CT_ZONE);
+                    data.put(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+                    data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
+                });
+            }
+            Self::FromConnection => {
+                emit_ct_mark_load(list);
+                emit_meta_set_from_register(list, NFT_META_MARK);
+            }
+        }
+    }
+}
+
+fn emit_ct_mark_load(list: &mut AttributeWriter) {
+    emit_named_expr_element(list, "ct", |data| {
+        data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
+        data.put_be32(NFTA_CT_DREG, NFT_REG32_00);
+    });
+}

@@ -1,0 +1,156 @@
+//! The addresses and ports that the rules of others name.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::nft_backend::NftBackend;
+use super::uapi::*;
+use super::{IpFamily, PacketSide, iptables_legacy, table};
+use crate::netlink::attribute::AttributeReader;
+use netpipe_base::Result;
+use netpipe_spec::OWNER_MARK_PREFIX;
+
+/// Each address that a rule compares one of a packet's with; for a subnet its first. Sets are not searched, and
+/// IPv6 subnets may be missing.
+pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, IpAddr)>> {
+    let of_nft = NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
+        nf.dump(
+            NFT_MSG_GETRULE,
+            0,
+            |_| {},
+            |_, rule| addresses_in_nft_rule(rule, family),
+        )
+    })?;
+    let listing = iptables_legacy::dump_filter_table(family)?.unwrap_or_default();
+    let lines = listing
+        .lines()
+        .filter(|line| !line.contains(OWNER_MARK_PREFIX));
+    Ok(Vec::from_iter(
+        lines
+            .flat_map(addresses_in_iptables_line)
+            .chain(of_nft.concat()),
+    ))
+}
+
+fn addresses_in_nft_rule(
+    rule: AttributeReader<'_>,
+    family: IpFamily,
+) -> Option<Vec<(PacketSide, IpAddr)>> {
+    let is_marked = rule
+        .0
+        .windows(OWNER_MARK_PREFIX.len())
+        .any(|it| it == OWNER_MARK_PREFIX.as_bytes());
+    if is_marked
+        || rule
+            .find_str(NFTA_TABLE)?
+            .starts_with(table::TABLE_NAME_PREFIX)
+    {
+        return None;
+    }
+    let mut end = PacketSide::Destination;
+    let compared = |(_, element)| {
+        let element = AttributeReader(element);
+        let data = element.find_nested(NFTA_EXPR_DATA)?;
+        match element.find_str(NFTA_EXPR_NAME)? {
+            "payload" => {
+                let place = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET].map(|it| data.find_be32(it));
+                let source = [
+                    NFT_PAYLOAD_NETWORK_HEADER,
+                    PacketSide::Source.ip_header_offset(family),
+                ];
+                end = if place == source.map(Some) {
+                    PacketSide::Source
+                } else {
+                    PacketSide::Destination
+                };
+                None
+            }
+            "cmp" => {
+                // A prefix of whole bytes is compared without the rest.
+                let (value, mut ip) = (
+                    data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?,
+                    [0; 4],
+                );
+                if family == IpFamily::V6 {
+                    return Some((end, <[u8; 16]>::try_from(value).ok()?.into()));
+                }
+                ip.get_mut(..value.len())?.copy_from_slice(value);
+                Some((end, ip.into()))
+            }
+            _ => None,
+        }
+    };
+    Some(
+        rule.find_nested(NFTA_RULE_EXPRESSIONS)?
+            .filter_map(compared)
+            .collect(),
+    )
+}
+
+fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, IpAddr)> {
+    let words = line.split_whitespace();
+    words
+        .clone()
+        .zip(words.skip(1))
+        .filter_map(|(option, value)| {
+            let end = if option == "-s" {
+                PacketSide::Source
+            } else {
+                PacketSide::Destination
+            };
+            Some((end, value.parse::<IpNetwork>().ok()?.ip()))
+        })
+}
+
+/// The ports that engines publish: the IP protocol, and the first and last port, of each rule with DNAT or a redirection.
+pub fn list_dnat_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
+    let mut all =
+        NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
+            nf.dump(
+                NFT_MSG_GETRULE,
+                0,
+                |_| {},
+                |_, rule| parse_dnat_port_range(rule),
+            )
+        })?;
+    all.extend(
+        iptables_legacy::dump_nat_table()
+            .unwrap_or_default()
+            .lines()
+            .filter_map(|line| {
+                let (before, _) = line.split_once(" -j DNAT")?;
+                let ports = before.split_once(" --dport ")?.1.split(' ').next()?;
+                let (first, last) = ports.split_once(':').unwrap_or((ports, ports));
+                let protocol = if line.contains(" -p udp ") { 17 } else { 6 };
+                Some((protocol, first.parse().ok()?, last.parse().ok()?))
+            }),
+    );
+    Ok(all.into_iter().collect())
+}
+
+/// In the engines' rules, the last value of one byte is the protocol, and those of two bytes behind it are ports.
+fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<(u8, u16, u16)> {
+    let (mut protocol, mut ports, mut is_dnat) = (0, Vec::new(), false);
+    for (_, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
+        let data = AttributeReader(element).find_nested(NFTA_EXPR_DATA)?;
+        match AttributeReader(element).find_str(NFTA_EXPR_NAME)? {
+            "cmp" => match *data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)? {
+                [number] => (protocol, ports) = (number, Vec::new()),
+                [high, low] => ports.push(u16::from_be_bytes([high, low])),
+                _ => {}
+            },
+            // `dpts` in linux/netfilter/xt_tcpudp.h
+            "match" if matches!(data.find_str(NFTA_MATCH_NAME)?, "tcp" | "udp") => {
+                let both = data.find(NFTA_MATCH_INFO)?.get(4..8)?.chunks(2);
+                ports.extend(both.map(|it| u16::from_ne_bytes([it[0], it[1]])));
+            }
+            "target" => is_dnat = matches!(data.find_str(NFTA_TARGET_NAME)?, "DNAT" | "REDIRECT"),
+            "redir" => is_dnat = true,
+            "nat" => is_dnat = data.find_be32(NFTA_NAT_TYPE)? == NFT_NAT_DNAT,
+            _ => {}
+        }
+    }
+    is_dnat.then_some((protocol, *ports.first()?, *ports.last()?))
+}

@@ -1,0 +1,81 @@
+//! Finds out whether a table needs connection tracking to judge a packet: whether it may drop the packet in a
+//! stateful rule, or behind one.
+
+use std::collections::BTreeMap;
+
+use super::chain_walk::{MatchedRuleVerdict, NO_VERDICT_JUMP_TARGET};
+use crate::firewall::NftVerdict;
+use netpipe_base::Result;
+
+/// What a packet may meet in a chain, and in the chains that it calls.
+#[derive(Clone, Copy, Default)]
+struct StatefulDropSummary {
+    has_stateful_rule: bool,
+    may_drop: bool,
+    may_drop_by_state: bool,
+    may_return: bool,
+}
+
+pub(super) fn drops_depend_on_conntrack(
+    mut read_rules: impl FnMut(&str) -> Result<Vec<MatchedRuleVerdict>>,
+    base: &str,
+    policy_drops: bool,
+) -> Result<bool> {
+    let empty = StatefulDropSummary {
+        may_return: true,
+        ..StatefulDropSummary::default()
+    };
+    let summary = summarize_stateful_drops(
+        &mut read_rules,
+        base,
+        &mut [(NO_VERDICT_JUMP_TARGET.into(), empty)].into(),
+    )?;
+    Ok(
+        summary.may_drop_by_state
+            || policy_drops && summary.may_return && summary.has_stateful_rule,
+    )
+}
+
+fn summarize_stateful_drops(
+    read_rules: &mut impl FnMut(&str) -> Result<Vec<MatchedRuleVerdict>>,
+    chain: &str,
+    known: &mut BTreeMap<String, StatefulDropSummary>,
+) -> Result<StatefulDropSummary> {
+    if let Some(summary) = known.get(chain) {
+        return Ok(*summary);
+    }
+    // Chains that change while they are read may seem to form a loop.
+    let mut summary = StatefulDropSummary::default();
+    known.insert(chain.to_owned(), summary);
+
+    for rule in read_rules(chain)? {
+        let target = match &rule.verdict {
+            NftVerdict::Jump(other) | NftVerdict::Goto(other) => {
+                summarize_stateful_drops(read_rules, other, known)?
+            }
+            verdict => StatefulDropSummary {
+                may_drop: *verdict == NftVerdict::Drop,
+                may_return: *verdict == NftVerdict::Return,
+                ..StatefulDropSummary::default()
+            },
+        };
+        summary.has_stateful_rule |= rule.is_stateful;
+        summary.may_drop_by_state |=
+            target.may_drop_by_state || summary.has_stateful_rule && target.may_drop;
+        summary.has_stateful_rule |= target.has_stateful_rule;
+        // An exception for a port covers a datagram's later fragments only if connection tracking has reassembled it.
+        summary.has_stateful_rule |= rule.reads_transport_header && !target.may_drop;
+        summary.may_drop |= target.may_drop;
+
+        if target.may_return && matches!(rule.verdict, NftVerdict::Jump(_)) {
+            continue;
+        }
+        summary.may_return |= target.may_return;
+        if rule.is_certain && !rule.is_stateful {
+            break;
+        }
+    }
+
+    known.insert(chain.to_owned(), summary);
+    Ok(summary)
+}

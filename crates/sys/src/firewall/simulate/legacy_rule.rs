@@ -1,0 +1,107 @@
+//! Applies a rule, as `iptables-save` prints it, to a flow's sample packet.
+
+use ipnetwork::IpNetwork;
+
+use super::chain_walk::{MatchedRuleVerdict, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES};
+use super::flow::SimulatedFlow;
+use crate::firewall::NftVerdict;
+use crate::firewall::foreign_rules::matches_ifname_pattern;
+
+/// `rule` is the line behind the chain. None if it has no verdict for the packet.
+pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<MatchedRuleVerdict> {
+    let words = shlex::split(rule)?;
+    let mut words = words.iter().map(String::as_str).peekable();
+    let mut met = MatchedRuleVerdict::new_unconditional(NftVerdict::Accept);
+    loop {
+        let is_inverted = words.next_if_eq(&"!").is_some();
+        let option = words.next()?;
+        let value = words.next_if(|word| option == "--comment" || !word.starts_with(['-', '!']));
+        let verdict = match (option, value.unwrap_or_default()) {
+            ("-m", name) => {
+                met.is_stateful |= STATEFUL_MATCHES.contains(&name);
+                met.reads_transport_header |= TRANSPORT_HEADER_MATCHES.contains(&name);
+                continue;
+            }
+            ("--comment", _) => continue,
+            ("-j", "ACCEPT" | "NFQUEUE") => NftVerdict::Accept,
+            ("-j", "DROP" | "REJECT") => NftVerdict::Drop,
+            ("-j", "RETURN") => NftVerdict::Return,
+            // A target such as LOG is like a chain without rules.
+            ("-j", chain) => NftVerdict::Jump(chain.to_owned()),
+            ("-g", chain) => NftVerdict::Goto(chain.to_owned()),
+            (_, value) => {
+                met.add_condition(
+                    evaluate_match_option(option, value, flow).map(|holds| holds != is_inverted),
+                )?;
+                continue;
+            }
+        };
+        return Some(MatchedRuleVerdict { verdict, ..met });
+    }
+}
+
+/// Whether the rule may do more than accept or log, for any packet.
+pub(super) fn may_drop_packets(rule: &str) -> bool {
+    let target = rule.split(' ').skip_while(|word| *word != "-j").nth(1);
+    !matches!(target, Some("ACCEPT" | "LOG" | "NFLOG"))
+}
+
+/// None if it cannot be decided.
+fn evaluate_match_option(option: &str, value: &str, flow: &SimulatedFlow) -> Option<bool> {
+    let is_link = |name: &str| matches_ifname_pattern(Some(value), name);
+    let has = |word: &str| value.split(',').any(|one| one == word);
+    let has_port = |port: u16| {
+        let is_within = |range: &str| {
+            let (first, last) = range.split_once(':').unwrap_or((range, range));
+            Some((first.parse::<u16>().ok()?..=last.parse().ok()?).contains(&port))
+        };
+        value.split(',').any(|range| is_within(range) == Some(true))
+    };
+    Some(match option {
+        "-i" => is_link(&flow.input),
+        "-o" => is_link(&flow.output),
+        "--ctstate" | "--state" => {
+            has(flow.conntrack_state().1) || (flow.is_translated && has("DNAT"))
+        }
+        _ if flow.is_any_packet => return None,
+        "-s" if flow.has_any_source => return None,
+        "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
+        "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
+        "-p" => has(flow.protocol().1) || has(&flow.protocol().0.to_string()),
+        "--sport" | "--sports" => has_port(flow.source_port()),
+        "--dport" | "--dports" => has_port(flow.destination_port()?),
+        "--dst-type" => has(flow.destination_addr_type().1),
+        "--icmp-type" | "--icmpv6-type" => {
+            has("any") || value.split('/').next()?.parse() == Ok(flow.icmp_echo_type())
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::flow::FlowProtocol;
+    use super::*;
+
+    #[test]
+    fn a_rule_is_met_surely_perhaps_or_not() {
+        let (from, to) = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let flow = SimulatedFlow::new_to_host(String::new(), "br0", from, to, FlowProtocol::Dns);
+        for (rule, is_certain) in [
+            ("-m comment --comment \"-j DROP\" -j ACCEPT", Some(true)),
+            (
+                "-s 10.0.0.0/24 -i br+ -p udp -m multiport --dports 7,50:60 -j ACCEPT",
+                Some(true),
+            ),
+            ("! -i lo -m addrtype --dst-type LOCAL -j ACCEPT", Some(true)),
+            ("-m limit --limit 3/min -j ACCEPT", Some(false)),
+            ("-m limit --limit 3/min ! -i br0 -j ACCEPT", None),
+            ("-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", None),
+            ("-p tcp -m tcp --dport 53 -j ACCEPT", None),
+            ("-i br0", None),
+        ] {
+            let met = evaluate_rule(rule, &flow).map(|met| (met.verdict, met.is_certain));
+            assert_eq!(met, is_certain.map(|it| (NftVerdict::Accept, it)), "{rule}");
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! What holds for every rule, as nf_tables sends it and as iptables lists it.
+
+use std::net::IpAddr;
+
+use super::chain_walk::MatchedRuleVerdict;
+use super::flow::{FlowProtocol, SimulatedFlow};
+use super::legacy_rule;
+use super::nft_rule::{self, SetLookupResult};
+use crate::firewall::foreign_rules::{self, ForwardChainEntry};
+use crate::firewall::uapi::*;
+use crate::firewall::{
+    AcceptedTraffic, IpFamily, LinkAndSubnetMatch, MatchDirection, NftVerdict, RuleBridgeName,
+    RuleSubnet, accept_rule_codec, drop_counters, iptables_legacy,
+};
+use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes};
+use netpipe_fuzz::ValueGenerator;
+
+const RULE_HANDLE_ATTRIBUTE: u16 = 3;
+
+fn gen_flow(draw: &mut ValueGenerator<'_>) -> SimulatedFlow {
+    let (is_v4, port) = (draw.gen_bool(), draw.pick_one(&[53, 67, 80]));
+    let (input, output) = (draw.gen_string(2, "ab"), draw.gen_string(2, "ab"));
+    SimulatedFlow {
+        service: draw.pick_one(&[FlowProtocol::Tcp(port), FlowProtocol::Udp(port)]),
+        ..SimulatedFlow::new_routed(&input, draw.gen_ip(is_v4), &output, draw.gen_ip(is_v4))
+    }
+}
+
+fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<MatchedRuleVerdict> {
+    nft_rule::evaluate_rule(rule, flow, false, &mut |_, _| SetLookupResult::Unknown)
+}
+
+/// An expression with numbers, and with values of the type `nft_data`.
+fn encode_expression(
+    list: &mut AttributeWriter,
+    name: &str,
+    numbers: &[(u16, u32)],
+    values: &[(u16, &[u8])],
+) {
+    list.put_nested(1, |element| {
+        element.put_str(1, name);
+        element.put_nested(2, |data| {
+            for (kind, number) in numbers {
+                data.put_be32(*kind, *number);
+            }
+            for (kind, value) in values {
+                data.put_nested(*kind, |data| data.put(1, value));
+            }
+        });
+    });
+}
+
+/// Adds a condition as iptables-nft writes it, and returns its words.
+fn append_random_match(
+    list: &mut AttributeWriter,
+    flow: &SimulatedFlow,
+    draw: &mut ValueGenerator<'_>,
+) -> String {
+    let payload = |list: &mut AttributeWriter, base, offset, length| {
+        let numbers = [(1, 1), (2, base), (3, offset), (4, length)];
+        encode_expression(list, "payload", &numbers, &[]);
+    };
+    let (words, value): (String, Vec<u8>) = match draw.gen_below(4) {
+        0 => {
+            let (option, key) = draw.pick_one(&[("-i", 6), ("-o", 7)]);
+            let (sign, end) = draw.pick_one(&[("", "\0"), ("+", "")]);
+            let name = draw.gen_string(2, "ab");
+            encode_expression(list, "meta", &[(1, 1), (2, key)], &[]);
+            (format!("{option} {name}{sign}"), (name + end).into())
+        }
+        1 => {
+            let (way, near) = (draw.pick_one(&MatchDirection::BOTH), draw.gen_bool());
+            let subnet = draw.gen_subnet_around(if near { flow.source } else { flow.destination });
+            let mask = ip_to_bytes(subnet.mask());
+            payload(
+                list,
+                1,
+                way.packet_side().ip_header_offset(flow.family()),
+                mask.len() as u32,
+            );
+            let values = [(4, &mask[..]), (5, &[0; 16][..mask.len()])];
+            encode_expression(list, "bitwise", &[(1, 1), (2, 1)], &values);
+            (
+                format!("{} {subnet}", way.iptables_address_flag()),
+                ip_to_bytes(subnet.ip()),
+            )
+        }
+        2 => {
+            let (name, number) = draw.pick_one(&[("tcp", 6), ("udp", 17)]);
+            encode_expression(list, "meta", &[(1, 1), (2, 16)], &[]);
+            (format!("-p {name}"), vec![number])
+        }
+        _ => {
+            let port: u16 = draw.pick_one(&[53, 67, 80]);
+            let protocol = draw.pick_one(&["tcp", "udp"]);
+            payload(list, 2, 2, 2);
+            (
+                format!("--dport {port} -m {protocol}"),
+                port.to_be_bytes().into(),
+            )
+        }
+    };
+    let (sign, operation) = draw.pick_one(&[("", 0), ("! ", 1)]);
+    encode_expression(list, "cmp", &[(1, 1), (2, operation)], &[(3, &value)]);
+    format!("{sign}{words} ")
+}
+
+/// One rule in both forms.
+fn gen_foreign_rule(flow: &SimulatedFlow, draw: &mut ValueGenerator<'_>) -> (Vec<u8>, String) {
+    let (mut rule, mut words) = (AttributeWriter::default(), String::new());
+    rule.put_str(1, "filter");
+    rule.put_str(2, "FORWARD");
+    rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
+    rule.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
+        words = draw
+            .gen_vec(3, |draw| append_random_match(list, flow, draw))
+            .concat();
+        let (target, code) = draw.pick_one(&[
+            ("-j ACCEPT", libc::NF_ACCEPT),
+            ("-j DROP", libc::NF_DROP),
+            ("-j RETURN", libc::NFT_RETURN),
+            ("-j other", libc::NFT_JUMP),
+            ("-g other", libc::NFT_GOTO),
+        ]);
+        words += target;
+        list.put_nested(1, |counter| {
+            counter.put_str(1, "counter");
+            counter.put_nested(2, |data| data.put(2, &9u64.to_be_bytes()));
+        });
+        list.put_nested(1, |element| {
+            element.put_str(1, "immediate");
+            element.put_nested(2, |data| {
+                data.put_be32(1, 0);
+                let mut verdict = AttributeWriter::default();
+                verdict.put_be32(1, code.cast_unsigned());
+                verdict.put_str(2, "other");
+                data.put_nested(2, |value| value.put(2, &verdict.0));
+            });
+        });
+    });
+    (rule.0, words)
+}
+
+/// Both backends give a packet the same fate, and find the same rules in the way of netpipe's.
+#[test]
+fn nft_and_legacy_rules_evaluate_alike() {
+    netpipe_fuzz::fuzz_generated(500, &|draw| {
+        let flow = gen_flow(draw);
+        let (rule, words) = gen_foreign_rule(&flow, draw);
+        assert_eq!(
+            evaluate_nft_rule(&rule, &flow),
+            legacy_rule::evaluate_rule(&words, &flow),
+            "{words}"
+        );
+        let counted =
+            drop_counters::parse_drop_rule(2, AttributeReader(&rule)).map(|rule| rule.packets);
+        assert_eq!(counted, words.ends_with("DROP").then_some(9));
+        assert_eq!(
+            accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
+            None
+        );
+        let listed =
+            iptables_legacy::parse_filter_table(flow.family(), &format!("-A FORWARD {words}"))
+                .listed;
+        let other = foreign_rules::parse_foreign_rule(AttributeReader(&rule));
+        assert_eq!(other.is_some(), !listed.is_empty(), "{words}");
+    });
+}
+
+/// A rule of netpipe's for a flow, in both forms.
+fn gen_own_rule(
+    draw: &mut ValueGenerator<'_>,
+) -> (SimulatedFlow, AcceptedTraffic, Vec<u8>, String) {
+    let mut flow = gen_flow(draw);
+    let name = format!("b{}0", draw.gen_string(13, "br-.@+!#"));
+    let (subject, condition) =
+        match draw.pick_one(&[None, Some(MatchDirection::From), Some(MatchDirection::To)]) {
+            None => {
+                flow = SimulatedFlow::new_bridged(&name, flow.source, flow.destination);
+                let bridge = RuleBridgeName::new(&name).unwrap();
+                (
+                    AcceptedTraffic::Bridge(bridge),
+                    format!("-i {name} -o {name}"),
+                )
+            }
+            Some(way) => {
+                let is_from = way == MatchDirection::From;
+                let end: IpAddr = if is_from {
+                    flow.source
+                } else {
+                    flow.destination
+                };
+                let subnet = RuleSubnet::new(draw.gen_subnet_around(end)).unwrap();
+                let condition = format!("{} {subnet}", way.iptables_address_flag());
+                match draw.pick_one(&[None, Some(("", "")), Some(("*", "+"))]) {
+                    None => (AcceptedTraffic::Route(subnet, way), condition),
+                    Some((star, plus)) => {
+                        let link = if is_from { &flow.input } else { &flow.output };
+                        let nat = LinkAndSubnetMatch::try_new(
+                            &format!("{link}{star}"),
+                            subnet.get(),
+                            way,
+                        );
+                        let condition =
+                            format!("{condition} {} {link}{plus}", way.iptables_interface_flag());
+                        (AcceptedTraffic::Nat(nat.unwrap()), condition)
+                    }
+                }
+            }
+        };
+    let mut rule = AttributeWriter::default();
+    rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
+    accept_rule_codec::encode_rule(&mut rule, &subject);
+    let mark = subject.owner_comment();
+    let words = format!("{condition} -m comment --comment \"{mark}\" -j ACCEPT");
+    (flow, subject, rule.0, words)
+}
+
+#[test]
+fn own_rules_accept_and_are_recognised() {
+    netpipe_fuzz::fuzz_generated(300, &|draw| {
+        let (flow, subject, rule, words) = gen_own_rule(draw);
+        for met in [
+            evaluate_nft_rule(&rule, &flow),
+            legacy_rule::evaluate_rule(&words, &flow),
+        ] {
+            let met = met.map(|met| (met.verdict, met.is_certain));
+            assert_eq!(met, Some((NftVerdict::Accept, true)), "{words}");
+        }
+        let listed =
+            iptables_legacy::parse_filter_table(flow.family(), &format!("-A FORWARD {words}"))
+                .listed;
+        assert!(
+            foreign_rules::is_own_rule_after_blockers(&listed, &subject),
+            "{words}"
+        );
+        assert_eq!(
+            accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
+            Some((7, subject))
+        );
+    });
+}
+
+/// Rules with the expressions and the matches of xtables that the generated ones lack.
+fn uncommon_rule_samples() -> Vec<Vec<u8>> {
+    let mut all = Vec::new();
+    let mut add = |write: &dyn Fn(&mut AttributeWriter)| {
+        let mut rule = AttributeWriter::default();
+        rule.put_nested(NFTA_RULE_EXPRESSIONS, write);
+        all.push(rule.0);
+    };
+    for name in ["ct", "fib", "lookup", "target", "queue", "reject"] {
+        add(&|list| {
+            encode_expression(list, name, &[(1, 1), (2, 0), (3, 2)], &[]);
+            encode_expression(list, "range", &[(1, 1), (2, 0)], &[(3, &[1]), (4, &[9])]);
+        });
+    }
+    let matches = [("conntrack", 3), ("addrtype", 1), ("multiport", 1)];
+    for (name, revision) in matches
+        .into_iter()
+        .chain([("tcp", 0), ("udp", 0), ("icmp", 0)])
+    {
+        add(&|list| {
+            list.put_nested(1, |element| {
+                element.put_str(1, "match");
+                element.put_nested(2, |data| {
+                    data.put_str(1, name);
+                    data.put_be32(2, revision);
+                    data.put(3, &[0; 164]);
+                });
+            });
+        });
+    }
+    all
+}
+
+fn sample_flows() -> [SimulatedFlow; 2] {
+    let (v4, v6) = ([10, 0, 0, 1].into(), [0xfd; 16].into());
+    let ping = SimulatedFlow::new_to_host(String::new(), "a", v6, v6, FlowProtocol::Ping);
+    [SimulatedFlow::new_bridged("a", v4, v4), ping]
+}
+
+fn bytes_contain_str(bytes: &[u8], text: &str) -> bool {
+    bytes
+        .windows(text.len())
+        .any(|part| part == text.as_bytes())
+}
+
+/// netpipe deletes what it takes for its own, so no rule may pass for that without the mark.
+#[test]
+fn nft_rule_is_own_only_with_owner_comment() {
+    let mut samples = uncommon_rule_samples();
+    samples.extend(netpipe_fuzz::generate_samples(12, &|draw| {
+        gen_foreign_rule(&gen_flow(draw), draw).0
+    }));
+    samples.extend(netpipe_fuzz::generate_samples(12, &|draw| {
+        gen_own_rule(draw).2
+    }));
+    let flows = sample_flows();
+    netpipe_fuzz::fuzz_bytes(1500, &samples, &|rule| {
+        if let Some((_, subject)) = accept_rule_codec::parse_own_rule(AttributeReader(rule)) {
+            assert!(bytes_contain_str(rule, &subject.owner_comment()));
+        }
+        foreign_rules::parse_foreign_rule(AttributeReader(rule));
+        drop_counters::parse_drop_rule(2, AttributeReader(rule));
+        for met in flows
+            .iter()
+            .filter_map(|flow| evaluate_nft_rule(rule, flow))
+        {
+            assert!(met.is_certain || met.has_condition);
+        }
+    });
+}
+
+#[test]
+fn legacy_rule_is_own_only_with_owner_comment() {
+    let samples = netpipe_fuzz::generate_samples(12, &|draw| {
+        let (own, other) = (
+            gen_own_rule(draw).3,
+            gen_foreign_rule(&gen_flow(draw), draw).1,
+        );
+        let rare = "-m multiport --dports 1:9,53 --ctstate NEW --icmp-type 8/0 -j REJECT";
+        let head = ":FORWARD DROP [0:0]\n-N DOCKER-USER";
+        format!("{head}\n-A FORWARD {own}\n-A FORWARD {other}\n-A DOCKER-USER {rare}\n").into()
+    });
+    let flows = sample_flows();
+    netpipe_fuzz::fuzz_bytes(500, &samples, &|listing| {
+        let listing = String::from_utf8_lossy(listing);
+        let listed = iptables_legacy::parse_filter_table(IpFamily::V4, &listing).listed;
+        assert!(listed.len() <= listing.matches("-A ").count());
+        for rule in listed {
+            if let ForwardChainEntry::Own { subject, .. } = rule {
+                let mark = subject.owner_comment().replace('\\', "");
+                assert!(listing.replace('\\', "").contains(&mark));
+            }
+        }
+        for rule in listing
+            .lines()
+            .filter_map(|line| line.splitn(3, ' ').nth(2))
+        {
+            for met in flows
+                .iter()
+                .filter_map(|flow| legacy_rule::evaluate_rule(rule, flow))
+            {
+                assert!(met.is_certain || met.has_condition);
+            }
+        }
+    });
+}

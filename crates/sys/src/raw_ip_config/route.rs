@@ -1,0 +1,448 @@
+//! Routes of all tables (linux/rtnetlink.h; `fib_table_insert` in net/ipv4/fib_trie.c,
+//! `fib6_add_rt2node` in net/ipv6/ip6_fib.c).
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+use libc::{
+    RT_TABLE_COMPAT, RTA_CACHEINFO, RTA_DST, RTA_GATEWAY, RTA_METRICS, RTA_MULTIPATH, RTA_OIF,
+    RTA_PREFSRC, RTA_PRIORITY, RTA_TABLE, RTN_UNICAST, RTPROT_KERNEL, RTPROT_STATIC,
+};
+use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, Nla as _};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
+use serde::{Deserialize, Serialize};
+
+use super::{PreservedAttribute, from_hex, preserved_attributes_to_nlas, to_hex};
+use crate::netlink::attribute::{AttributeReader, ip_to_bytes, parse_ip, parse_u32};
+use crate::netlink::{KernelResult, NetlinkSocket};
+
+const RTMSG_BYTES: usize = 12;
+
+const RTA_EXPIRES: u16 = 23;
+const RTA_NH_ID: u16 = 30;
+/// RTA_SRC, RTA_METRICS, RTA_FLOW, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP and
+/// RTA_TTL_PROPAGATE.
+const PRESERVED_ATTRIBUTES: [u16; 8] = [2, RTA_METRICS, 11, 18, 20, 21, 22, 26];
+
+const RTNH_F_ONLINK: u32 = 4;
+pub const MAIN_TABLE: u32 = 254;
+const LOCAL_TABLE: u32 = 255;
+/// The kernel's clock ticks as it tells them to programs (`USER_HZ`).
+const TICKS_PER_SECOND: u32 = 100;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RawRoute {
+    /// Where it leads; a prefix length of 0 is a default route.
+    pub destination: IpNetwork,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub gateway: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub source: Option<IpAddr>,
+    pub metric: u32,
+    pub table: u32,
+    /// The program that created it (RTPROT_*).
+    pub protocol: u8,
+    pub scope: u8,
+    pub kind: u8,
+    #[serde(default)]
+    pub tos: u8,
+    #[serde(default)]
+    pub source_prefix: u8,
+    /// Whether the next hop counts as on the link though no subnet says so.
+    #[serde(default)]
+    pub onlink: bool,
+    /// For how many more seconds it is there, if not forever.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub expires: Option<u32>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub kept: Vec<PreservedAttribute>,
+    /// Whether it is one of several next hops or has a next-hop object: such a route is not
+    /// an interface's own.
+    #[serde(skip, default)]
+    pub shared: bool,
+    /// The next-hop object of an advertised route. systemd-networkd gives each router one, which only that link's
+    /// routes use, so a copy with a plain gateway does the same. The kernel needs it to delete the route.
+    #[serde(skip, default)]
+    pub next_hop_id: Option<u32>,
+}
+
+impl RawRoute {
+    pub fn new(destination: IpNetwork, gateway: IpAddr, metric: Option<u32>) -> Self {
+        Self {
+            destination,
+            gateway: Some(gateway),
+            source: None,
+            metric: metric.unwrap_or(default_metric(destination)),
+            table: MAIN_TABLE,
+            protocol: RTPROT_STATIC,
+            scope: 0,
+            kind: RTN_UNICAST,
+            tos: 0,
+            source_prefix: 0,
+            onlink: false,
+            expires: None,
+            kept: Vec::new(),
+            shared: false,
+            next_hop_id: None,
+        }
+    }
+
+    /// The same route to a link's own subnet.
+    pub fn from_connected_route(route: &crate::route::Route) -> Self {
+        Self {
+            source: route.source,
+            scope: route.scope,
+            ..Self::new_connected(route.destination, route.metric)
+        }
+    }
+
+    /// The route to the subnet of an address, as the kernel makes it.
+    pub(super) fn new_connected(subnet: IpNetwork, metric: u32) -> Self {
+        Self {
+            gateway: None,
+            protocol: RTPROT_KERNEL,
+            ..Self::new(subnet, subnet.ip(), Some(metric))
+        }
+    }
+
+    /// Whether it is the same route: the kernel knows it by these.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let key = |one: &Self| {
+            let place = (one.destination, one.gateway, one.table);
+            (place, one.metric, one.kind, one.tos)
+        };
+        key(self) == key(other)
+    }
+
+    /// Whether a DHCP client added it.
+    pub fn is_proto_dhcp(&self) -> bool {
+        const RTPROT_DHCP: u8 = 16;
+        self.protocol == RTPROT_DHCP
+    }
+
+    /// Whether a router has advertised it.
+    pub fn is_proto_ra(&self) -> bool {
+        const RTPROT_RA: u8 = 9;
+        self.protocol == RTPROT_RA
+    }
+
+    pub fn is_proto_kernel(&self) -> bool {
+        self.protocol == RTPROT_KERNEL
+    }
+
+    /// Whether the kernel keeps it for an interface of its own: to its addresses, to
+    /// multicast groups, and to fe80::/10.
+    pub fn is_kernel_local_or_multicast(&self) -> bool {
+        let of_link = match self.destination.ip() {
+            IpAddr::V4(v4) => v4.is_multicast(),
+            IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.is_multicast(),
+        };
+        self.is_proto_kernel() && (of_link || self.table == LOCAL_TABLE)
+    }
+
+    /// Whether packets are sent by it, and neither delivered nor dropped.
+    pub fn is_unicast(&self) -> bool {
+        self.kind == RTN_UNICAST
+    }
+
+    pub fn is_default(&self) -> bool {
+        self.destination.prefix() == 0
+    }
+}
+
+pub(crate) fn default_metric(destination: IpNetwork) -> u32 {
+    if destination.is_ipv4() { 0 } else { 1024 }
+}
+
+/// The metrics of `struct rtattr`s in RTA_METRICS by iproute2's names (`mx_names` in
+/// ip/iproute.c); those of further kinds are left out.
+fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
+    let names = [
+        (2, "mtu"),
+        (3, "window"),
+        (8, "advmss"),
+        (10, "hoplimit"),
+        (11, "initcwnd"),
+    ];
+    for (kind, value) in AttributeReader(value) {
+        let name = names.iter().find(|(known, _)| *known == kind);
+        if let (Some((_, name)), Some(value)) = (name, parse_u32(value)) {
+            write!(f, " {name} {value}")?;
+        }
+    }
+    Ok(())
+}
+
+impl fmt::Display for RawRoute {
+    /// As `ip route add` takes it, less the interface.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.is_default() {
+            true => f.write_str("default")?,
+            false => write!(f, "{}", self.destination)?,
+        }
+        if let Some(gateway) = self.gateway {
+            write!(f, " via {gateway}")?;
+        }
+        if self.metric != default_metric(self.destination) {
+            write!(f, " metric {}", self.metric)?;
+        }
+        if let Some(source) = self.source {
+            write!(f, " src {source}")?;
+        }
+        if self.table != MAIN_TABLE {
+            write!(f, " table {}", self.table)?;
+        }
+        if self.tos != 0 {
+            write!(f, " tos {:#x}", self.tos)?;
+        }
+        match self.protocol {
+            // The defaults of iproute2.
+            3 => {}
+            RTPROT_KERNEL => f.write_str(" proto kernel")?,
+            4 => f.write_str(" proto static")?,
+            9 => f.write_str(" proto ra")?,
+            16 => f.write_str(" proto dhcp")?,
+            other => write!(f, " proto {other}")?,
+        }
+        let metrics = self.kept.iter().find(|(kind, _)| *kind == RTA_METRICS);
+        if let Some(value) = metrics.and_then(|(_, value)| from_hex(value)) {
+            fmt_rtax_metrics(f, &value)?;
+        }
+        if self.onlink {
+            f.write_str(" onlink")?;
+        }
+        self.expires
+            .map_or(Ok(()), |left| write!(f, " expires {left}"))
+    }
+}
+
+/// Every route of the namespace with the index of the interface that it leaves by, or 0 if that is
+/// not known. One with several next hops is there once for each; those of IPv6 are routes of their
+/// own, which the kernel shows as one (`rt6_fill_node` in net/ipv6/route.c).
+pub fn list_routes(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawRoute)>> {
+    let all = RouteMessage::default();
+    let found = netlink.dump_with_parser(&RouteNetlinkMessage::GetRoute(all), parse_message)?;
+    Ok(found.into_iter().flatten().collect())
+}
+
+/// The route in the header; its destination is everything yet.
+fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
+    let byte = |at: usize| body.get(at).copied();
+    let any: IpAddr = match i32::from(byte(0)?) {
+        libc::AF_INET => Ipv4Addr::UNSPECIFIED.into(),
+        libc::AF_INET6 => Ipv6Addr::UNSPECIFIED.into(),
+        _ => return None,
+    };
+    Some(RawRoute {
+        table: byte(4)?.into(),
+        protocol: byte(5)?,
+        scope: byte(6)?,
+        kind: byte(7)?,
+        tos: byte(3)?,
+        source_prefix: byte(2)?,
+        onlink: parse_u32(body.get(8..RTMSG_BYTES)?)? & RTNH_F_ONLINK != 0,
+        ..RawRoute::new_connected(IpNetwork::new(any, 0).ok()?, 0)
+    })
+}
+
+pub(super) fn parse_message(body: &[u8]) -> Option<Vec<(u32, RawRoute)>> {
+    let mut route = parse_route_header(body)?;
+    let mut destination = route.destination.ip();
+    let (mut links, mut legs) = (Vec::new(), Vec::new());
+    for (kind, value) in AttributeReader(body.get(RTMSG_BYTES..)?) {
+        match kind {
+            RTA_DST => destination = parse_ip(value)?,
+            RTA_OIF => links.push(parse_u32(value)?),
+            RTA_GATEWAY => route.gateway = parse_ip(value),
+            RTA_PREFSRC => route.source = parse_ip(value),
+            RTA_PRIORITY => route.metric = parse_u32(value)?,
+            RTA_TABLE => route.table = parse_u32(value)?,
+            RTA_NH_ID => route.next_hop_id = parse_u32(value),
+            RTA_MULTIPATH => legs = parse_multipath_hops(value),
+            RTA_CACHEINFO => {
+                // `rta_expires` of struct rta_cacheinfo; an IPv4 route has none.
+                let left = value.get(8..12).and_then(parse_u32);
+                let left = left.filter(|left| *left != 0 && destination.is_ipv6());
+                route.expires = left.map(|left| left / TICKS_PER_SECOND);
+            }
+            kind if PRESERVED_ATTRIBUTES.contains(&kind) => route.kept.push((kind, to_hex(value))),
+            _ => {}
+        }
+    }
+    route.destination = IpNetwork::new(destination, *body.get(1)?).ok()?;
+    if route.next_hop_id.is_some() && !(route.is_proto_ra() && links.len() == 1) {
+        route.next_hop_id = None;
+        route.shared = true;
+    }
+    if links.is_empty() && legs.is_empty() {
+        // One that drops packets, or whose next-hop object says where it leads.
+        links.push(0);
+    }
+    let of_link = links.into_iter().map(|link| (link, route.clone()));
+    let of_legs = legs.iter().map(|leg| {
+        let mut own = route.clone();
+        own.gateway = leg.gateway;
+        own.onlink = leg.onlink;
+        own.shared |= destination.is_ipv4() || !leg.is_plain;
+        (leg.link, own)
+    });
+    Some(of_link.chain(of_legs).collect())
+}
+
+struct MultipathNextHop {
+    link: u32,
+    gateway: Option<IpAddr>,
+    onlink: bool,
+    is_plain: bool,
+}
+
+fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
+    const RTNEXTHOP_BYTES: usize = 8;
+    let mut all = Vec::new();
+    while let (Some(length), Some(link)) = (rest.first_chunk::<2>(), rest.get(4..RTNEXTHOP_BYTES)) {
+        let length = usize::from(u16::from_ne_bytes(*length));
+        let (Some(own), Some(link)) = (rest.get(RTNEXTHOP_BYTES..length), parse_u32(link)) else {
+            break;
+        };
+        let mut hop = MultipathNextHop {
+            link,
+            gateway: None,
+            onlink: u32::from(rest[2]) & RTNH_F_ONLINK != 0,
+            is_plain: rest[3] == 0,
+        };
+        for (kind, value) in AttributeReader(own) {
+            match kind {
+                RTA_GATEWAY => hop.gateway = parse_ip(value),
+                _ => hop.is_plain = false,
+            }
+        }
+        all.push(hop);
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    all
+}
+
+pub(super) fn build_message(link: u32, route: &RawRoute) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    let header = &mut message.header;
+    header.address_family = route.destination.ip().into();
+    header.destination_prefix_length = route.destination.prefix();
+    header.source_prefix_length = route.source_prefix;
+    header.tos = route.tos;
+    header.table = u8::try_from(route.table).unwrap_or(RT_TABLE_COMPAT);
+    header.protocol = route.protocol.into();
+    header.scope = route.scope.into();
+    header.kind = route.kind.into();
+    if route.onlink {
+        header.flags |= RouteFlags::Onlink;
+    }
+    let mut put = |kind, value: Vec<u8>| {
+        let attribute = RouteAttribute::Other(DefaultNla::new(kind, value));
+        message.attributes.push(attribute);
+    };
+    if !route.is_default() {
+        put(RTA_DST, ip_to_bytes(route.destination.ip()));
+    }
+    if let Some(gateway) = route.gateway {
+        put(RTA_GATEWAY, ip_to_bytes(gateway));
+    }
+    if let Some(source) = route.source {
+        put(RTA_PREFSRC, ip_to_bytes(source));
+    }
+    if route.metric != 0 {
+        put(RTA_PRIORITY, route.metric.to_ne_bytes().to_vec());
+    }
+    put(RTA_TABLE, route.table.to_ne_bytes().to_vec());
+    put(RTA_OIF, link.to_ne_bytes().to_vec());
+    let kept =
+        preserved_attributes_to_nlas(&route.kept, &PRESERVED_ATTRIBUTES).map(RouteAttribute::Other);
+    message.attributes.extend(kept);
+    message
+}
+
+pub fn add_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
+    add_route_with_flags(netlink, link, route, NLM_F_CREATE | NLM_F_EXCL)
+}
+
+/// Adds a route by an interface, before those of the same destination and metric by others:
+/// so one can take over from another without a gap. In IPv6 it is one of several next hops
+/// beside them.
+pub fn prepend_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
+    add_route_with_flags(netlink, link, route, NLM_F_CREATE)
+}
+
+fn add_route_with_flags(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    route: &RawRoute,
+    flags: u16,
+) -> KernelResult<()> {
+    let mut message = build_message(link, route);
+    if let Some(left) = route.expires {
+        let value = DefaultNla::new(RTA_EXPIRES, left.to_ne_bytes().to_vec());
+        message.attributes.push(RouteAttribute::Other(value));
+    }
+    netlink.send_change(&RouteNetlinkMessage::NewRoute(message), flags)
+}
+
+pub fn delete_route(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    route: &RawRoute,
+) -> KernelResult<bool> {
+    let mut message = build_message(link, route);
+    if let Some(id) = route.next_hop_id {
+        // The kernel refuses a next-hop object together with an interface or a gateway.
+        let attributes = &mut message.attributes;
+        attributes.retain(|it| ![RTA_OIF, RTA_GATEWAY].contains(&it.kind()));
+        let id = DefaultNla::new(RTA_NH_ID, id.to_ne_bytes().to_vec());
+        attributes.push(RouteAttribute::Other(id));
+    }
+    netlink.delete_object(&RouteNetlinkMessage::DelRoute(message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{RawRoute, build_message, parse_message};
+    use netlink_packet_core::Emitable;
+
+    fn route_to_message_bytes(route: &RawRoute) -> Vec<u8> {
+        let sent = build_message(7, route);
+        let mut bytes = vec![0; sent.buffer_len()];
+        sent.emit(&mut bytes);
+        bytes
+    }
+
+    #[test]
+    fn what_was_read_is_sent() {
+        let text = r#"{"destination":"0.0.0.0/0","gateway":"10.0.0.1","source":"10.0.0.2",
+            "metric":5,"table":1000,"protocol":16,"scope":0,"kind":1,"tos":16,"onlink":true,
+            "kept":[[8,"0800020078050000"]]}"#;
+        let route: RawRoute = serde_json::from_str(text).unwrap();
+        let mut found = parse_message(&route_to_message_bytes(&route)).unwrap();
+        assert_eq!(found.pop(), Some((7, route.clone())));
+        assert_eq!(
+            route.to_string(),
+            "default via 10.0.0.1 metric 5 src 10.0.0.2 table 1000 tos 0x10 proto dhcp mtu 1400 \
+             onlink"
+        );
+    }
+
+    #[test]
+    fn what_is_cut_off_never_panics() {
+        let route = RawRoute::new(
+            "fd02::/64".parse().unwrap(),
+            "fd00::1".parse().unwrap(),
+            None,
+        );
+        let whole = route_to_message_bytes(&route);
+        for end in 0..whole.len() {
+            let _ = parse_message(&whole[..end]);
+        }
+        for bad in [&[][..], &[0; 3], &[0; 8], &[4, 0, 0, 0, 1, 0, 0, 0, 9]] {
+            let _ = super::parse_multipath_hops(bad);
+        }
+    }
+}

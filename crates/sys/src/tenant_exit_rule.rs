@@ -1,0 +1,76 @@
+//! The host's routing rules for tenants with an exit (ip-rule(8)).
+
+use std::fmt;
+use std::net::IpAddr;
+
+use crate::netlink::{KernelResult, NetlinkSocket};
+use crate::route::MAIN_TABLE;
+use crate::routing_rule::RoutingRule;
+
+/// The bit of a packet's mark that selects its tenant's table. Tailscale, Kubernetes and wg-quick use other bits.
+pub const EXIT_FWMARK: u32 = 0x1000;
+
+/// Tells these rules from all others. linux/rtnetlink.h assigns the number to no program.
+pub(super) const NETPIPE_RTPROT: u8 = b'n';
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TenantExitRule {
+    pub priority: u32,
+    /// The address under which the host sees the tenant.
+    pub address: IpAddr,
+    /// The table for the marked packets from that address. Without one, the rule selects the main table for packets
+    /// to that address.
+    pub table: Option<u32>,
+}
+
+/// As `ip rule add` takes it.
+impl fmt::Display for TenantExitRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (priority, address) = (self.priority, self.address);
+        write!(f, "priority {priority} ")?;
+        match self.table {
+            Some(table) => write!(
+                f,
+                "from {address} fwmark {EXIT_FWMARK:#x}/{EXIT_FWMARK:#x} table {table}"
+            ),
+            None => write!(f, "to {address} table main"),
+        }?;
+        write!(f, " protocol {NETPIPE_RTPROT}")
+    }
+}
+
+impl TenantExitRule {
+    fn to_routing_rule(self) -> RoutingRule {
+        let (address, is_marked) = (Some(self.address.into()), self.table.is_some());
+        RoutingRule {
+            ipv6: self.address.is_ipv6(),
+            priority: Some(self.priority),
+            from: address.filter(|_| is_marked),
+            to: address.filter(|_| !is_marked),
+            mark: is_marked.then_some(EXIT_FWMARK),
+            mask: is_marked.then_some(EXIT_FWMARK),
+            table: self.table.or(Some(MAIN_TABLE)),
+            protocol: Some(NETPIPE_RTPROT),
+            ..RoutingRule::default()
+        }
+    }
+}
+
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<TenantExitRule>> {
+    RoutingRule::list(netlink, |rule| {
+        let table = rule.table.unwrap_or(0);
+        (rule.protocol == Some(NETPIPE_RTPROT)).then_some(TenantExitRule {
+            priority: rule.priority.unwrap_or(0),
+            address: rule.from.or(rule.to)?.ip(),
+            table: (table != MAIN_TABLE).then_some(table),
+        })
+    })
+}
+
+pub fn add(netlink: &mut NetlinkSocket, rule: TenantExitRule) -> KernelResult<()> {
+    rule.to_routing_rule().add(netlink)
+}
+
+pub fn delete(netlink: &mut NetlinkSocket, rule: TenantExitRule) -> KernelResult<bool> {
+    rule.to_routing_rule().delete(netlink)
+}

@@ -1,0 +1,127 @@
+//! The table that enforces a tenant's access lists in its router, as a pure function of the records.
+//!
+//! docs/design/access.md has the reasons.
+
+mod base_ruleset;
+mod deny_log;
+mod full_ruleset;
+mod lan;
+mod list_chains;
+mod member_names;
+mod resolved_ips;
+mod simultaneous_open;
+
+pub use base_ruleset::{
+    base_chain_and_set_count, build_base_ruleset, build_table_layout, lan_and_host_sets,
+};
+pub use deny_log::{
+    DENY_LOG_BURST, DENY_LOG_TIMEOUT, DenyCounters, DenyLogEntry, MAX_DENY_LOG_ENTRIES,
+    deny_log_sets,
+};
+pub use full_ruleset::{AccessTableInputs, describe_patch, has_access_lists};
+pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLan, PRIVATE_SUBNETS};
+pub use list_chains::{
+    chain_names_for_address, collect_attachment_chains, nft_set_keys_for_address,
+    preserve_lost_network_chains,
+};
+pub use member_names::{
+    AddressOwnerAndNames, AddressOwnerHash, find_reassigned_addresses, owner_and_names_map_key,
+};
+pub use resolved_ips::{
+    RESOLVED_IP_TIMEOUT, ResolvedIpEntry, ResolvedIpOrTargetName, resolved_ips_set,
+};
+
+use sha2::{Digest as _, Sha256};
+
+use netpipe_sys::firewall::{
+    IpFamily, NftDataType, NftExpr, NftSet, NftValue, NftVerdict, PacketSide, SetKeyField,
+};
+
+pub const TABLE_NAME: &str = "netpipe-access";
+
+/// One of the two lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AccessDirection {
+    In,
+    Out,
+}
+
+impl AccessDirection {
+    const BOTH: [Self; 2] = [Self::In, Self::Out];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::In => "in",
+            Self::Out => "out",
+        }
+    }
+
+    /// The end of a connection that has this list.
+    fn filtered_connection_end(self) -> PacketSide {
+        match self {
+            Self::In => PacketSide::Destination,
+            Self::Out => PacketSide::Source,
+        }
+    }
+}
+
+/// A name as part of a key. Every host and command computes the same, so no name has to be given a number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct NameHash([u32; 2]);
+
+impl NameHash {
+    fn from_name(name: &str) -> Self {
+        let hash = Sha256::digest(name);
+        let word =
+            |at: usize| u32::from_be_bytes([hash[at], hash[at + 1], hash[at + 2], hash[at + 3]]);
+        Self([word(0), word(4)])
+    }
+
+    fn to_nft_values(self) -> [NftValue; 2] {
+        self.0.map(NftValue::Number)
+    }
+
+    /// A key that begins with the digest.
+    fn lookup_key_with(self, rest: &[SetKeyField]) -> Vec<SetKeyField> {
+        [&self.0.map(SetKeyField::Number)[..], rest].concat()
+    }
+}
+
+/// The map from a guarded address to its chain.
+fn address_to_chain_map(direction: AccessDirection, family: IpFamily) -> NftSet {
+    let name = NftSet::name_with_family_suffix(&format!("lists-{}", direction.as_str()), family);
+    NftSet::new(
+        name,
+        &[NftDataType::Address(family)],
+        &[NftDataType::Verdict],
+    )
+}
+
+/// The chain for an address or a subnet. nft reads no colon in a name.
+fn chain_name(direction: AccessDirection, guarded: impl std::fmt::Display) -> String {
+    format!("{}-{guarded}", direction.as_str()).replace(':', "_")
+}
+
+fn goto_verdict(chain: String) -> NftExpr {
+    NftExpr::Verdict(NftVerdict::Goto(chain))
+}
+
+/// Matches a segment of TCP with SYN and without ACK.
+fn match_initial_syn() -> [NftExpr; 2] {
+    [
+        NftExpr::Protocol(libc::IPPROTO_TCP as u8),
+        NftExpr::Bits(13, vec![0x12], vec![0x02]),
+    ]
+}
+
+/// The protocol of pings and errors.
+fn icmp_protocol_number(family: IpFamily) -> u8 {
+    match family {
+        IpFamily::V4 => libc::IPPROTO_ICMP as u8,
+        IpFamily::V6 => libc::IPPROTO_ICMPV6 as u8,
+    }
+}
+
+#[cfg(test)]
+mod tests;

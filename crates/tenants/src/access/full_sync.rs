@@ -1,0 +1,160 @@
+//! Compares a router's whole table with the records of all hosts.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::desired::{AccessTableInputs, has_access_lists};
+use super::kernel_table::{ACCESS_TABLE, has_table, read_host_lan};
+use crate::change_plan::{ConvergePlan, PlannedChange};
+use crate::managed_network::ManagedNetworks;
+use crate::router_snapshot::{self, RouterSnapshot};
+use crate::{access, lookup, mesh};
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::Context;
+use netpipe_plan::router::names;
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_resolve::router::RouterNetlinkDump;
+use netpipe_spec::TenantName;
+use netpipe_sys::firewall::{NftTableConnection, NftTablePatch, NftTableSnapshot};
+
+/// The change that a router's table needs. Unless `is_whole`, a table with an intact frame needs none.
+pub(crate) fn plan_table_change(
+    ctx: &Context,
+    site: &RouterSnapshot<'_>,
+    is_whole: bool,
+) -> Result<Option<PlannedChange>> {
+    let (mut table, RouterSnapshot { served, tenant, .. }) =
+        (ACCESS_TABLE.open_in_netns(site.netns)?, site);
+    let is_done = match &mut table {
+        Some(table) => !is_whole && is_base_ruleset_intact(ctx, table, served, tenant)?,
+        None => !has_access_lists(served, tenant, site.routed),
+    };
+    if is_done {
+        return Ok(None);
+    }
+    tracing::debug!(%tenant, "comparing all access lists");
+    let wanted =
+        |seen: &mut NftTableSnapshot| Ok(read_table_inputs(ctx, site)?.build_desired_ruleset(seen));
+    ACCESS_TABLE.plan_full_sync(ctx.store_id()?, tenant, table, wanted)
+}
+
+/// Whether the table has all that an attachment's lists depend on. The cost does not grow with the attachments.
+pub(super) fn is_base_ruleset_intact(
+    ctx: &Context,
+    table: &mut NftTableConnection,
+    served: &ManagedNetworks,
+    tenant: &TenantName,
+) -> Result<bool> {
+    let wanted = access::desired::build_base_ruleset(served, tenant, &read_host_lan()?, &[]);
+    let mut seen = NftTableSnapshot::default();
+    for chain in wanted.chains.keys() {
+        let found = table
+            .read_rule_comments(chain)
+            .or_fail_with(ACCESS_TABLE.read_error_message())?;
+        seen.chains
+            .extend(found.map(|found| (chain.clone(), found)));
+    }
+    for set in access::desired::lan_and_host_sets() {
+        seen.elements.extend(
+            table
+                .read_set_elements(&set)
+                .or_fail_with(ACCESS_TABLE.read_error_message())?,
+        );
+    }
+    let patch = NftTablePatch::from_diff(
+        access::desired::build_table_layout(ctx.store_id()?),
+        &seen,
+        wanted,
+    );
+    Ok(patch.is_empty() && !table.is_dormant)
+}
+
+fn read_table_inputs<'f>(
+    ctx: &Context,
+    site: &RouterSnapshot<'f>,
+) -> Result<AccessTableInputs<'f>> {
+    let (served, tenant, there) = (site.served, site.tenant, site.there);
+    let records = ctx
+        .registry()?
+        .find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
+    let (mut far, mut is_current) = (BTreeMap::new(), true);
+    if served.overlay.is_some() {
+        let mut known = mesh::read_with_members(ctx)?;
+        far = known.mesh.members.remove(tenant).unwrap_or_default();
+        is_current = known.is_current;
+    }
+    Ok(AccessTableInputs {
+        served,
+        tenant,
+        lan: read_host_lan()?,
+        records,
+        links: there.links.values().map(|link| link.name.clone()).collect(),
+        routes: router_ports_by_address(there),
+        far,
+        is_current,
+    })
+}
+
+fn router_ports_by_address(there: &RouterNetlinkDump) -> BTreeMap<IpAddr, String> {
+    let routes = there.routes.iter().filter_map(|route| {
+        let port = &there.links.get(&route.link?)?.name;
+        (!names::is_infrastructure_ifname(port)).then(|| (route.to.ip(), port.clone()))
+    });
+    routes.collect()
+}
+
+/// Converges the whole table of an existing router. The caller holds the lock of the routes.
+pub(super) fn converge_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    let change = plan_full_sync(ctx, tenant)?;
+    let is_first = change
+        .as_ref()
+        .is_some_and(PlannedChange::creates_access_table);
+    let changed = ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)?;
+    if is_first {
+        reconverge_new_table(ctx, tenant)?;
+    }
+    Ok(changed)
+}
+
+/// Compares a table that was just created once more. Commands and the agent skip a router without the table, and take
+/// no lock for that. So a name that they have recorded during the first comparison is found only by a second one.
+pub fn reconverge_new_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    let change = plan_full_sync(ctx, tenant)?.filter(|change| !change.creates_access_table());
+    ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)
+}
+
+fn plan_full_sync(ctx: &Context, tenant: &TenantName) -> Result<Option<PlannedChange>> {
+    let served = lookup::read_managed_networks(ctx)?;
+    router_snapshot::with_snapshot(ctx, served.for_tenant(tenant), |site| {
+        plan_table_change(ctx, site, true)
+    })
+}
+
+/// Brings `lan` and `host` in all routers up to date, after a command has changed the host's addresses.
+pub fn converge_host_address_sets(ctx: &Context) -> Result<bool> {
+    let mut changed = false;
+    for tenant in lookup::list_tenants_with_router(ctx)? {
+        if has_table(ctx, &tenant)? {
+            let _lock = ctx.lock_routes()?;
+            changed |= converge_table(ctx, &tenant)?;
+        }
+    }
+    Ok(changed)
+}
+
+/// Has all routers judge their allowed connections again. An agent of release 0.3.0 removes names without that.
+pub fn recheck_open_connections(ctx: &Context) -> Result<()> {
+    for tenant in lookup::list_tenants_with_router(ctx)? {
+        let (store, _lock) = (ctx.store_id()?, ctx.lock_routes()?);
+        if has_table(ctx, &tenant)? {
+            let patch =
+                NftTablePatch::new_generation_bump(access::desired::build_table_layout(store));
+            let line = "open connections have not been judged since the agent's start".into();
+            ConvergePlan::from(vec![
+                ACCESS_TABLE.patch_to_change(store, &tenant, line, patch),
+            ])
+            .apply(ctx, None)?;
+        }
+    }
+    Ok(())
+}

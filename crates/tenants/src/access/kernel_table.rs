@@ -1,0 +1,115 @@
+//! Opens a router's table, and reads and writes those parts of it that follow from no record.
+
+use ipnetwork::IpNetwork;
+
+use super::desired::{
+    self, DenyCounters, DenyLogEntry, HostLan, RESOLVED_IP_TIMEOUT, ResolvedIpEntry, TABLE_NAME,
+    deny_log_sets,
+};
+use crate::incremental_table::IncrementalNftTable;
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::{Context, links};
+use netpipe_plan::router::names;
+use netpipe_plan::router::stale::StaleFlowsAndSetElements;
+use netpipe_resolve::router::find_netns;
+use netpipe_spec::TenantName;
+use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::firewall::NftTableConnection;
+use netpipe_sys::netlink::NetlinkSocket;
+
+pub(super) const ACCESS_TABLE: IncrementalNftTable = IncrementalNftTable {
+    name: TABLE_NAME,
+    noun: "access list",
+    layout: desired::build_table_layout,
+    describe: desired::describe_patch,
+    stale: |patch| {
+        StaleFlowsAndSetElements::Holders(Box::new(desired::find_reassigned_addresses(patch)))
+    },
+};
+
+pub fn has_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    Ok(ACCESS_TABLE.open_for_tenant(ctx, tenant)?.is_some())
+}
+
+/// The LAN of the host whose namespace this thread is in.
+pub fn read_host_lan() -> Result<HostLan> {
+    let netlink = NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into());
+    let all = links::list_non_tenant_addresses(&mut netlink?)?;
+    Ok(HostLan::new(all.iter().map(widen_dhcpv6_address_to_subnet)))
+}
+
+/// DHCPv6 gives an address without its subnet, which is a /64 (RFC 4291 section 2.5.1).
+fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
+    match address.temporary && address.ip.prefix() == 128 {
+        true => names::ip_with_prefix_len(address.ip.ip(), 64),
+        false => address.ip,
+    }
+}
+
+/// Adds or renews learnt addresses in the router with this name, and deletes those that are `gone` and not in use. It
+/// takes no lock, and does nothing in a router without lists.
+pub fn update_resolved_ips(
+    router: &str,
+    new: &[ResolvedIpEntry],
+    gone: &[ResolvedIpEntry],
+) -> Result<()> {
+    let [new, mut gone] = [new, gone]
+        .map(|all| Vec::from_iter(all.iter().filter_map(ResolvedIpEntry::to_set_element)));
+    ACCESS_TABLE
+        .open_in_netns(find_netns(router)?.as_ref())?
+        .map_or(Ok(()), |mut table| {
+            gone.retain(|it| {
+                matches!(table.expires_later_than(it, RESOLVED_IP_TIMEOUT), Ok(false))
+            });
+            let done = netpipe_exec::access_lists::update_timed_set_elements(
+                table,
+                &new,
+                &gone,
+                RESOLVED_IP_TIMEOUT,
+            );
+            done.or_fail_with(|| {
+                format!("cannot write learnt addresses into the nftables table `{TABLE_NAME}`")
+            })
+        })
+}
+
+/// Those of these that the router with this name has learnt.
+pub fn find_in_resolved_ips_set(
+    router: &str,
+    mut all: Vec<ResolvedIpEntry>,
+) -> Result<Vec<ResolvedIpEntry>> {
+    let mut table = ACCESS_TABLE.open_in_netns(find_netns(router)?.as_ref())?;
+    all.retain(|one| {
+        let left = table
+            .as_mut()
+            .zip(one.to_set_element())
+            .map(|(table, it)| table.time_until_expiry(&it));
+        matches!(left, Some(Ok(Some(_))))
+    });
+    Ok(all)
+}
+
+/// The pairs that a tenant's lists have denied or watched on this host.
+pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DenyLogEntry>> {
+    let mut all = Vec::new();
+    if let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? {
+        for set in deny_log_sets() {
+            let counted = table
+                .read_element_counters(&set)
+                .or_fail_with(ACCESS_TABLE.read_error_message())?;
+            all.extend(counted.iter().filter_map(DenyLogEntry::from_set_element));
+        }
+    }
+    Ok(all)
+}
+
+/// The totals of those packets. None if the tenant has no lists on this host.
+pub fn read_deny_counters(ctx: &Context, tenant: &TenantName) -> Result<Option<DenyCounters>> {
+    let read = |mut table: NftTableConnection| {
+        DenyCounters::from_chain_counters(|chain| table.read_chain_packet_count(chain))
+    };
+    let denied = ACCESS_TABLE.open_for_tenant(ctx, tenant)?.map(read);
+    denied
+        .transpose()
+        .or_fail_with(ACCESS_TABLE.read_error_message())
+}

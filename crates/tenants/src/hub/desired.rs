@@ -1,0 +1,188 @@
+//! The hub: a namespace with the link by which hosts probe each other, and with the carriers of VXLAN.
+//!
+//! With GRE or WireGuard, the routers' VXLAN leaves from here. Only a carrier leads out, so no fault can
+//! send it in the clear.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::wireguard_peers::{WireguardPeer, choose_relay, relay_candidates};
+use netpipe_plan::router::overlay::OUTER_TTL;
+use netpipe_plan::router::port::build_route_object;
+use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, NetnsConfigObject, names};
+use netpipe_registry::fabric::{FabricHosts, VtepRecord};
+use netpipe_spec::{EncapParams, FabricTransport, IfName, StoreId, TunnelKind};
+use netpipe_sys::static_route::StaticRoute;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DesiredHub {
+    pub netns: String,
+    /// The carriers come first.
+    pub tunnels: Vec<DesiredOverlayLink>,
+    pub items: BTreeSet<NetnsConfigObject>,
+    /// The peers of the WireGuard link, by their hosts' numbers.
+    pub peers: BTreeMap<u16, WireguardPeer>,
+}
+
+impl DesiredHub {
+    /// The TTL of its answers while other hosts must not trust the records of this host's backends. A ping has no
+    /// other field that the answering kernel can be told to set.
+    pub const TTL_NOT_READY: u8 = 128;
+
+    pub fn set_readiness_ttl(&mut self, is_ready: bool) {
+        let ttl = if is_ready { "64" } else { "128" };
+        self.items.insert(NetnsConfigObject::new_global_sysctl(
+            "ipv4/ip_default_ttl",
+            ttl,
+        ));
+    }
+}
+
+pub fn build_desired_hub(
+    overlay: &LocalOverlayConfig,
+    hosts: &FabricHosts,
+    store: StoreId,
+) -> DesiredHub {
+    let mut hub = DesiredHub {
+        netns: names::hub_netns_name(store),
+        tunnels: Vec::new(),
+        items: BTreeSet::from([
+            NetnsConfigObject::Up(names::loopback_ifname()),
+            NetnsConfigObject::new_global_sysctl("ipv4/ip_forward", "0"),
+            NetnsConfigObject::new_global_sysctl("ipv4/icmp_echo_ignore_all", "0"),
+            NetnsConfigObject::new_global_sysctl("ipv4/conf/all/rp_filter", "0"),
+            NetnsConfigObject::new_global_sysctl("ipv4/conf/default/rp_filter", "0"),
+            NetnsConfigObject::new_global_sysctl("ipv6/conf/default/disable_ipv6", "1"),
+        ]),
+        peers: BTreeMap::new(),
+    };
+    if overlay.transport != FabricTransport::Vxlan {
+        let own = names::host_inner_tunnel_ip(overlay.number).into();
+        hub.items
+            .insert(NetnsConfigObject::Address(names::loopback_ifname(), own));
+    }
+    match overlay.transport {
+        FabricTransport::Vxlan => {}
+        FabricTransport::Gre => add_desired_gre_tunnels(overlay, &mut hub, hosts),
+        FabricTransport::Wireguard => add_desired_wireguard_tunnel(overlay, &mut hub, hosts),
+    }
+    let carriers = hub
+        .tunnels
+        .iter()
+        .map(|tunnel| NetnsConfigObject::Up(tunnel.name.clone()));
+    hub.items.extend(carriers);
+    let (probes, state) = overlay.desired_routed_vxlan(0, store);
+    hub.tunnels.push(probes);
+    hub.items.extend(state);
+    hub.items
+        .extend(overlay.desired_next_hop_entries(&names::hub_probe_ifname(), hosts, false));
+    hub
+}
+
+fn add_desired_gre_tunnels(
+    overlay: &LocalOverlayConfig,
+    hub: &mut DesiredHub,
+    hosts: &FabricHosts,
+) {
+    for (node, vtep) in overlay.peer_hosts(hosts) {
+        let encap = EncapParams {
+            kind: TunnelKind::Gre,
+            local: Some(overlay.local),
+            remote: Some(vtep.address),
+            id: Some(names::GRE_KEY),
+            ttl: OUTER_TTL,
+            tos: 0,
+            port: None,
+            learning: false,
+        };
+        let link = names::gre_ifname(node.number);
+        hub.tunnels
+            .push(outer_tunnel_spec(overlay, link.clone(), Some(encap)));
+        hub.items.insert(route_to_host_via_outer_tunnel(
+            overlay,
+            node.number,
+            link,
+            [vtep],
+        ));
+    }
+}
+
+fn add_desired_wireguard_tunnel(
+    overlay: &LocalOverlayConfig,
+    hub: &mut DesiredHub,
+    hosts: &FabricHosts,
+) {
+    let link = names::wireguard_ifname();
+    hub.tunnels
+        .push(outer_tunnel_spec(overlay, link.clone(), None));
+    hub.peers = super::wireguard_peers::build_desired_peers(overlay, hosts);
+    hub.items.insert(if overlay.behind_nat {
+        NetnsConfigObject::Address(
+            names::loopback_ifname(),
+            names::unrelayed_path_probe_ip(overlay.number).into(),
+        )
+    } else {
+        // Only peers get a packet out of this link, so the hub relays for nobody else.
+        NetnsConfigObject::new_link_sysctl("ipv4/conf", &link, "forwarding", "1")
+    });
+    let (own, relays) = (
+        overlay.find_own_host_records(hosts),
+        relay_candidates(hosts),
+    );
+    for host @ (node, vtep) in overlay.peer_hosts(hosts) {
+        let Some(peer) = hub.peers.get(&node.number) else {
+            continue;
+        };
+        let relay = own.and_then(|own| choose_relay(own, host, &relays));
+        let way = [vtep].into_iter().chain(relay.map(|(_, vtep)| vtep));
+        hub.items.insert(route_to_host_via_outer_tunnel(
+            overlay,
+            node.number,
+            link.clone(),
+            way,
+        ));
+        if peer.ping.1 != names::host_inner_tunnel_ip(node.number) {
+            hub.items
+                .insert(build_route_object(peer.ping.1.into(), Some(&link), None));
+        }
+    }
+}
+
+/// The route to a host inside a carrier, by these hosts. WireGuard pads a packet to a multiple of 16 bytes, but
+/// not beyond the MTU of its route (`calculate_skb_padding` in drivers/net/wireguard/send.c).
+fn route_to_host_via_outer_tunnel<'v>(
+    overlay: &LocalOverlayConfig,
+    host: u16,
+    link: IfName,
+    way: impl IntoIterator<Item = &'v VtepRecord>,
+) -> NetnsConfigObject {
+    let narrowest = way.into_iter().map(|vtep| vtep.mtu).min();
+    let narrowest = narrowest.filter(|mtu| *mtu < overlay.mtu);
+    NetnsConfigObject::Route(StaticRoute {
+        via: None,
+        to: names::host_inner_tunnel_ip(host).into(),
+        link: Some(link),
+        mtu: narrowest.map(|mtu| outer_tunnel_mtu(overlay, mtu)),
+    })
+}
+
+fn outer_tunnel_mtu(overlay: &LocalOverlayConfig, path: u32) -> u32 {
+    path.saturating_sub(
+        overlay
+            .transport
+            .outer_tunnel_overhead(overlay.local.is_ipv6()),
+    )
+}
+
+fn outer_tunnel_spec(
+    overlay: &LocalOverlayConfig,
+    name: IfName,
+    encap: Option<EncapParams>,
+) -> DesiredOverlayLink {
+    DesiredOverlayLink {
+        name,
+        encap,
+        mac: None,
+        mtu: outer_tunnel_mtu(overlay, overlay.mtu),
+        below: None,
+    }
+}

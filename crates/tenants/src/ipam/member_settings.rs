@@ -1,0 +1,363 @@
+//! Decides what a member's record becomes when its network has changed. No I/O.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::multihomed::update_derived_routes_in_record;
+use netpipe_registry::inherited_settings::{InheritedAndOwnSettings, InheritedNetworkSettings};
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
+use netpipe_spec::{IPV6_MIN_MTU, NetworkSpec};
+
+/// What a member has taken from its network. Releases up to 0.5.0 did not record that, so whatever equals the
+/// network's `original` settings counts as taken. None if such a member's network has never changed.
+pub fn find_inherited_settings(
+    record: &AttachmentRecord,
+    original: Option<&InheritedNetworkSettings>,
+) -> Option<InheritedAndOwnSettings> {
+    if let Some(recorded) = &record.inherited {
+        return Some(InheritedAndOwnSettings::clone(recorded));
+    }
+
+    let original = original?;
+    let takes_gateways = original.default_route || record.default_route;
+    let mut own_gateways = record.gateways.clone();
+    own_gateways.retain(|ip| !takes_gateways || !original.gateways.contains(ip));
+    Some(InheritedAndOwnSettings {
+        settings: original.clone(),
+        own_addresses: Vec::new(),
+        // The record does not say whether it had `--subnet`, so it keeps its families.
+        own_subnets: true,
+        own_gateways,
+        own_routes: original.default_route && record.gateways.is_empty(),
+        own_port_security: record.has_port_security() && !original.port_security,
+    })
+}
+
+/// The settings that the members from releases up to 0.5.0 have, before a network changes; none without such members.
+pub(super) fn settings_of_legacy_members(
+    network: &NetworkRecord,
+    members: &[AttachmentRecord],
+) -> Option<InheritedNetworkSettings> {
+    let mut unrecorded = members
+        .iter()
+        .filter(|it| it.inherited.is_none())
+        .peekable();
+    unrecorded.peek()?;
+    let mut current = InheritedNetworkSettings::from(&network.spec);
+    let Some(original) = network.original.as_deref() else {
+        return Some(current);
+    };
+
+    let lags = |member: &AttachmentRecord| {
+        let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
+        is_on_old_bridge_or_vlan(member, original, &network.spec)
+            || simulate_updated_record(member, &inherited, &network.spec) != *member
+    };
+    if unrecorded.any(lags) {
+        return Some(original.clone());
+    }
+    // Port security that a member had before its network stays its own.
+    current.port_security &= original.port_security;
+    Some(current)
+}
+
+pub(super) fn find_containing_subnet(subnets: &[IpNetwork], ip: IpAddr) -> Option<IpNetwork> {
+    subnets.iter().copied().find(|subnet| subnet.contains(ip))
+}
+
+/// Whether a member is still in the bridge and VLAN that its network has left.
+pub fn is_on_old_bridge_or_vlan(
+    record: &AttachmentRecord,
+    old: &InheritedNetworkSettings,
+    new: &NetworkSpec,
+) -> bool {
+    let is_in_old = old.bridge.as_ref() == Some(&record.link) && old.vlan == record.access_vlan();
+    is_in_old && (old.bridge != new.bridge || old.vlan != new.vlan)
+}
+
+pub fn includes_ip_family_of(all: &[IpNetwork], ip: IpAddr) -> bool {
+    all.iter().any(|it| it.is_ipv4() == ip.is_ipv4())
+}
+
+/// Whether the network decides in which address families a member is. An engine would not learn of a change.
+fn inherits_ip_families(record: &AttachmentRecord, inherited: &InheritedAndOwnSettings) -> bool {
+    record.auto && !inherited.own_subnets && record.engine_network.is_none()
+}
+
+fn member_supports_ipv6(record: &AttachmentRecord) -> bool {
+    let mut sysctls = record.sysctls.iter();
+    record.mtu >= IPV6_MIN_MTU
+        && !sysctls.any(|it| it.key.ends_with("/disable_ipv6") && it.value != "0")
+}
+
+/// The subnets of a new address family in which `auto` has yet to choose.
+pub fn list_subnets_needing_address(
+    record: &AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+) -> Vec<IpNetwork> {
+    let mut subnets = network.subnets.clone();
+    subnets.retain(|subnet| {
+        inherits_ip_families(record, inherited)
+            && !includes_ip_family_of(&inherited.settings.subnets, subnet.ip())
+            && !record.all_addresses().any(|it| subnet.contains(it.ip()))
+            && (subnet.is_ipv4() || member_supports_ipv6(record))
+    });
+    subnets
+}
+
+/// The member's gateway that netpipe no longer provides, if any.
+pub fn find_obsolete_gateway(
+    record: &AttachmentRecord,
+    old: &InheritedNetworkSettings,
+    network: &NetworkSpec,
+) -> Option<IpAddr> {
+    old.gateways.iter().copied().find(|ip| {
+        network.is_managed()
+            && !network.gateways.contains(ip)
+            && find_containing_subnet(&record.addresses, *ip).is_some()
+    })
+}
+
+/// Like [`build_updated_record`], but each missing subnet stands in for the address that `auto` will choose in it.
+pub(super) fn simulate_updated_record(
+    record: &AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+) -> AttachmentRecord {
+    let missing = list_subnets_needing_address(record, inherited, network);
+    build_updated_record(record, inherited, network, &missing)
+}
+
+/// The record with the addresses, routes and port security that the network gives now. `added` has an address for
+/// each of [`list_subnets_needing_address`].
+pub fn build_updated_record(
+    record: &AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+    added: &[IpNetwork],
+) -> AttachmentRecord {
+    let mut updated = record.clone();
+
+    // Docker sets the addresses and routes of its own endpoints.
+    if !record.is_docker_endpoint() {
+        inherit_prefix_lengths(&mut updated, inherited, network);
+        drop_addresses_of_removed_family(&mut updated, inherited, network);
+        updated.addresses.extend(added);
+        if !added.is_empty() {
+            sort_static_addresses_first(&mut updated, inherited, network);
+        }
+        inherit_gateways(&mut updated, record, inherited, network);
+
+        if updated.addresses != record.addresses
+            || find_obsolete_gateway(record, &inherited.settings, network).is_some()
+        {
+            let old = inherited.settings.spec_with_addressing(network);
+            update_derived_routes_in_record(&mut updated, record, &old, network);
+        }
+    }
+
+    if network.port_security && !inherited.settings.port_security {
+        updated.port_security.get_or_insert(true);
+    }
+    if !network.port_security && inherited.settings.port_security && !inherited.own_port_security {
+        updated.port_security.take_if(|is_on| *is_on);
+    }
+    updated
+}
+
+/// Removes what `auto` chose in a family that the network has lost, unless that is all that the member has.
+fn drop_addresses_of_removed_family(
+    record: &mut AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+) {
+    // `auto` chooses one address in a subnet, and older records do not say which of several.
+    let is_automatic = |ip| {
+        let subnet = find_containing_subnet(&inherited.settings.subnets, ip);
+        let count = |subnet: IpNetwork| {
+            record
+                .addresses
+                .iter()
+                .filter(|it| subnet.contains(it.ip()))
+                .count()
+        };
+        subnet.map(count) == Some(1)
+            && !inherited.own_addresses.contains(&ip)
+            && !record.reserved.contains(&ip)
+    };
+
+    let mut kept = record.addresses.clone();
+    kept.retain(|it| includes_ip_family_of(&network.subnets, it.ip()) || !is_automatic(it.ip()));
+    if inherits_ip_families(record, inherited) && !kept.is_empty() {
+        record.addresses = kept;
+    }
+}
+
+/// A new attachment has its static addresses first, and then the others in the order of the subnets.
+fn sort_static_addresses_first(
+    record: &mut AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+) {
+    record.addresses.sort_by_key(|address| {
+        let position = network
+            .subnets
+            .iter()
+            .position(|it| it.contains(address.ip()));
+        position.filter(|_| !inherited.own_addresses.contains(&address.ip()))
+    });
+}
+
+/// A prefix length that the user has typed stays, except in a routed network, which allows only its own.
+fn inherit_prefix_lengths(
+    record: &mut AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+) {
+    for address in &mut record.addresses {
+        let ip = address.ip();
+        let is_automatic = record.auto && !inherited.own_addresses.contains(&ip);
+        let old_subnet = find_containing_subnet(&inherited.settings.subnets, ip);
+
+        if (is_automatic || network.is_routed())
+            && old_subnet.is_some_and(|old| old.prefix() == address.prefix())
+            && let Some(subnet) = find_containing_subnet(&network.subnets, ip)
+            && let Ok(resized) = IpNetwork::new(ip, subnet.prefix())
+        {
+            *address = resized;
+        }
+    }
+}
+
+fn inherit_gateways(
+    updated: &mut AttachmentRecord,
+    before: &AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+) {
+    let list_offered = |record: &AttachmentRecord, spec: &NetworkSpec, is_default: bool| {
+        let is_wanted = record.default_route || is_default && !inherited.own_routes;
+        let addresses = record.addresses.iter().filter(|_| is_wanted);
+        Vec::from_iter(addresses.filter_map(|address| spec.gateway_for(*address)))
+    };
+    let old_network = inherited.settings.spec_with_addressing(network);
+    let old = list_offered(before, &old_network, inherited.settings.default_route);
+    let new = list_offered(updated, network, network.gives_default_route());
+    if old == new {
+        return;
+    }
+
+    let gateways = &mut updated.gateways;
+    gateways.retain(|ip| inherited.own_gateways.contains(ip) || !old.contains(ip));
+    for gateway in new {
+        if gateways.iter().all(|ip| ip.is_ipv4() != gateway.is_ipv4()) {
+            gateways.push(gateway);
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+    use netpipe_spec::comma_list_or_dash;
+
+    /// A tenant's network with these gateways, each with the prefix length of its subnet.
+    pub fn sample_network(gateways: &str) -> NetworkSpec {
+        let mut spec = NetworkSpec {
+            tenant: "acme".parse().ok(),
+            ..NetworkSpec::default()
+        };
+        for word in gateways.split(' ') {
+            let gateway: IpNetwork = word.parse().unwrap();
+            spec.gateways.push(gateway.ip());
+            spec.subnets
+                .push(IpNetwork::new(gateway.network(), gateway.prefix()).unwrap());
+        }
+        spec
+    }
+
+    pub fn sample_member(
+        network: &NetworkSpec,
+        addresses: &str,
+    ) -> (AttachmentRecord, InheritedAndOwnSettings) {
+        let record = json!({
+            "version": 1, "host": "h", "target": "web", "ifname": "eth0", "state": "active", "boot_id": "b",
+            "netns_cookie": 1, "kind": "bridge", "link": "br0", "mac": "02:00:00:00:00:02", "mtu": 1500,
+            "auto": true, "addresses": Vec::from_iter(addresses.split(' ')), "gateways": network.gateways,
+        });
+        let record = from_value(record).unwrap();
+        let mut inherited = find_inherited_settings(&record, Some(&network.into())).unwrap();
+        inherited.own_subnets = false;
+        (record, inherited)
+    }
+
+    #[test]
+    fn a_member_from_an_earlier_release_gains_no_family() {
+        let old = sample_network("10.0.0.1/24");
+        let (member, _) = sample_member(&old, "10.0.0.2/24");
+        let inherited = find_inherited_settings(&member, Some(&(&old).into())).unwrap();
+        let new = sample_network("10.0.0.1/24 fd00::1/64");
+        assert_eq!(list_subnets_needing_address(&member, &inherited, &new), []);
+    }
+
+    #[test]
+    fn only_an_unrestricted_auto_gains_a_family() {
+        let (mut member, mut inherited) =
+            sample_member(&sample_network("10.0.0.1/24"), "10.0.0.2/24");
+        let network = sample_network("10.0.0.1/24 10.1.0.1/24 fd00::1/64");
+        assert_eq!(
+            comma_list_or_dash(list_subnets_needing_address(&member, &inherited, &network)),
+            "fd00::/64"
+        );
+
+        for (auto, own_subnets, mtu) in [
+            (false, false, 1500),
+            (true, true, 1500),
+            (true, false, 1279),
+        ] {
+            member.auto = auto;
+            member.mtu = mtu;
+            inherited.own_subnets = own_subnets;
+            assert_eq!(
+                list_subnets_needing_address(&member, &inherited, &network),
+                []
+            );
+        }
+    }
+
+    #[test]
+    fn a_lost_family_takes_only_what_auto_chose() {
+        let old = sample_network("10.0.0.1/24 fd00::1/64");
+        for (addresses, count) in [
+            ("10.0.0.2/24 fd00::2/64", 1),
+            ("10.0.0.2/24 fd00::2/64 fd00::9/64", 3),
+            ("fd00::2/64", 1),
+        ] {
+            let (member, inherited) = sample_member(&old, addresses);
+            let updated =
+                simulate_updated_record(&member, &inherited, &sample_network("10.0.0.1/24"));
+            assert_eq!(updated.addresses, member.addresses[..count]);
+        }
+    }
+
+    #[test]
+    fn a_change_and_its_reverse_restore_the_record() {
+        let old = sample_network("10.0.0.1/24");
+        let (member, mut inherited) = sample_member(&old, "10.0.0.2/24");
+        let new = sample_network("10.0.1.1/23 fd00::1/64");
+        let updated =
+            build_updated_record(&member, &inherited, &new, &["fd00::2/64".parse().unwrap()]);
+        assert_eq!(
+            comma_list_or_dash(&updated.addresses),
+            "10.0.0.2/23,fd00::2/64"
+        );
+        assert_eq!(updated.gateways, new.gateways);
+
+        inherited.settings = (&new).into();
+        assert_eq!(simulate_updated_record(&updated, &inherited, &old), member);
+    }
+}

@@ -1,0 +1,349 @@
+//! Changes a registered network, unless one of its members could not follow.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::member_settings::{
+    find_containing_subnet, find_inherited_settings, find_obsolete_gateway, includes_ip_family_of,
+    settings_of_legacy_members, simulate_updated_record,
+};
+use super::update_blockers::{
+    blocked_by_member_error, changes_bridge_or_vlan, changes_subnet_or_gateway,
+    describe_disruptive_change, find_overlap_with_other_interface, format_remote_host_suffix,
+    is_assignable_address, why_member_blocks_update,
+};
+use super::{idle_reservations, network, network_records};
+use crate::{access, exit};
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_plan::update::find_freed_addresses;
+use netpipe_registry::docker::DockerNetworkRecord;
+use netpipe_registry::inherited_settings::InheritedNetworkSettings;
+use netpipe_registry::keys;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
+use netpipe_registry::reservation_note::ReservationNote;
+use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, escape_truncated, join_with_commas};
+
+/// Replaces a network that is still as the caller saw it, all or nothing.
+///
+/// The caller itself moves or detaches the members in `moving`. `update_members` makes this host's members match
+/// the stored network; after a failure it runs again, with the old network stored.
+pub fn replace_network(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    after: &NetworkRecord,
+    moving: &[AttachmentId],
+    update_members: &dyn Fn(&Context) -> Result<()>,
+) -> Result<()> {
+    let old = &before.spec;
+    let mut after = after.clone();
+    after.original = legacy_member_settings_to_store(ctx, name, before, &after.spec)?;
+
+    idle_reservations::with_reservation_rollback(ctx, |freed| {
+        let admit = |new: &NetworkSpec| {
+            let released = validate_network_change(ctx, name, before, new, moving)?;
+            if old.router_bypass_reason().is_none()
+                && (old.tenant != new.tenant || new.router_bypass_reason().is_some())
+            {
+                freed.remove_affected_services(&[name], |_| true)?;
+            }
+            if old.is_managed() {
+                freed.release_idle_addresses(&[name], |ip| {
+                    !is_assignable_address(new, ip) && !released.contains(&ip)
+                })?;
+            }
+            ctx.registry()?
+                .require_addresses_in_subnets(name, new, &released)?;
+            require_new_gateway_ips_free(ctx, name, old, new)
+        };
+        let request = after.spec.clone().into();
+        network_records::write_and_converge(
+            ctx,
+            name,
+            &request,
+            Some(before),
+            &after,
+            admit,
+            update_members,
+        )
+        .map(drop)
+    })
+}
+
+/// The value of [`NetworkRecord::original`] after a change to `new`.
+pub fn legacy_member_settings_to_store(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new: &NetworkSpec,
+) -> Result<Option<Box<InheritedNetworkSettings>>> {
+    if !affects_members(&before.spec, new) {
+        return Ok(before.original.clone());
+    }
+    let members = list_affected_members(ctx, name, before, new)?;
+    Ok(settings_of_legacy_members(before, &members).map(Box::new))
+}
+
+/// The members on all hosts that a change may concern.
+pub fn list_affected_members(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new: &NetworkSpec,
+) -> Result<Vec<AttachmentRecord>> {
+    if affects_unaddressed_members(before, new) {
+        // No key leads from a network to them.
+        return ctx.registry()?.list_members_on_all_hosts(name);
+    }
+    ctx.registry()?.list_members_with_address(name)
+}
+
+/// Whether a change concerns members without an address. A routed network has none.
+fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> bool {
+    let old = &before.spec;
+    let changes_ports = |it: &InheritedNetworkSettings| {
+        it.bridge != new.bridge || it.vlan != new.vlan || it.port_security != new.port_security
+    };
+    !old.is_routed()
+        && (describe_disruptive_change(old, new).is_some()
+            || changes_ports(&old.into())
+            || before.original.as_deref().is_some_and(changes_ports))
+}
+
+/// Refuses the new gateways of a network if containers have those addresses.
+pub fn require_new_gateway_ips_free(
+    ctx: &Context,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Result<()> {
+    let mut gateways = new.gateways.clone();
+    gateways.retain(|ip| !old.gateways.contains(ip));
+    network::require_gateway_ips_free(ctx, name, new, &gateways)
+}
+
+/// Whether existing members may have to change. They need not for ranges, access lists or a family's further subnet.
+pub fn affects_members(old: &NetworkSpec, new: &NetworkSpec) -> bool {
+    describe_disruptive_change(old, new).is_some()
+        || changes_bridge_or_vlan(old, new)
+        || old.port_security != new.port_security
+        || old.gives_default_route() != new.gives_default_route()
+        || old
+            .subnets
+            .iter()
+            .any(|it| changes_subnet_or_gateway(old, new, *it))
+        || new
+            .subnets
+            .iter()
+            .any(|it| !includes_ip_family_of(&old.subnets, it.ip()))
+}
+
+/// Refuses a change that a member on any host, or a network of Docker's, could not follow. Changes nothing.
+/// Returns the addresses that the members will release.
+pub fn validate_network_change(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new: &NetworkSpec,
+    moving: &[AttachmentId],
+) -> Result<Vec<IpAddr>> {
+    let old = &network::resolve_bridge_altname(ctx, before.spec.clone())?;
+    access::validate::validate_network_default_lists(ctx, name, Some(old), new)?;
+    exit::validate::validate_network_exit(ctx, name, new)?;
+    if !affects_members(old, new) {
+        return Ok(Vec::new());
+    }
+
+    if let Some(bridge) = new.bridge.as_ref().filter(|_| old.bridge != new.bridge) {
+        network::reject_non_bridge_link(ctx, name, bridge)?;
+    }
+    if !old.port_security || changes_bridge_or_vlan(old, new) {
+        network::require_port_security_on_segment(ctx, new, Some(name))?;
+    }
+    reject_change_to_docker_network(ctx, name, old, new)?;
+    reject_change_to_docker_pool(name, before, new)?;
+
+    let members = list_affected_members(ctx, name, before, new)?;
+    let original = settings_of_legacy_members(before, &members);
+    let mut released = Vec::new();
+    let mut blocked = Vec::new();
+    for member in members {
+        if moving.contains(&member.owner) {
+            continue;
+        }
+        let inherited = find_inherited_settings(&member, original.as_ref()).unwrap_or_default();
+        let updated = simulate_updated_record(&member, &inherited, new);
+        let overlap = find_overlap_with_other_interface(ctx, &member, &updated)?;
+        let lost = find_freed_addresses(&member, &updated);
+        released.extend(lost.iter().map(IpNetwork::ip));
+
+        // An older agent would change the router, but not its members.
+        let may_not_follow = member.inherited.is_none() && member.owner.host != ctx.host;
+        let must_follow =
+            !lost.is_empty() || find_obsolete_gateway(&member, &old.into(), new).is_some();
+        let too_old = (may_not_follow && must_follow)
+            .then(|| "was attached by a release that cannot follow this change".into());
+
+        if let Some(obstacle) = why_member_blocks_update(&member, &updated, old, new)
+            .or(overlap)
+            .or(too_old)
+        {
+            blocked.push((member, obstacle));
+        }
+    }
+
+    let Some(((member, obstacle), others)) = blocked.split_first() else {
+        reject_loss_of_docker_static_ips(ctx, name, new)?;
+        return Ok(released);
+    };
+    let mut error = blocked_by_member_error(ctx, name, member, obstacle);
+    if let (Some(tenant), None) = (&old.tenant, &new.tenant) {
+        error = error.replace_hints(format!(
+            "to keep the tenant, specify it: --tenant {tenant}; to remove it, detach all members first"
+        ));
+    }
+    if !others.is_empty() {
+        let names = others.iter().map(|(it, _)| {
+            format!(
+                "`{}`{}",
+                it.owner.target,
+                format_remote_host_suffix(ctx, &it.owner.host)
+            )
+        });
+        error = error.with_hint(format!("{} cannot follow either", join_with_commas(names)));
+    }
+    Err(error)
+}
+
+/// A stopped Docker container could never start again without the address of its `--ip`.
+fn reject_loss_of_docker_static_ips(
+    ctx: &Context,
+    name: &NetworkName,
+    new: &NetworkSpec,
+) -> Result<()> {
+    let mut lost = Vec::new();
+    for (_, ip, held) in ctx.registry()?.used_addresses(Some(name))? {
+        if let Some(ReservationNote::Docker(host, holder)) =
+            held.note.as_deref().map(ReservationNote::from)
+            && holder.fixed
+            && !is_assignable_address(new, ip)
+        {
+            lost.push(format!(
+                "{ip} of `{}`{}",
+                escape_truncated(&holder.name),
+                format_remote_host_suffix(ctx, host)
+            ));
+        }
+    }
+    if lost.is_empty() {
+        return Ok(());
+    }
+
+    Err(Error::conflict(format!(
+        "network `{name}` would lack addresses that Docker's containers ask for with --ip: {}", join_with_commas(lost)
+    ))
+    .with_hint("remove those containers, run `netpipe gc` on their host, and recreate them after the change"))
+}
+
+/// Docker cannot change a network, so its next containers would get the old subnet and gateway. The agent recreates
+/// the networks that it keeps for served ones.
+fn reject_change_to_docker_network(
+    ctx: &Context,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Result<()> {
+    let is_changed =
+        |it: &IpNetwork| old.subnets.contains(it) && changes_subnet_or_gateway(old, new, *it);
+    let is_outdated = |docker: &DockerNetworkRecord| {
+        if docker.tenant_network_name().as_ref() == Some(name) {
+            return describe_disruptive_change(old, new).is_some()
+                || old.subnets.iter().any(is_changed);
+        }
+        let is_user = match docker.link_arg() {
+            Ok(LinkArg::Network(network)) => network == *name,
+            Ok(LinkArg::Link(link)) => {
+                let is_in_vlan = docker.link_config().is_ok_and(|it| it.vlan == old.vlan);
+                docker.gives_addresses && old.bridge == Some(link.name) && is_in_vlan
+            }
+            _ => false,
+        };
+        is_user && !old.is_managed() && docker.subnets.iter().any(is_changed)
+    };
+
+    let all = ctx
+        .registry()?
+        .list_records(&keys::all_docker_networks_prefix())?;
+    let Some(docker) = all.into_iter().flatten().find(is_outdated) else {
+        return Ok(());
+    };
+    let id = escape_truncated(docker.id.get(..12).unwrap_or(&docker.id));
+    Err(Error::conflict(format!(
+        "Docker on host `{}` has a copy of network `{name}`, and cannot change it",
+        escape_truncated(&docker.host)
+    ))
+    .with_hint(format!(
+        "remove it with `docker compose down` or `docker network rm {id}`, and afterwards recreate it and its containers"
+    )))
+}
+
+/// A network of another driver that takes its addresses from netpipe has no record, but excludes its gateway.
+fn reject_change_to_docker_pool(
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new: &NetworkSpec,
+) -> Result<()> {
+    let excluded = before.kept_off.iter();
+    let mut subnets = excluded.filter_map(|it| find_containing_subnet(&before.spec.subnets, it.ip));
+    let Some(subnet) = subnets.find(|it| !new.subnets.contains(it)) else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "a Docker network takes its addresses from {subnet} of network `{name}`, and cannot change its subnet"
+    ))
+    .with_hint("remove it with `docker network rm`, and afterwards recreate it and its containers"))
+}
+
+/// Docker loses a network that has neither a tenant nor NAT, and its stopped containers could never start again.
+pub fn reject_unmanaging_if_docker_uses(
+    ctx: &Context,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Result<()> {
+    if !old.is_managed() || new.is_managed() {
+        return Ok(());
+    }
+
+    let tenant = old.tenant.as_ref();
+    let option = tenant.map_or("--nat".to_owned(), |it| format!("--tenant {it}"));
+    for (_, ip, held) in ctx.registry()?.used_addresses(Some(name))? {
+        if matches!(
+            held.note.as_deref().map(ReservationNote::from),
+            Some(ReservationNote::Docker(..))
+        ) {
+            return Err(Error::conflict(format!(
+                "a Docker container keeps {ip} in network `{name}`, which Docker cannot use without {option}"
+            ))
+            .with_hint(format!("add {option}, or remove the containers of `docker ps -a --filter network={name}`")));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipam::member_settings::tests::sample_network;
+
+    #[test]
+    fn only_a_further_subnet_of_a_family_leaves_members_alone() {
+        let affects = |new| affects_members(&sample_network("10.0.0.1/24"), &sample_network(new));
+        assert!(!affects("10.0.0.1/24 10.1.0.1/24"));
+        for new in ["10.0.0.1/23", "10.0.0.9/24", "10.0.0.1/24 fd00::1/64"] {
+            assert!(affects(new), "{new}");
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Finds and explains the reason why a member cannot follow a change of its network.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::member_settings::{
+    find_containing_subnet, includes_ip_family_of, is_on_old_bridge_or_vlan,
+};
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_registry::keys;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, decode};
+use netpipe_spec::{
+    NetworkName, NetworkSpec, check_assignable_address, escape_truncated, subnets_overlap,
+};
+
+/// Why a member cannot follow, as the end of a sentence.
+pub(super) fn why_member_blocks_update(
+    member: &AttachmentRecord,
+    updated: &AttachmentRecord,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Option<String> {
+    if let Some(what) = describe_disruptive_change(old, new) {
+        return Some(format!("cannot follow a change of {what}"));
+    }
+
+    let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
+    let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
+    if is_on_old_bridge_or_vlan(member, &old.into(), new) || gains_bridge && !is_in_new {
+        let vlan = member.access_vlan().map(|id| format!("VLAN {id} of "));
+        let vlan = vlan.unwrap_or_default();
+        return Some(format!("would stay behind in {vlan}`{}`", member.link));
+    }
+
+    let mut addresses = updated.addresses.iter();
+    if let Some(why) = addresses.find_map(|it| why_address_blocks_update(member, it.ip(), old, new))
+    {
+        return Some(why);
+    }
+
+    let reaches =
+        |record: &AttachmentRecord, ip| find_containing_subnet(&record.addresses, ip).is_some();
+    let next_hops = updated.routes.iter().filter_map(|route| route.via);
+    let mut routers = next_hops.chain(updated.gateways.iter().copied());
+    let has_moved =
+        |ip| old.is_managed() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
+    if let Some(ip) =
+        routers.find(|ip| has_moved(*ip) || reaches(member, *ip) && !reaches(updated, *ip))
+    {
+        return Some(format!("would no longer reach its own gateway {ip}"));
+    }
+
+    let loses_family = |ip| {
+        includes_ip_family_of(&member.addresses, ip)
+            && !includes_ip_family_of(&updated.addresses, ip)
+    };
+    if let Some(port) = member
+        .publish
+        .iter()
+        .find(|it| it.address.is_some_and(loses_family))
+    {
+        return Some(format!("would have no address for its port {port}"));
+    }
+    let loses_gateway = |ip: &IpAddr| {
+        !loses_family(*ip)
+            && updated
+                .gateways
+                .iter()
+                .all(|it| it.is_ipv4() != ip.is_ipv4())
+    };
+    let loses_all = updated.gateways.is_empty() && !member.gateways.is_empty();
+    if member.default_route && (loses_all || member.gateways.iter().any(loses_gateway)) {
+        return Some("needs the gateway for its --default-route".into());
+    }
+    let secured = updated
+        .to_link_config()
+        .check_port_security(Some(member.kind));
+    secured.err().map(|error| error.to_string())
+}
+
+/// A container whose interfaces have overlapping subnets could not be attached again at its next start.
+pub(super) fn find_overlap_with_other_interface(
+    ctx: &Context,
+    member: &AttachmentRecord,
+    updated: &AttachmentRecord,
+) -> Result<Option<String>> {
+    if member.same_subnet || member.addresses == updated.addresses {
+        return Ok(None);
+    }
+
+    let prefix = keys::target_attachments_prefix(&member.owner.host, &member.owner.target);
+    for pair in ctx.records.kv()?.get_prefix(&prefix)? {
+        let other: AttachmentRecord = decode(&pair.key, &pair.value)?;
+        let overlaps = |record: &AttachmentRecord| {
+            let mut own = record.addresses.iter();
+            own.any(|own| other.all_addresses().any(|it| subnets_overlap(*own, *it)))
+        };
+        if other.network != member.network && overlaps(updated) && !overlaps(member) {
+            return Ok(Some(format!(
+                "would overlap the subnet of its `{}`",
+                other.owner.ifname
+            )));
+        }
+    }
+    Ok(None)
+}
+
+fn why_address_blocks_update(
+    member: &AttachmentRecord,
+    ip: IpAddr,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Option<String> {
+    find_containing_subnet(&old.subnets, ip)
+        .filter(|it| changes_subnet_or_gateway(old, new, *it))?;
+    let Some(subnet) = find_containing_subnet(&new.subnets, ip) else {
+        return Some(format!("its address {ip} would be in no subnet"));
+    };
+
+    if !is_assignable_address(new, ip) {
+        return Some(format!("{ip} would be no host address of {subnet}"));
+    }
+    let engine = &member.engine_network.as_ref()?.name;
+    Some(format!(
+        "its {engine} cannot change the subnet or gateway of a running container"
+    ))
+}
+
+pub(super) fn blocked_by_member_error(
+    ctx: &Context,
+    name: &NetworkName,
+    member: &AttachmentRecord,
+    obstacle: &str,
+) -> Error {
+    let AttachmentId {
+        host,
+        target,
+        ifname,
+    } = &member.owner;
+    let place = format_remote_host_suffix(ctx, host);
+    let remedy = if member.engine_network.is_some() {
+        format!("stop it{place}, repeat this command, and start it again")
+    } else {
+        format!("detach it first{place}: netpipe detach {target} {ifname}")
+    };
+
+    Error::conflict(format!(
+        "`{target}`{place} is in network `{name}`, and {obstacle}"
+    ))
+    .with_hint(remedy)
+    .with_hint(format!("`netpipe network show {name}` lists all members"))
+}
+
+/// Whether one of the old subnets gets another size or gateway.
+pub(super) fn changes_subnet_or_gateway(
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+    subnet: IpNetwork,
+) -> bool {
+    !new.subnets.contains(&subnet) || old.gateway_for(subnet) != new.gateway_for(subnet)
+}
+
+/// Names a change of netpipe's own gateway that no member can follow in place.
+pub(super) fn describe_disruptive_change(
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Option<&'static str> {
+    let is_served = old.is_managed() || new.is_managed();
+    let changes = [
+        (old.tenant != new.tenant, "its tenant"),
+        (old.internal != new.internal, "--internal"),
+        (old.layer2 != new.layer2, "--layer2"),
+        (old.nat && !new.nat, "--nat"),
+        (
+            is_served && changes_bridge_or_vlan(old, new),
+            "its bridge or VLAN",
+        ),
+    ];
+    let mut changes = changes.into_iter();
+    changes.find_map(|(differs, what)| differs.then_some(what))
+}
+
+/// Empty for this host.
+pub(super) fn format_remote_host_suffix(ctx: &Context, host: &str) -> String {
+    let other = (host != ctx.host).then(|| format!(" on host `{}`", escape_truncated(host)));
+    other.unwrap_or_default()
+}
+
+pub(super) fn is_assignable_address(network: &NetworkSpec, ip: IpAddr) -> bool {
+    let address = find_containing_subnet(&network.subnets, ip)
+        .and_then(|it| IpNetwork::new(ip, it.prefix()).ok());
+    address.is_some_and(|it| check_assignable_address(it).is_ok())
+}
+
+pub(super) fn changes_bridge_or_vlan(old: &NetworkSpec, new: &NetworkSpec) -> bool {
+    old.bridge != new.bridge || old.vlan != new.vlan
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipam::member_settings::simulate_updated_record;
+    use crate::ipam::member_settings::tests::{sample_member, sample_network};
+
+    #[test]
+    fn a_member_keeps_what_it_depends_on() {
+        let old = sample_network("10.0.0.1/24 fd00::1/64");
+        let (mut member, inherited) = sample_member(&old, "10.0.0.127/24 fd00::2/64");
+        member.routes = vec!["10.7.0.0/24,via=10.0.0.1".parse().unwrap()];
+        member.publish = vec!["[2001:db8::1]:80:80".parse().unwrap()];
+
+        for (new, why) in [
+            ("10.0.0.1/23 fd00::9/64", "none"),
+            ("10.0.0.1/25 fd00::1/64", "no host address"),
+            ("10.0.0.1/26 fd00::1/64", "in no subnet"),
+            ("10.0.0.9/24 fd00::1/64", "its own gateway"),
+            ("10.0.0.1/24", "for its port"),
+        ] {
+            let new = sample_network(new);
+            let updated = simulate_updated_record(&member, &inherited, &new);
+            let found = why_member_blocks_update(&member, &updated, &old, &new);
+            assert!(
+                found.as_deref().unwrap_or("none").contains(why),
+                "{why}: {found:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Commands, topologies, Compose services and Docker networks can all ask for the same network, bridge or tunnel.
+//! It stays until the last of them has released it; after a command, until a command removes it.
+
+pub use crate::object_usage::ownership::{
+    NetworkBridgeOrTunnel, ObjectUsage, ObjectUser, RecordedObjectUsers,
+};
+pub use crate::object_usage::query::{
+    ObjectUsageQuery, objects_of_compose_service, objects_of_docker_network,
+};
+
+use crate::ipam::network;
+use crate::object_usage::query::NetworkBridgeOrTunnelRecord;
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_host::bridge::{self, ovs_bridge};
+use netpipe_host::setup;
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_sys::lock::{self, FileLock};
+
+/// Keeps this host's users from coming and going. It comes before the locks of targets, tunnels and bridges.
+pub fn lock_object_users(ctx: &Context) -> Result<FileLock> {
+    // The Compose provider of earlier releases takes it under this name.
+    lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
+}
+
+/// Records that the context's topology, or else a command, needs these objects, whoever has created them.
+pub fn claim_objects(ctx: &Context, objects: &[NetworkBridgeOrTunnel]) -> Result<()> {
+    let topology = ctx.origin.topology_name();
+    let mut query = ObjectUsageQuery::new(ctx);
+
+    for object in objects {
+        let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
+            continue;
+        };
+        let usage = query.read_usage_for_record(object, Some(&record))?;
+        if usage.users_after_claim(topology) == usage.recorded {
+            continue;
+        }
+
+        // The bridge comes first, because a repeat after a crash stops at a tunnel that is already claimed.
+        if let NetworkBridgeOrTunnelRecord::Tunnel(tunnel) = &record
+            && let Some(bridge) = &tunnel.bridge
+        {
+            claim_objects(ctx, &[NetworkBridgeOrTunnel::Bridge(bridge.clone())])?;
+        }
+        let _lock = lock_object_users(ctx)?;
+        update_users(ctx, object, |usage| usage.users_after_claim(topology))?;
+    }
+    Ok(())
+}
+
+/// Lets any user remove a temporary object as its last, not only its creator. The caller holds [`lock_object_users`].
+pub(crate) fn mark_removable_by_last_user(
+    ctx: &Context,
+    object: &NetworkBridgeOrTunnel,
+) -> Result<()> {
+    if NetworkBridgeOrTunnelRecord::find(ctx, object)?.is_none() {
+        return Ok(());
+    }
+    update_users(ctx, object, |usage| {
+        let mut after = usage.recorded.clone();
+        after.sharing.inherited = true;
+        after
+    })
+}
+
+fn update_users(
+    ctx: &Context,
+    object: &NetworkBridgeOrTunnel,
+    update: impl Fn(&ObjectUsage) -> RecordedObjectUsers,
+) -> Result<()> {
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
+            break;
+        };
+        let usage = ObjectUsageQuery::new(ctx).read_usage_for_record(object, Some(&record))?;
+        if write_users(ctx, &record, update(&usage))? {
+            return Ok(());
+        }
+    }
+    Err(concurrent_change_error(object))
+}
+
+/// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::is_removed_when_released_by) that user. Returns
+/// whether it did. The caller holds [`lock_object_users`], unless the object is a network, and has marked a service or Docker
+/// network as leaving.
+///
+/// # Errors
+/// A conflict if attachments, ports or addresses keep it from being removed.
+pub fn release_object(
+    ctx: &Context,
+    object: &NetworkBridgeOrTunnel,
+    user: &ObjectUser,
+    is_creator: bool,
+) -> Result<bool> {
+    if let NetworkBridgeOrTunnel::Network(name) = object
+        && ctx.records.up_to_date_registry()?.is_none()
+    {
+        return Err(Error::conflict(format!(
+            "another host may use network `{name}`, and the store does not answer"
+        )));
+    }
+
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        let record = NetworkBridgeOrTunnelRecord::find(ctx, object)?;
+        let recorded = record
+            .as_ref()
+            .map(NetworkBridgeOrTunnelRecord::recorded_users)
+            .unwrap_or_default();
+        if !is_creator && recorded.sharing.is_empty() {
+            return Ok(false);
+        }
+        let mut query = ObjectUsageQuery::new(ctx);
+        let usage = query.read_usage_for_record(object, record.as_ref())?;
+
+        if !usage.is_removed_when_released_by(user, is_creator) {
+            let after = usage.users_after_release(user, is_creator);
+            let Some(record) = record.filter(|_| after != recorded) else {
+                return Ok(false);
+            };
+            // The next round notices a user on another host that left before this write.
+            write_users(ctx, &record, after)?;
+            continue;
+        }
+
+        match (object, record, query.of_all_hosts) {
+            (_, Some(NetworkBridgeOrTunnelRecord::Network(name, record)), Some(seen))
+                if !record.spec.is_managed() =>
+            {
+                if ctx
+                    .registry()?
+                    .delete_network_if_unused(&name, &record, &seen)?
+                {
+                    setup::sync_devices_or_warn(ctx);
+                    return Ok(true);
+                }
+            }
+            (NetworkBridgeOrTunnel::Network(_), None, _) => return Ok(false),
+            _ => return remove_object(ctx, object),
+        }
+    }
+    Err(concurrent_change_error(object))
+}
+
+/// Removes an object whoever has asked for it, and returns whether it existed.
+pub fn remove_object(ctx: &Context, object: &NetworkBridgeOrTunnel) -> Result<bool> {
+    match object {
+        NetworkBridgeOrTunnel::Network(name) => network::delete(ctx, name),
+        NetworkBridgeOrTunnel::Tunnel(name) => crate::tunnel::delete(ctx, name),
+        NetworkBridgeOrTunnel::Bridge(name) => {
+            bridge::delete(ctx, name, ovs_bridge::exists(ctx, name)?)
+        }
+    }
+}
+
+/// Returns false if the record is no longer as it was read.
+fn write_users(
+    ctx: &Context,
+    record: &NetworkBridgeOrTunnelRecord,
+    users: RecordedObjectUsers,
+) -> Result<bool> {
+    let registry = ctx.registry()?;
+    match record {
+        NetworkBridgeOrTunnelRecord::Network(name, before) => {
+            let mut after = before.clone();
+            after.topology = users.owner;
+            after.sharing = users.sharing;
+            // This makes a Compose service of an earlier release remove the network, whoever else uses it.
+            after.compose = after.sharing.inherited
+                && !after.sharing.permanent
+                && after.sharing.topologies.is_empty()
+                && after.topology.is_none();
+
+            // Docker gets a copy of a network only if it has not declared it.
+            let needs_copy = after.is_declared_by_docker()
+                && (after.sharing.permanent || after.topology.is_some());
+            if needs_copy {
+                after.users.clear();
+            }
+            let is_written = registry.update_network_users(name, before, &after)?;
+            if needs_copy {
+                setup::sync_devices_or_warn(ctx);
+            }
+            Ok(is_written)
+        }
+        NetworkBridgeOrTunnelRecord::Bridge(before) => {
+            let _lock = ctx.lock_bridge(&before.name)?;
+            let mut after = before.clone();
+            after.topology = users.owner;
+            after.sharing = users.sharing;
+            registry.update_record_users(&**before, &after)
+        }
+        NetworkBridgeOrTunnelRecord::Tunnel(before) => {
+            let _lock = ctx.lock_tunnel(&before.name)?;
+            let mut after = before.clone();
+            after.topology = users.owner;
+            after.sharing = users.sharing;
+            registry.update_record_users(&**before, &after)
+        }
+    }
+}
+
+fn concurrent_change_error(object: &NetworkBridgeOrTunnel) -> Error {
+    Error::failed(format!("another process has changed or removed {object}")).with_hint("try again")
+}

@@ -1,0 +1,179 @@
+//! The users of one object, and what follows when one comes or leaves. No I/O.
+
+use std::fmt;
+
+use netpipe_registry::sharing::NetworkObjectCoOwners;
+use netpipe_spec::{ComposeName, IfName, NetworkName, TopologyName, escape_truncated};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NetworkBridgeOrTunnel {
+    Network(NetworkName),
+    Bridge(IfName),
+    Tunnel(IfName),
+}
+
+impl fmt::Display for NetworkBridgeOrTunnel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Network(name) => write!(f, "network {name}"),
+            Self::Bridge(name) => write!(f, "bridge {name}"),
+            Self::Tunnel(name) => write!(f, "tunnel {name}"),
+        }
+    }
+}
+
+/// Somebody who has asked for an object. Attachments are not users: each removal refuses to cut them off.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ObjectUser {
+    Command,
+    Topology(TopologyName),
+    Provider {
+        host: String,
+        project: ComposeName,
+        service: ComposeName,
+    },
+    /// A Docker network, by its ID.
+    Driver(String),
+    /// An engine's address pool, by its entry in the network's record.
+    Pool(String),
+    Unreadable,
+}
+
+impl fmt::Display for ObjectUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Command => f.write_str("the command that added it"),
+            Self::Topology(name) => write!(f, "topology `{name}`"),
+            Self::Provider {
+                host,
+                project,
+                service,
+            } => {
+                write!(
+                    f,
+                    "the Compose service `{}/{project}/{service}`",
+                    escape_truncated(host)
+                )
+            }
+            Self::Driver(id) => write!(
+                f,
+                "the Docker network {}",
+                escape_truncated(id.get(..12).unwrap_or(id))
+            ),
+            Self::Pool(_) => f.write_str("an address pool of a container engine"),
+            Self::Unreadable => f.write_str("a record that this release cannot read"),
+        }
+    }
+}
+
+/// The part of an object's own record that names its users.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecordedObjectUsers {
+    /// The topology that may change it.
+    pub owner: Option<TopologyName>,
+    pub sharing: NetworkObjectCoOwners,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct ObjectUsage {
+    pub recorded: RecordedObjectUsers,
+    /// The users that have records of their own.
+    pub(crate) engines: Vec<ObjectUser>,
+    /// Whether it was created for one of those, which may be leaving.
+    pub(crate) is_created_by_engine: bool,
+}
+
+impl ObjectUsage {
+    pub fn users(&self) -> Vec<ObjectUser> {
+        let RecordedObjectUsers { owner, sharing } = &self.recorded;
+        let topologies = owner.iter().chain(&sharing.topologies).cloned();
+
+        let mut users = Vec::from_iter(sharing.permanent.then_some(ObjectUser::Command));
+        users.extend(topologies.map(ObjectUser::Topology));
+        users.extend(self.engines.iter().cloned());
+        users
+    }
+
+    pub fn users_besides(&self, user: &ObjectUser) -> Vec<ObjectUser> {
+        let mut others = self.users();
+        others.retain(|other| other != user);
+        others
+    }
+
+    /// Whether it is removed with its last user. What a command created, or what is not netpipe's, is not.
+    pub fn is_removed_with_last_user(&self) -> bool {
+        let RecordedObjectUsers { owner, sharing } = &self.recorded;
+        !sharing.permanent && (owner.is_some() || sharing.inherited || self.is_created_by_engine)
+    }
+
+    /// Whether it is removed when this user leaves.
+    pub fn is_removed_when_released_by(&self, user: &ObjectUser, is_creator: bool) -> bool {
+        (is_creator || self.recorded.sharing.inherited) && self.users_besides(user).is_empty()
+    }
+
+    /// The record after a topology, or else a command, has asked for the object.
+    pub(crate) fn users_after_claim(&self, topology: Option<&TopologyName>) -> RecordedObjectUsers {
+        let mut after = self.recorded.clone();
+        match topology {
+            _ if !self.is_removed_with_last_user() => {}
+            None => after.sharing.permanent = true,
+            Some(name) if self.users().contains(&ObjectUser::Topology(name.clone())) => {}
+            Some(name) => after.sharing.topologies.push(name.clone()),
+        }
+        after
+    }
+
+    /// The record after a user has left an object that stays.
+    pub(crate) fn users_after_release(
+        &self,
+        user: &ObjectUser,
+        is_creator: bool,
+    ) -> RecordedObjectUsers {
+        let mut after = self.recorded.clone();
+        after.sharing.inherited |= is_creator && !after.sharing.permanent;
+        if let ObjectUser::Topology(name) = user {
+            after.owner.take_if(|owner| owner == name);
+            after.sharing.topologies.retain(|other| other != name);
+        }
+
+        // A topology that is left alone with an object may change it, as if it had created it.
+        if after.sharing.inherited
+            && let [ObjectUser::Topology(heir)] = self.users_besides(user).as_slice()
+        {
+            after.owner = Some(heir.clone());
+            after.sharing.topologies.clear();
+        }
+        after
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ObjectUsage, ObjectUser, TopologyName};
+
+    #[test]
+    fn the_last_topology_becomes_the_owner() {
+        let site: TopologyName = "site".parse().unwrap();
+        let driver = ObjectUser::Driver("c0ffee".into());
+        let mut usage = ObjectUsage {
+            engines: vec![driver.clone()],
+            is_created_by_engine: true,
+            ..ObjectUsage::default()
+        };
+        assert!(usage.is_removed_when_released_by(&driver, true));
+
+        usage.recorded = usage.users_after_claim(Some(&site));
+        assert_eq!(usage.users_after_claim(Some(&site)), usage.recorded);
+        assert!(!usage.is_removed_when_released_by(&driver, true));
+        assert_eq!(usage.users_after_release(&driver, true).owner, Some(site));
+    }
+
+    #[test]
+    fn what_a_command_created_records_no_users_and_stays() {
+        let site: TopologyName = "site".parse().unwrap();
+        let usage = ObjectUsage::default();
+        assert_eq!(usage.users_after_claim(None), usage.recorded);
+        assert_eq!(usage.users_after_claim(Some(&site)), usage.recorded);
+        assert!(!usage.is_removed_when_released_by(&ObjectUser::Topology(site), false));
+    }
+}

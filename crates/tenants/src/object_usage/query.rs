@@ -1,0 +1,277 @@
+//! Finds the users of an object in the records.
+
+use super::ownership::{NetworkBridgeOrTunnel, ObjectUsage, ObjectUser, RecordedObjectUsers};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_host::bridge::bridge_record;
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::compose::ComposeServiceRecord;
+use netpipe_registry::docker::DockerNetworkRecord;
+use netpipe_registry::engine_records::ComposeAndDockerRecords;
+use netpipe_registry::record::NetworkRecord;
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{LinkArg, NetworkName};
+
+/// An object's record as it was read.
+pub(crate) enum NetworkBridgeOrTunnelRecord {
+    Network(NetworkName, Box<NetworkRecord>),
+    Bridge(Box<BridgeRecord>),
+    Tunnel(Box<TunnelRecord>),
+}
+
+impl NetworkBridgeOrTunnelRecord {
+    pub(crate) fn find(ctx: &Context, object: &NetworkBridgeOrTunnel) -> Result<Option<Self>> {
+        let registry = ctx.registry()?;
+        Ok(match object {
+            NetworkBridgeOrTunnel::Network(name) => {
+                let record = registry.network_record(name)?;
+                record.map(|record| Self::Network(name.clone(), Box::new(record)))
+            }
+            NetworkBridgeOrTunnel::Bridge(name) => {
+                let record =
+                    bridge_record::find(ctx, name)?.filter(BridgeRecord::records_bridge_itself);
+                record.map(Box::new).map(Self::Bridge)
+            }
+            NetworkBridgeOrTunnel::Tunnel(name) => {
+                registry.tunnel(name)?.map(Box::new).map(Self::Tunnel)
+            }
+        })
+    }
+
+    pub(crate) fn recorded_users(&self) -> RecordedObjectUsers {
+        let (owner, sharing) = match self {
+            Self::Network(_, record) => (&record.topology, &record.sharing),
+            Self::Bridge(record) => (&record.topology, &record.sharing),
+            Self::Tunnel(record) => (&record.topology, &record.sharing),
+        };
+        let mut users = RecordedObjectUsers {
+            owner: owner.clone(),
+            sharing: sharing.clone(),
+        };
+        if let Self::Network(_, record) = self {
+            users.sharing.inherited |= record.compose
+                || record.users == [NetworkRecord::PLACEHOLDER_USER]
+                || record.is_declared_by_docker();
+        }
+        users
+    }
+}
+
+impl From<&ComposeServiceRecord> for ObjectUser {
+    fn from(record: &ComposeServiceRecord) -> Self {
+        Self::Provider {
+            host: record.host.clone(),
+            project: record.project.clone(),
+            service: record.service.clone(),
+        }
+    }
+}
+
+/// Answers who uses objects. It reads the records of Compose and Docker at most once, and those of other hosts only
+/// for a network.
+pub struct ObjectUsageQuery<'a> {
+    ctx: &'a Context,
+    of_this_host: Option<ComposeAndDockerRecords>,
+    pub(crate) of_all_hosts: Option<ComposeAndDockerRecords>,
+}
+
+impl<'a> ObjectUsageQuery<'a> {
+    pub fn new(ctx: &'a Context) -> Self {
+        Self {
+            ctx,
+            of_this_host: None,
+            of_all_hosts: None,
+        }
+    }
+
+    pub fn read_usage(&mut self, object: &NetworkBridgeOrTunnel) -> Result<ObjectUsage> {
+        self.read_usage_for_record(
+            object,
+            NetworkBridgeOrTunnelRecord::find(self.ctx, object)?.as_ref(),
+        )
+    }
+
+    pub(crate) fn read_usage_for_record(
+        &mut self,
+        object: &NetworkBridgeOrTunnel,
+        record: Option<&NetworkBridgeOrTunnelRecord>,
+    ) -> Result<ObjectUsage> {
+        let ctx = self.ctx;
+        let engines = self.read_engine_records(object)?;
+        let mut usage = ObjectUsage {
+            recorded: record
+                .map(NetworkBridgeOrTunnelRecord::recorded_users)
+                .unwrap_or_default(),
+            ..ObjectUsage::default()
+        };
+
+        for service in &engines.services {
+            if let Some((_, made)) = objects_of_compose_service(service)
+                .iter()
+                .find(|(its, _)| its == object)
+            {
+                usage.is_created_by_engine |= made;
+                usage
+                    .engines
+                    .extend((!service.leaving).then(|| service.into()));
+            }
+        }
+
+        for docker in &engines.docker_networks {
+            let is_user = match (object, record) {
+                (_, Some(NetworkBridgeOrTunnelRecord::Network(name, network))) => {
+                    is_used_by_docker_network(docker, name, network)
+                }
+                (NetworkBridgeOrTunnel::Network(_), _) => false,
+                _ => links_of_docker_network(ctx, docker)?.contains(object),
+            };
+            usage.is_created_by_engine |= is_created_by_docker_network(docker, object);
+            if is_user && !docker.unfinished {
+                usage.engines.push(ObjectUser::Driver(docker.id.clone()));
+            }
+        }
+
+        if let Some(NetworkBridgeOrTunnelRecord::Network(_, network)) = record {
+            usage.is_created_by_engine |= !network.users.is_empty();
+            let is_pool = |user: &str| {
+                user != NetworkRecord::PLACEHOLDER_USER
+                    && DockerNetworkRecord::user_id_to_key(user).is_none()
+            };
+            usage.engines.extend(
+                network
+                    .users
+                    .iter()
+                    .filter(|user| is_pool(user))
+                    .cloned()
+                    .map(ObjectUser::Pool),
+            );
+        }
+        let name = match object {
+            NetworkBridgeOrTunnel::Network(name) => name.as_str(),
+            NetworkBridgeOrTunnel::Bridge(name) | NetworkBridgeOrTunnel::Tunnel(name) => {
+                name.as_str()
+            }
+        };
+        if engines.unreadable_records_mention(name) {
+            usage.engines.push(ObjectUser::Unreadable);
+        }
+        Ok(usage)
+    }
+
+    fn read_engine_records(
+        &mut self,
+        object: &NetworkBridgeOrTunnel,
+    ) -> Result<&ComposeAndDockerRecords> {
+        let (known, host) = match object {
+            NetworkBridgeOrTunnel::Network(_) => (&mut self.of_all_hosts, None),
+            _ => (&mut self.of_this_host, Some(self.ctx.host.as_str())),
+        };
+        Ok(match known {
+            Some(records) => records,
+            None => known.insert(self.ctx.registry()?.engine_records(host)?),
+        })
+    }
+}
+
+/// A Compose service's objects in the order of their removal, each with whether it was created for the service.
+pub fn objects_of_compose_service(
+    record: &ComposeServiceRecord,
+) -> Vec<(NetworkBridgeOrTunnel, bool)> {
+    let tunnel = record.tunnel.iter().map(|claim| {
+        (
+            NetworkBridgeOrTunnel::Tunnel(claim.name.clone()),
+            claim.made,
+        )
+    });
+    let network = record.network.iter().map(|claim| {
+        (
+            NetworkBridgeOrTunnel::Network(claim.name.clone()),
+            claim.made,
+        )
+    });
+    let bridge = record.bridge.iter().map(|claim| {
+        (
+            NetworkBridgeOrTunnel::Bridge(claim.name.clone()),
+            claim.made,
+        )
+    });
+    tunnel.chain(network).chain(bridge).collect()
+}
+
+/// The same for a Docker network.
+pub fn objects_of_docker_network(
+    ctx: &Context,
+    docker: &DockerNetworkRecord,
+) -> Result<Vec<(NetworkBridgeOrTunnel, bool)>> {
+    let mut objects = links_of_docker_network(ctx, docker)?;
+    for (name, network) in ctx.registry()?.network_record_results()? {
+        if network.is_ok_and(|network| is_used_by_docker_network(docker, &name, &network)) {
+            objects.push(NetworkBridgeOrTunnel::Network(name));
+        }
+    }
+    Ok(objects
+        .iter()
+        .map(|object| (object.clone(), is_created_by_docker_network(docker, object)))
+        .collect())
+}
+
+fn is_created_by_docker_network(
+    docker: &DockerNetworkRecord,
+    object: &NetworkBridgeOrTunnel,
+) -> bool {
+    match object {
+        NetworkBridgeOrTunnel::Network(_) => false,
+        NetworkBridgeOrTunnel::Bridge(name) => docker.bridge.as_ref() == Some(name),
+        NetworkBridgeOrTunnel::Tunnel(name) => docker.tunnel.as_ref() == Some(name),
+    }
+}
+
+fn links_of_docker_network(
+    ctx: &Context,
+    docker: &DockerNetworkRecord,
+) -> Result<Vec<NetworkBridgeOrTunnel>> {
+    let bridge = match docker.link_arg() {
+        Ok(LinkArg::Link(link)) => Some(link.name),
+        Ok(LinkArg::Network(name)) if docker.declaration.is_none() => {
+            let network = ctx.registry()?.network(&name)?;
+            network
+                .filter(|spec| !spec.is_managed())
+                .and_then(|spec| spec.bridge)
+        }
+        _ => None,
+    };
+    let tunnels = docker.tunnel.iter().chain(&docker.joined_tunnel).cloned();
+    Ok(tunnels
+        .map(NetworkBridgeOrTunnel::Tunnel)
+        .chain(bridge.map(NetworkBridgeOrTunnel::Bridge))
+        .collect())
+}
+
+fn is_used_by_docker_network(
+    docker: &DockerNetworkRecord,
+    name: &NetworkName,
+    network: &NetworkRecord,
+) -> bool {
+    if network.spec.is_managed() {
+        // netpipe gives Docker a copy of each such network, which must not keep the original alive.
+        return docker.tenant_network_name().as_ref() == Some(name)
+            || network.users.contains(&docker.network_user_id());
+    }
+    if let Ok(LinkArg::Network(named)) = docker.link_arg() {
+        return named == *name;
+    }
+    if let Some(named) = docker
+        .link_config()
+        .ok()
+        .and_then(|options| options.network)
+    {
+        return named == *name;
+    }
+
+    // A network that was registered for pools lists them itself.
+    let has_subnet = docker
+        .subnets
+        .iter()
+        .any(|subnet| network.spec.subnets.contains(subnet));
+    docker.gives_addresses && has_subnet && network.users.is_empty()
+}

@@ -1,0 +1,368 @@
+//! Finds or creates the services of a backend, and removes those without backends. Every way to become a backend
+//! passes [`ensure_backend_services`].
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::access::validate::{find_hosts_on_older_release, reject_outdated_agent};
+use crate::converge::{ConvergeScope, converge};
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::Context;
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::pool::AddressPool;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, RECORD_VERSION};
+use netpipe_registry::segment::NamedNetworkSpecs;
+use netpipe_registry::service::{ServiceId, ServiceOfBackend, ServiceRecord};
+use netpipe_spec::{NetworkName, NetworkSpec, ServiceName};
+
+type NamedNetworkRef<'n> = (&'n NetworkName, &'n NetworkSpec);
+
+/// The services that a change creates.
+#[derive(Debug, Default)]
+pub struct CreatedServices(Vec<ServiceId>);
+
+impl CreatedServices {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn merge(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Removes the services after the change has been rolled back, unless they have got other backends. The caller
+    /// holds no lock of a link.
+    pub fn remove_if_unused(&self, ctx: &Context) {
+        if self.is_empty() {
+            return;
+        }
+        if let Err(error) =
+            remove_unused_services(&ctx.to_uninterruptible(), |id| self.0.contains(id), &[])
+        {
+            ctx.warn(format!(
+                "a new service without backends is left for `netpipe gc`: {error}"
+            ));
+        }
+    }
+}
+
+/// The services that a backend in this network would create. A change of several steps asks before the first.
+pub fn find_missing_services(
+    ctx: &Context,
+    network: Option<&NetworkName>,
+    names: &[ServiceName],
+) -> Result<CreatedServices> {
+    let mut missing = CreatedServices::default();
+    let Some(network) = network.filter(|_| !names.is_empty()) else {
+        return Ok(missing);
+    };
+    let registry = ctx.registry()?;
+    if let Some(tenant) = registry.network(network)?.and_then(|spec| spec.tenant) {
+        for name in names {
+            if registry.service(&tenant, name)?.is_none() {
+                missing.0.push((tenant.clone(), name.clone()));
+            }
+        }
+    }
+    Ok(missing)
+}
+
+/// Refuses backends of these services where they cannot work. Changes nothing.
+pub fn validate_backend(
+    ctx: &Context,
+    names: &[ServiceName],
+    network: Option<NamedNetworkRef<'_>>,
+) -> Result<()> {
+    let Some(first) = names.first() else {
+        return Ok(());
+    };
+    ServiceName::check_count_and_duplicates(names)?;
+    let why = match network {
+        Some((name, spec)) => spec
+            .router_bypass_reason()
+            .map(|why| format!("network `{name}` {why}")),
+        None => Some("this link belongs to no tenant".into()),
+    };
+    if let Some(why) = why {
+        return Err(Error::usage(format!(
+            "service `{first}` cannot have a backend here: {why}"
+        ))
+        .with_hint(
+            "services need a tenant's network without --bridge and --layer2: \
+                 netpipe network add NAME --tenant TENANT",
+        ));
+    }
+    reject_outdated_agent(ctx, "services")
+}
+
+/// [`validate_backend`] for a network that is known by its name.
+pub fn validate_backend_by_network_name(
+    ctx: &Context,
+    names: &[ServiceName],
+    network: Option<&NetworkName>,
+) -> Result<()> {
+    let spec = match network.filter(|_| !names.is_empty()) {
+        Some(name) => ctx.registry()?.network(name)?,
+        None => None,
+    };
+    validate_backend(ctx, names, network.zip(spec.as_ref()))
+}
+
+/// For a preview: refuses all that [`ensure_backend_services`] would. `used` has the backend's own addresses.
+pub fn validate_service_creation(
+    ctx: &Context,
+    names: &[ServiceName],
+    network: Option<NamedNetworkRef<'_>>,
+    used: &[IpNetwork],
+) -> Result<()> {
+    validate_backend(ctx, names, network)?;
+    let Some((network, tenant)) = network.zip(network.and_then(|(_, it)| it.tenant.as_ref()))
+    else {
+        return Ok(());
+    };
+    let mut used = Vec::from_iter(used.iter().map(IpNetwork::ip));
+    for name in names {
+        if ctx.registry()?.service(tenant, name)?.is_none() {
+            FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
+            match choose_service_addresses(ctx, name, network, &used, 0) {
+                Err(error)
+                    if error.kind() == ErrorKind::Conflict
+                        && has_unused_services(ctx, network.0)? => {}
+                chosen => used.extend(chosen?.addresses),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// [`validate_service_creation`] for a drafted record among these networks.
+pub fn validate_services_for_record(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    all: &NamedNetworkSpecs,
+) -> Result<()> {
+    let network = find_attachment_network(record, all);
+    validate_service_creation(ctx, &record.service_names(), network, &record.addresses)
+}
+
+fn find_attachment_network<'n>(
+    record: &AttachmentRecord,
+    all: &'n NamedNetworkSpecs,
+) -> Option<NamedNetworkRef<'n>> {
+    let mut all = all.iter().map(|(name, spec)| (name, spec));
+    all.find(|(name, _)| record.network.as_ref() == Some(*name))
+}
+
+/// Finds or creates each service of a backend, and fills in its addresses. A service that the store has lost gets the
+/// addresses in the record back, if they are free. A failure leaves no new service.
+///
+/// The caller writes the record, and then calls [`recreate_services_if_removed`].
+pub fn ensure_backend_services(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+) -> Result<CreatedServices> {
+    let mut claimed = CreatedServices::default();
+    if record.services().any(|it| it.addresses.is_empty()) {
+        if record.is_host_target() {
+            return Err(Error::usage("the host cannot be a backend of a service")
+                .with_hint("give the service to a container"));
+        }
+        validate_backend_by_network_name(ctx, &record.service_names(), record.network.as_ref())?;
+    }
+    let mut found = Vec::new();
+    for (id, service) in record.service_ids().zip(record.services()) {
+        match find_or_create_service(ctx, record, (id, service), &mut claimed) {
+            Ok(addresses) => found.push(addresses),
+            Err(error) => {
+                // No router has them yet.
+                let is_new = |id: &ServiceId, _: &ServiceRecord| claimed.0.contains(id);
+                if !claimed.is_empty() {
+                    let _ = ctx.registry()?.remove_unused_services(is_new, &[]);
+                }
+                return Err(error);
+            }
+        }
+    }
+    let services = record.backend.iter_mut().flat_map(|it| &mut it.services);
+    for (service, addresses) in services.zip(found) {
+        service.addresses = addresses;
+    }
+    Ok(claimed)
+}
+
+/// Makes sure that no `gc` has removed a service between its claim and the write of the backend's record. From now on
+/// the record keeps the service.
+pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if record.backend.is_none() {
+        return Ok(());
+    }
+    let mut now = record.clone();
+    ensure_backend_services(ctx, &mut now)?;
+    let mut both = record.services().zip(now.services());
+    match both.find(|(before, now)| before != now) {
+        None => Ok(()),
+        Some((service, _)) => Err(Error::conflict(format!(
+            "another process has given service `{}` other addresses",
+            service.name
+        ))
+        .with_hint("try again")),
+    }
+}
+
+/// The addresses of one service, which is added to `claimed` if it is created.
+fn find_or_create_service(
+    ctx: &Context,
+    backend: &AttachmentRecord,
+    (id, ServiceOfBackend { name, addresses }): (ServiceId, &ServiceOfBackend),
+    claimed: &mut CreatedServices,
+) -> Result<Vec<IpAddr>> {
+    let registry = ctx.registry()?;
+    // The local copy may be older than the record.
+    if ctx.records.is_offline() && !addresses.is_empty() {
+        return Ok(addresses.clone());
+    }
+    let used = Vec::from_iter(backend.addresses.iter().map(IpNetwork::ip));
+    for lost in 0..MAX_CAS_ATTEMPTS {
+        if let Some(found) = registry.service(&id.0, name)? {
+            return Ok(found.addresses);
+        }
+        if let Some(outage) = ctx.records.outage_error() {
+            return Err(outage.with_prefix(&format!("cannot create service `{name}`")));
+        }
+        if addresses.is_empty() {
+            FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
+        }
+        let networks = registry.readable_networks()?;
+        let earlier =
+            ServiceRecord::from_addresses(&networks, &id.0, addresses).filter(|_| lost == 0);
+        let record = match (earlier, find_attachment_network(backend, &networks)) {
+            (Some(earlier), _) => earlier,
+            (None, Some(network)) if network.1.tenant == backend.tenant => {
+                let own = Vec::from_iter(backend.service_ids());
+                retry_after_reclaiming_addresses(ctx, network.0, &own, || {
+                    choose_service_addresses(ctx, name, network, &used, lost)
+                })?
+            }
+            (None, _) => {
+                let why = format!("service `{name}` cannot be created: its network was removed");
+                return Err(Error::conflict(why).with_hint("see `netpipe network list`"));
+            }
+        };
+        if registry.add_service(&id, &record)? {
+            claimed.0.push(id);
+            return Ok(record.addresses);
+        }
+    }
+    Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
+}
+
+/// Chooses the highest free address of each family, which is far from those that `auto` and most users choose.
+fn choose_service_addresses(
+    ctx: &Context,
+    service: &ServiceName,
+    (name, spec): NamedNetworkRef<'_>,
+    used: &[IpAddr],
+    lost: u32,
+) -> Result<ServiceRecord> {
+    let (registry, mut addresses) = (ctx.registry()?, Vec::new());
+    for is_ipv6 in [false, true] {
+        let mut chosen = Ok(Vec::new());
+        for subnet in spec.subnets.iter().filter(|it| it.is_ipv6() == is_ipv6) {
+            let network = NetworkSpec {
+                subnets: vec![*subnet],
+                ..spec.clone()
+            };
+            let pool = AddressPool {
+                from_top: true,
+                ..AddressPool::new(name, &network, used)
+            };
+            chosen = pool.find_free_addresses(&registry, lost);
+            if !matches!(&chosen, Err(full) if full.kind() == ErrorKind::Conflict) {
+                break;
+            }
+        }
+        let doing = format!("cannot give service `{service}` an address");
+        let chosen = chosen.map_err(|error| error.with_prefix(&doing))?;
+        addresses.extend(chosen.iter().map(IpNetwork::ip));
+    }
+    Ok(ServiceRecord {
+        version: RECORD_VERSION,
+        network: name.clone(),
+        addresses,
+    })
+}
+
+/// Runs `choose`, and if a network is full, runs it again after [`reclaim_unused_service_addresses`].
+pub fn retry_after_reclaiming_addresses<T>(
+    ctx: &Context,
+    network: &NetworkName,
+    kept: &[ServiceId],
+    choose: impl Fn() -> Result<T>,
+) -> Result<T> {
+    match choose() {
+        Err(error)
+            if error.kind() == ErrorKind::Conflict
+                && reclaim_unused_service_addresses(ctx, network, kept)? =>
+        {
+            choose()
+        }
+        chosen => chosen,
+    }
+}
+
+/// Frees the addresses that services without backends have in a full network, except those of the services `kept`.
+/// Returns whether it freed any.
+pub fn reclaim_unused_service_addresses(
+    ctx: &Context,
+    network: &NetworkName,
+    kept: &[ServiceId],
+) -> Result<bool> {
+    let mut unused = list_unused_services(ctx, network)?;
+    unused.retain(|id| !kept.contains(id));
+    if unused.is_empty() {
+        return Ok(false);
+    }
+    Ok(!remove_unused_services(ctx, |id| unused.contains(id), &[])?.is_empty())
+}
+
+/// Whether [`reclaim_unused_service_addresses`] would free an address.
+pub fn has_unused_services(ctx: &Context, network: &NetworkName) -> Result<bool> {
+    Ok(!list_unused_services(ctx, network)?.is_empty())
+}
+
+fn list_unused_services(ctx: &Context, network: &NetworkName) -> Result<Vec<ServiceId>> {
+    // Neither the local copy nor a store that was just restored has all backends of other hosts.
+    let Some(registry) = ctx.records.up_to_date_registry()? else {
+        return Ok(Vec::new());
+    };
+    let mut services = registry.services()?;
+    services.retain(|_, record| record.network == *network);
+    if services.is_empty() || ctx.records.is_awaiting_hosts_after_restore()? {
+        return Ok(Vec::new());
+    }
+
+    let backends = registry.backends_by_service()?;
+    Ok(services
+        .into_keys()
+        .filter(|id| backends.for_service(id).is_empty())
+        .collect())
+}
+
+/// Removes the chosen services that have no backends but `gone`, also from this host's routers, and returns them.
+pub fn remove_unused_services(
+    ctx: &Context,
+    is_meant: impl Fn(&ServiceId) -> bool,
+    gone: &[AttachmentId],
+) -> Result<Vec<(ServiceId, ServiceRecord)>> {
+    // The local copy has no backends of other hosts.
+    let Some(registry) = ctx.records.up_to_date_registry()? else {
+        return Ok(Vec::new());
+    };
+    let removed = registry.remove_unused_services(|id, _| is_meant(id), gone)?;
+    if !removed.is_empty() {
+        converge(ctx, ConvergeScope::Services)?;
+    }
+    Ok(removed)
+}

@@ -1,0 +1,18 @@
+//! The table that spreads the connections to a tenant's services over their backends, as a pure function of the
+//! records.
+//!
+//! docs/design/services.md has the reasons.
+
+mod frontends;
+mod maps;
+mod mesh_frontends;
+mod rules;
+
+pub use frontends::{FrontendMap, describe_patch, find_stale_flows};
+pub use maps::{BackendOwnerHash, Frontend, hairpin_set_and_key};
+pub use rules::{build_balancer_chain, build_base_chains, build_table_layout, shared_port_maps};
+
+pub const TABLE_NAME: &str = "netpipe-services";
+
+#[cfg(test)]
+mod tests;

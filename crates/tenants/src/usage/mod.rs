@@ -1,4 +1,0 @@
-//! Who uses a network, bridge or tunnel. [`crate::users`] changes that.
-
-pub mod query;
-pub mod rules;

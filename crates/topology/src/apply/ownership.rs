@@ -1,0 +1,156 @@
+//! A topology as one of several users of its networks, bridges and tunnels.
+
+use super::snapshot::ApplySnapshot;
+use super::{ApplyReport, ChangeAction, ChangeResult, PruneMode, ResourceChange, ResourceKind};
+use netpipe_base::Result;
+use netpipe_registry::sharing::NetworkObjectCoOwners;
+use netpipe_spec::{Topology, TopologyName, join_with_commas};
+use netpipe_tenants::object_claims::{self, NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser};
+
+/// The objects that a file defines.
+fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnel> {
+    let networks = topology
+        .networks
+        .iter()
+        .map(|item| NetworkBridgeOrTunnel::Network(item.name.clone()));
+    let bridges = topology
+        .bridges
+        .iter()
+        .map(|item| NetworkBridgeOrTunnel::Bridge(item.name.clone()));
+    let tunnels = topology
+        .tunnels
+        .iter()
+        .map(|item| NetworkBridgeOrTunnel::Tunnel(item.spec.name.clone()));
+    networks.chain(bridges).chain(tunnels).collect()
+}
+
+/// The objects that the survey has found, each with its owner and its other users.
+fn list_objects_with_owners<'s>(
+    survey: &'s ApplySnapshot<'_>,
+) -> impl Iterator<
+    Item = (
+        NetworkBridgeOrTunnel,
+        Option<&'s TopologyName>,
+        &'s NetworkObjectCoOwners,
+    ),
+> {
+    let tunnels = survey.tunnels.iter().map(|record| {
+        (
+            NetworkBridgeOrTunnel::Tunnel(record.name.clone()),
+            record.topology.as_ref(),
+            &record.sharing,
+        )
+    });
+    let bridges = survey
+        .bridges
+        .iter()
+        .filter(|record| record.records_bridge_itself());
+    let bridges = bridges.map(|record| {
+        (
+            NetworkBridgeOrTunnel::Bridge(record.name.clone()),
+            record.topology.as_ref(),
+            &record.sharing,
+        )
+    });
+    let networks = survey.networks.iter().map(|(name, record)| {
+        (
+            NetworkBridgeOrTunnel::Network(name.clone()),
+            record.topology.as_ref(),
+            &record.sharing,
+        )
+    });
+    tunnels.chain(bridges).chain(networks)
+}
+
+fn build_object_change_entry(object: &NetworkBridgeOrTunnel, what: String) -> ResourceChange {
+    match object {
+        NetworkBridgeOrTunnel::Network(name) => {
+            ResourceChange::new(ChangeAction::Change, ResourceKind::Network, name, what)
+        }
+        NetworkBridgeOrTunnel::Bridge(name) => {
+            ResourceChange::new(ChangeAction::Change, ResourceKind::Bridge, name, what)
+        }
+        NetworkBridgeOrTunnel::Tunnel(name) => {
+            ResourceChange::new(ChangeAction::Change, ResourceKind::Tunnel, name, what)
+        }
+    }
+}
+
+/// Keeps their creators from removing the file's objects, except those whose change has failed. A file without a
+/// name counts as a command.
+pub(super) fn register_as_user(survey: &ApplySnapshot<'_>, report: &mut ApplyReport) {
+    let defined = list_objects_in_file(survey.topology);
+    let has_failed = |object: &NetworkBridgeOrTunnel| {
+        let ResourceChange { sort, name, .. } = build_object_change_entry(object, String::new());
+        let mut changes = report.changes.iter();
+        changes.any(|(change, fate)| {
+            !matches!(fate, ChangeResult::Done) && change.sort == sort && change.name == name
+        })
+    };
+    // An export has no name, and applying it must leave each topology its objects.
+    let claims_from_topologies =
+        survey.ctx.origin.topology_name().is_some() || survey.options.prune == PruneMode::Settings;
+    let objects: Vec<_> = list_objects_with_owners(survey)
+        .filter(|(object, owner, _)| {
+            !survey.is_owned_by_topology(*owner) && defined.contains(object) && !has_failed(object)
+        })
+        .filter(|(_, owner, _)| owner.is_none() || claims_from_topologies)
+        .map(|(object, ..)| object)
+        .collect();
+
+    if let Some(first) = objects.first()
+        && let Err(error) = object_claims::claim_objects(survey.ctx, &objects)
+    {
+        report.add_result(build_object_change_entry(first, String::new()), Err(error));
+    }
+}
+
+/// The objects that a topology has used, and that its file no longer needs.
+#[derive(Debug, Default)]
+pub(super) struct DroppedObjects {
+    pub unused: Vec<NetworkBridgeOrTunnel>,
+    /// Those that stay for other users, each with the line that says so.
+    pub shared: Vec<(NetworkBridgeOrTunnel, ResourceChange)>,
+}
+
+pub(super) fn find_objects_dropped_from_file(survey: &ApplySnapshot<'_>) -> Result<DroppedObjects> {
+    let defined = list_objects_in_file(survey.topology);
+    let undefined =
+        list_objects_with_owners(survey).filter(|(object, ..)| !defined.contains(object));
+    let mut dropped = DroppedObjects::default();
+    if survey.options.prune == PruneMode::All {
+        dropped.unused.extend(undefined.map(|(object, ..)| object));
+        return Ok(dropped);
+    }
+    let Some(name) = survey.ctx.origin.topology_name() else {
+        return Ok(dropped);
+    };
+
+    let user = ObjectUser::Topology(name.clone());
+    let tunnels = survey.topology.tunnels.iter();
+    let bridges_of_tunnels = Vec::from_iter(
+        tunnels.filter_map(|item| item.spec.bridge.clone().map(NetworkBridgeOrTunnel::Bridge)),
+    );
+    let mut query = ObjectUsageQuery::new(survey.ctx);
+    for (object, owner, sharing) in undefined {
+        let is_owner = owner == Some(name);
+        let is_claimed_with_tunnel = !sharing.is_empty() && bridges_of_tunnels.contains(&object);
+        if is_claimed_with_tunnel || !(is_owner || sharing.topologies.contains(name)) {
+            continue;
+        }
+
+        let usage = query.read_usage(&object)?;
+        if usage.is_removed_when_released_by(&user, is_owner) {
+            dropped.unused.push(object);
+        } else {
+            let what = match usage.users_besides(&user).as_slice() {
+                [] => "stays for its creator".into(),
+                others => format!("stays for {}", join_with_commas(others)),
+            };
+            dropped
+                .shared
+                .push((object.clone(), build_object_change_entry(&object, what)));
+        }
+    }
+    Ok(dropped)
+}

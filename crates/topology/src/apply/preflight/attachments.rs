@@ -1,0 +1,216 @@
+//! Checks a file's attachments against their served networks, and their ports against all others.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::apply::attachment_plan::{self, group_by_target, match_requests_to_records};
+use crate::apply::link_lookup::resolve_attach_request;
+use crate::apply::prune::PruneSet;
+use crate::apply::snapshot::ApplySnapshot;
+use netpipe_attach::attach::managed_network;
+use netpipe_attach::fabric_port::{self, may_share_host_port};
+use netpipe_attach::publish;
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::Context;
+use netpipe_host::address;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::service::ServiceId;
+use netpipe_spec::topology::{AttachmentItem, FileProblems};
+use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, Topology};
+use netpipe_tenants::ipam::network;
+use netpipe_tenants::{access, services};
+
+/// An attachment of the file, and its record.
+struct RequestedAttachment<'s> {
+    item: &'s AttachmentItem,
+    request: AttachRequest,
+    record: Option<&'s AttachmentRecord>,
+    /// The service that its ports belong to.
+    service: Option<ServiceId>,
+}
+
+pub(super) fn check_networks_and_ports(
+    survey: &ApplySnapshot<'_>,
+    leaving: &PruneSet,
+    problems: &mut FileProblems,
+) -> Result<()> {
+    let all = list_requested_attachments(survey, problems);
+    let holders = list_remaining_port_owners(survey, leaving, &all)?;
+    let (networks, coming) = (
+        survey.networks_after_apply(),
+        declared_host_addresses(survey.topology),
+    );
+    let mut earlier: Vec<&RequestedAttachment<'_>> = Vec::new();
+    for one in &all {
+        let checked = check_against_network(survey.ctx, &one.request, &networks)
+            .and_then(|()| reject_duplicate_ports(one, &earlier))
+            .and_then(|()| reject_ports_in_use(survey, one, &holders, &coming));
+        problems.ok_or_add(one.item.spot, &one.item.path, checked);
+        earlier.extend((!one.request.publish.is_empty()).then_some(one));
+    }
+    Ok(())
+}
+
+/// In the order of the file. One whose link is missing fails with its target, and is left out here.
+fn list_requested_attachments<'s>(
+    survey: &'s ApplySnapshot<'_>,
+    problems: &mut FileProblems,
+) -> Vec<RequestedAttachment<'s>> {
+    let (mut all, networks) = (Vec::new(), survey.networks_after_apply());
+    let tenant_of = |request: &AttachRequest| {
+        let mut all = networks.iter();
+        let (_, spec) = all.find(|(name, _)| Some(name) == request.network.as_ref())?;
+        spec.tenant.clone()
+    };
+    for (target, items) in group_by_target(survey.topology) {
+        let name = survey
+            .ctx
+            .resolve_target(&target, None)
+            .map_or(target, |place| place.target);
+        let records = survey.attachments.get(&name).map_or(&[][..], Vec::as_slice);
+        let requests: Vec<_> = items
+            .iter()
+            .map(|item| resolve_attach_request(survey, item))
+            .collect();
+        let pairs = match_requests_to_records(survey, &requests, records);
+        for ((request, at), item) in requests.into_iter().zip(pairs).zip(items) {
+            let record = at.and_then(|at| records.get(at));
+            match request {
+                Ok(mut request) => {
+                    if let Some(record) = record {
+                        request.config.services =
+                            attachment_plan::desired_services(survey, &request, record);
+                    }
+                    all.push(RequestedAttachment {
+                        item,
+                        service: publish::find_service_for_ports(
+                            &request,
+                            tenant_of(&request),
+                            None,
+                        ),
+                        request,
+                        record,
+                    });
+                }
+                Err(error) if error.kind() == ErrorKind::Usage => {
+                    problems.add(item.spot, &item.path, error);
+                }
+                Err(_) => {}
+            }
+        }
+    }
+    all.sort_by_key(|one| one.item.spot);
+    all
+}
+
+/// The attachments that keep their ports. One that the file makes anew has only those of the file.
+fn list_remaining_port_owners(
+    survey: &ApplySnapshot<'_>,
+    leaving: &PruneSet,
+    all: &[RequestedAttachment<'_>],
+) -> Result<Vec<AttachmentRecord>> {
+    let is_remade = |one: &&RequestedAttachment<'_>| {
+        one.record
+            .is_some_and(|it| attachment_plan::will_be_replaced(survey, &one.request, it))
+    };
+    let remade: Vec<_> = all
+        .iter()
+        .filter(is_remade)
+        .filter_map(|one| one.record)
+        .collect();
+    let mut holders = Vec::new();
+    for record in survey.ctx.registry()?.attachments_publishing_ports()? {
+        let goes = leaving.will_detach(&record.owner)
+            || remade.iter().any(|one| one.owner == record.owner);
+        // An attach frees what a crash or a removed container has left.
+        if !goes && !record.is_unfinished() && !address::is_owner_gone(survey.ctx, &record.owner)? {
+            holders.push(record);
+        }
+    }
+    Ok(holders)
+}
+
+/// The addresses that the file gives the host.
+fn declared_host_addresses(topology: &Topology) -> BTreeSet<IpAddr> {
+    let bridges = topology.bridges.iter().flat_map(|one| &one.addresses);
+    let tunnels = topology.tunnels.iter().flat_map(|one| &one.spec.addresses);
+    let links = bridges.copied().chain(tunnels.map(|address| address.ip));
+    let specs = topology.networks.iter().map(|one| &one.request.spec);
+    let gateways = specs
+        .filter(|spec| spec.nat)
+        .flat_map(|spec| &spec.gateways);
+    links.map(|own| own.ip()).chain(gateways.copied()).collect()
+}
+
+fn check_against_network(
+    ctx: &Context,
+    request: &AttachRequest,
+    networks: &[(NetworkName, NetworkSpec)],
+) -> Result<()> {
+    let name = match &request.network {
+        _ if request.no_register => None,
+        Some(name) => Some(name.clone()),
+        None => network::default_network_for_request(networks, request, &request.link.name).ok(),
+    };
+    match networks
+        .iter()
+        .find(|(known, _)| Some(known) == name.as_ref())
+    {
+        // It has a mistake of its own.
+        Some((_, spec)) if spec.is_managed() && spec.gateways.is_empty() => Ok(()),
+        found => {
+            let network = found.map(|(name, spec)| (name, spec));
+            managed_network::validate_request(request, network)?;
+            access::validate::validate_access_lists(ctx, &request.access_lists(), network)?;
+            let own = Vec::from_iter(request.static_addresses().map(|address| address.ip));
+            services::allocate::validate_service_creation(ctx, &request.services, network, &own)
+        }
+    }
+}
+
+fn reject_duplicate_ports(
+    asked: &RequestedAttachment<'_>,
+    earlier: &[&RequestedAttachment<'_>],
+) -> Result<()> {
+    for one in &asked.request.publish {
+        for other in earlier {
+            let theirs = other.request.publish.iter();
+            let mut unshared = theirs.filter(|it| {
+                !may_share_host_port(one, asked.service.as_ref(), it, other.service.as_ref())
+            });
+            if let Some(port) = unshared.find_map(|it| it.conflicting_host_port(one)) {
+                let (protocol, path) = (one.protocol, &other.item.path);
+                return Err(Error::usage(format!(
+                    "port {port}/{protocol} is published by {path} already"
+                ))
+                .with_hint("publish another port of the host"));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn reject_ports_in_use(
+    survey: &ApplySnapshot<'_>,
+    one: &RequestedAttachment<'_>,
+    holders: &[AttachmentRecord],
+    coming: &BTreeSet<IpAddr>,
+) -> Result<()> {
+    let mut ports = one.request.publish.clone();
+    let service = one.service.as_ref();
+    fabric_port::validate_fabric_ports(&ports, service)?;
+    let known = one
+        .record
+        .filter(|own| own.published_ports_service_id() == one.service);
+    ports.retain(|port| !known.is_some_and(|own| own.publish.contains(port)));
+    let others = holders.iter();
+    publish::check_attachment_conflicts(
+        survey.ctx,
+        &ports,
+        service,
+        others.filter(|it| one.record.is_none_or(|own| own.owner != it.owner)),
+    )?;
+    let mut ports = fabric_port::check_remote_conflicts(survey.ctx, &ports, service)?;
+    ports.retain(|port| port.address.is_none_or(|ip| !coming.contains(&ip)));
+    publish::check_host_ip_and_port_available(survey.ctx, &ports)
+}

@@ -1,0 +1,48 @@
+//! The output of `--exact`, which `attach`, `bridge add`, `network add` and `tunnel add` share.
+
+use serde_json::{Value, json};
+
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_context::Context;
+use netpipe_topology::apply::{ChangeAction, ExactApplyOutcome, ExactRequest};
+
+/// Prints the differences as comments, so that the output is still a shell script.
+pub fn print_dry_run(ctx: &Context, object: &ExactRequest, out: &Output) -> Result<()> {
+    let preview = object.dry_run(ctx)?;
+    if !preview.differences.is_empty() {
+        out.print_line("# would correct these differences:");
+    }
+    for difference in &preview.differences {
+        out.print_line(&format!("#   {difference}"));
+    }
+    out.print_dry_run_commands(Ok(preview.commands))
+}
+
+/// Prints the result for a bridge or a tunnel. `view` has the object's JSON fields.
+pub fn print_bridge_or_tunnel_outcome(
+    result: &ExactApplyOutcome,
+    mut view: Value,
+    object: &str,
+    out: &Output,
+) {
+    let word = match result.action {
+        Some(ChangeAction::Add) => "created",
+        Some(_) => "changed",
+        None => "there already",
+    };
+    view["made"] = json!(result.action == Some(ChangeAction::Add));
+    view["changes"] = json!(result.differences);
+
+    out.print_json_or_line(&view, &format!("{word}: {object}"));
+    print_corrected_differences(&result.differences, out);
+}
+
+pub fn print_corrected_differences(differences: &[String], out: &Output) {
+    if !differences.is_empty() {
+        out.print_line("  these differences are now corrected:");
+    }
+    for difference in differences {
+        out.print_line(&format!("    {difference}"));
+    }
+}

@@ -1,0 +1,131 @@
+//! `netpipe fabric token` and `netpipe fabric rotate-ca`
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use netpipe_base::{Result, unix_now_secs};
+use netpipe_console::GlobalOptions;
+use netpipe_console::output::{Output, split_column_names};
+use netpipe_context::StoreAccessMode;
+use netpipe_fabric::{CaRotationOutcome, FabricAdminClient, TokenId};
+use netpipe_spec::join_with_commas;
+use netpipe_sys::signal::Interrupt;
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct JoinTokenCommand {
+    #[command(subcommand)]
+    verb: Option<JoinTokenSubcommand>,
+    /// The lifetime of the token, such as 90s, 30m or 2h; at most 8760h
+    #[arg(long, value_name = "TIME", default_value = "24h")]
+    #[arg(value_parser = netpipe_console::seconds_parser::<u64>(1..=31_536_000))]
+    ttl: u64,
+    /// The number of hosts that can join with the token [default: unlimited]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    uses: Option<u32>,
+}
+
+#[derive(Debug, Subcommand)]
+enum JoinTokenSubcommand {
+    /// List the IDs of the valid join tokens
+    #[command(after_long_help = "\
+Example:
+  netpipe fabric token list")]
+    #[command(visible_alias = "ls")]
+    List,
+    /// Revoke a join token; hosts that have already joined stay in the fabric
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric token revoke 3f9a61c07b2e
+  netpipe fabric token revoke --all")]
+    Revoke {
+        /// The token, or its ID from `netpipe fabric token list`
+        #[arg(required_unless_present = "all")]
+        token: Option<String>,
+        /// Revoke all tokens
+        #[arg(long, conflicts_with = "token")]
+        all: bool,
+    },
+}
+
+impl JoinTokenCommand {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+        let admin = |what| {
+            let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default())?;
+            FabricAdminClient::open_for_command(&ctx, what)
+        };
+        match self.verb {
+            None => {
+                let token = admin("create a token")?.create_token(self.ttl, self.uses)?;
+                let shown = json!({
+                    "token": token.to_string(), "expires": token.expires, "uses": self.uses,
+                    "id": token.id().to_string(),
+                });
+                out.print_json_or_line(&shown, &token.to_string());
+                Ok(())
+            }
+            Some(JoinTokenSubcommand::List) => print_join_tokens(&admin("list the tokens")?, out),
+            Some(JoinTokenSubcommand::Revoke { token, .. }) => {
+                // Not clap's work, because its errors quote the word, which may be a secret.
+                let id: Option<TokenId> = token.map(|word| word.parse()).transpose()?;
+                let admin = admin("revoke a token")?;
+                let ids = match id {
+                    Some(id) => admin.revoke_token(id).map(|()| vec![id])?,
+                    None => admin.revoke_all_tokens()?,
+                };
+                let ids = Vec::from_iter(ids.iter().map(ToString::to_string));
+                out.print_json(&json!({ "revoked": ids }));
+                ids.iter()
+                    .for_each(|id| out.print_line(&format!("revoked: token {id}")));
+                if ids.is_empty() {
+                    out.print_line("unchanged: the fabric has no token");
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+fn print_join_tokens(admin: &FabricAdminClient, out: &Output) -> Result<()> {
+    let all = admin.list_valid_tokens()?;
+    let view = all.iter().map(
+        |(id, token)| json!({ "id": id.to_string(), "expires": token.expires, "uses": token.uses }),
+    );
+    out.print_json(&view.collect::<Vec<_>>());
+    let rows = all.iter().map(|(id, token)| {
+        let minutes = token.expires.saturating_sub(unix_now_secs()).div_ceil(60);
+        vec![
+            id.to_string(),
+            format!("in {}h{:02}m", minutes / 60, minutes % 60),
+            token.uses.map_or("any".into(), |left| left.to_string()),
+        ]
+    });
+    out.print_table(&split_column_names("ID EXPIRES USES"), rows);
+    Ok(())
+}
+
+pub fn rotate_ca(global: &GlobalOptions, out: &Output) -> Result<()> {
+    let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default())?;
+    let rotated = FabricAdminClient::open_for_command(&ctx, "replace the CA")?.rotate_ca(&ctx)?;
+    out.print_json(&print_ca_rotation(out, &rotated));
+    Ok(())
+}
+
+/// Prints the outcome for people, and returns it as JSON.
+pub fn print_ca_rotation(
+    out: &Output,
+    CaRotationOutcome { ca, behind }: &CaRotationOutcome,
+) -> Value {
+    out.print_line("replaced: the fabric's CA; all tokens are revoked");
+    if !behind.is_empty() {
+        out.print_warning(&format!(
+            "these hosts trust the old CA until their agents reach a manager: {}",
+            join_with_commas(behind)
+        ));
+    }
+    out.print_line(
+        "next: earlier backups have the old CA, so create a new backup on a manager: netpipe \
+         fabric backup FILE",
+    );
+    json!({ "ca": ca, "behind": behind })
+}

@@ -1,0 +1,144 @@
+//! `netpipe fabric add` and `netpipe fabric upgrade`
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use super::setup;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_console::{GlobalOptions, seconds_parser};
+use netpipe_host::setup::{SetupPaths, systemd};
+use netpipe_install::deploy::{
+    self, AvailableReleases, FabricAddReport, HostDeployOutcome, SshDestination, UpgradedHost,
+    VERSION,
+};
+use netpipe_spec::{FabricTransport, escape_truncated, invalid_value_error};
+use netpipe_sys::signal::Interrupt;
+
+#[derive(Debug, Args)]
+pub struct ReleaseFileArgs {
+    /// A release archive or Debian package to install, one for each architecture [default: this host's programs]
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    from: Vec<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct FabricAddArgs {
+    /// A host name, an address, or an alias of ~/.ssh/config; the user must be root or be allowed to use sudo
+    #[arg(required = true, value_name = "[USER@]HOST", value_hint = clap::ValueHint::Hostname)]
+    hosts: Vec<String>,
+    #[command(flatten)]
+    files: ReleaseFileArgs,
+    /// The address at which the other hosts reach the new host; only with one HOST [default: that of its route to them]
+    #[arg(long, value_name = "ADDRESS")]
+    advertise: Option<IpAddr>,
+    /// The tunnel protocol of a new fabric: vxlan, gre, or wireguard (encrypted) [default: vxlan]
+    #[arg(long, value_name = "TRANSPORT")]
+    transport: Option<FabricTransport>,
+}
+
+impl FabricAddArgs {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+        let destinations = self.hosts.iter().map(|text| text.parse());
+        let destinations: Vec<SshDestination> = destinations.collect::<Result<_>>()?;
+        if self.advertise.is_some() && destinations.len() > 1 {
+            return Err(Error::usage("--advertise is the address of one host")
+                .with_hint("add each host with a command of its own"));
+        }
+        let add = deploy::FabricAddCommand {
+            options: global,
+            destinations: &destinations,
+            releases: &AvailableReleases::read(&self.files.from)?,
+            advertise: self.advertise,
+            transport: self.transport,
+            interrupt: &Interrupt::install_handlers()?,
+        };
+        let mut report = FabricAddReport::default();
+        let done = add.run(&mut report);
+        if report.hosts.is_empty() {
+            return done;
+        }
+        out.print_json(&report);
+        let settings = global.load_settings().ok().filter(|_| report.created);
+        if let Some(own) = settings.and_then(|settings| settings.membership) {
+            let (transport, name, address) = (own.fabric.transport, &own.name, own.address);
+            out.print_line(&format!(
+                "created: fabric over {transport}, with {name} at {address}"
+            ));
+            if systemd::is_init_system() {
+                let places = SetupPaths::for_this_host();
+                setup::sync_man_and_completions(
+                    setup::render_man_and_completions(&places),
+                    &places,
+                    false,
+                    out,
+                );
+            }
+        }
+        for host in &report.hosts {
+            let name = escape_truncated(&host.host);
+            out.print_line(&match host.action {
+                HostDeployOutcome::Unchanged => {
+                    format!("unchanged: {name} is already in the fabric")
+                }
+                _ => format!("added: {name} at {}", host.address),
+            });
+        }
+        done
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct FabricUpgradeArgs {
+    #[command(flatten)]
+    files: ReleaseFileArgs,
+    /// The SSH destination of the host NAME [default: the one that `fabric add` used, or the host's address]
+    #[arg(long, value_name = "NAME=[USER@]HOST")]
+    ssh: Vec<String>,
+    /// The user to log in as, unless --ssh specifies one
+    #[arg(long, value_name = "USER")]
+    user: Option<String>,
+    /// How long each host may take to become healthy
+    #[arg(long, value_name = "SECONDS", default_value = "120")]
+    #[arg(value_parser = seconds_parser::<u64>(1..=86_400))]
+    timeout: u64,
+}
+
+impl FabricUpgradeArgs {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+        let mut destinations = BTreeMap::new();
+        for text in &self.ssh {
+            let example = "write, for example: --ssh h2=admin@192.0.2.2";
+            let pair = text.rsplit_once('=');
+            let (name, destination) =
+                pair.ok_or_else(|| invalid_value_error(text, "NAME=[USER@]HOST", example))?;
+            destinations.insert(name.to_owned(), destination.parse()?);
+        }
+        let upgrade = deploy::FabricUpgradeCommand {
+            options: global,
+            releases: &AvailableReleases::read(&self.files.from)?,
+            destinations: &destinations,
+            user: self.user.as_deref(),
+            timeout: Duration::from_secs(self.timeout),
+            interrupt: &Interrupt::install_handlers()?,
+        };
+        let mut hosts = Vec::new();
+        let done = upgrade.run(&mut hosts);
+        if !hosts.is_empty() {
+            out.print_json(&json!({ "version": VERSION, "hosts": hosts }));
+        }
+        for UpgradedHost { host, from, action } in &hosts {
+            let (host, from) = (escape_truncated(host), escape_truncated(from));
+            out.print_line(&match action {
+                HostDeployOutcome::Unchanged => format!("unchanged: {host} already runs {VERSION}"),
+                _ => format!("upgraded: {host} from {from} to {VERSION}"),
+            });
+        }
+        done
+    }
+}

@@ -1,0 +1,102 @@
+//! The elements of a drawing, with their positions.
+
+use netpipe_observe::graph::model::GraphElementState;
+
+use super::text_metrics::FontStyle;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Rect {
+    pub x: i32,
+    pub y: i32,
+    pub w: i32,
+    pub h: i32,
+}
+
+impl Rect {
+    pub fn new(x: i32, y: i32, w: i32, h: i32) -> Self {
+        Self { x, y, w, h }
+    }
+
+    pub fn right(&self) -> i32 {
+        self.x + self.w
+    }
+
+    pub fn bottom(&self) -> i32 {
+        self.y + self.h
+    }
+
+    pub fn center_y(&self) -> i32 {
+        self.y + self.h / 2
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiagramBoxKind {
+    Host,
+    Parent,
+    Segment,
+    Port,
+    Container,
+    Peer,
+    Key,
+}
+
+#[derive(Debug, Clone)]
+pub struct TextLabel {
+    pub x: i32,
+    /// Its base line.
+    pub y: i32,
+    pub face: FontStyle,
+    pub text: String,
+    /// Whether it is drawn faintly.
+    pub faint: bool,
+}
+
+#[derive(Debug, Clone)]
+pub struct DiagramBox {
+    pub look: DiagramBoxKind,
+    pub place: Rect,
+    pub colour: String,
+    pub state: GraphElementState,
+    pub title: String,
+    pub labels: Vec<TextLabel>,
+}
+
+#[derive(Debug, Clone)]
+pub struct ConnectorLine {
+    pub from: (i32, i32),
+    pub to: (i32, i32),
+    /// How far it curves to the right at each end; negative for the left.
+    pub swing: (i32, i32),
+    /// Whether it is a tunnel.
+    pub thick: bool,
+    pub colour: String,
+    pub state: GraphElementState,
+    pub title: String,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Diagram {
+    /// The boxes, those that are in others behind them.
+    pub blocks: Vec<DiagramBox>,
+    pub lines: Vec<ConnectorLine>,
+    pub width: i32,
+    pub height: i32,
+}
+
+impl Diagram {
+    pub fn shift_by(&mut self, x: i32, y: i32) {
+        for block in &mut self.blocks {
+            block.place.x += x;
+            block.place.y += y;
+            for label in &mut block.labels {
+                label.x += x;
+                label.y += y;
+            }
+        }
+        for line in &mut self.lines {
+            line.from = (line.from.0 + x, line.from.1 + y);
+            line.to = (line.to.0 + x, line.to.1 + y);
+        }
+    }
+}

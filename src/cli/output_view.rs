@@ -1,0 +1,203 @@
+//! How records look: in tables and as JSON. Field names here are stable.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde_json::{Value, json};
+
+use netpipe_base::Result;
+use netpipe_console::output::{Output, StatusColour};
+use netpipe_context::Context;
+use netpipe_observe::list::attach_point_name;
+use netpipe_observe::service::ServiceOverview;
+use netpipe_registry::lease::{AddressLease, LeaseKind};
+use netpipe_registry::link_ends::{OriginalNicState, PeerEnd};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::service::BackendState;
+use netpipe_spec::{
+    DnsAlias, IfName, InboundList, LinkMode, Mac, NetworkName, NetworkSpec, OutboundList, Pkey,
+    PortMapping, PortVlanMode, RouteSpec, ServiceName, TenantName, TrafficShape, VlanId,
+};
+
+/// Defines the `--json` output of a value, one line a field: name, type and value. Expressions that
+/// several fields need follow `where`.
+macro_rules! define_json_view {
+    (
+        $(#[$attribute:meta])*
+        $visible:vis $name:ident of $value:ident: $source:ty
+        $(where $($part:ident = $found:expr),+;)? {
+            $($(#[$about:meta])* $field:ident: $type:ty = $content:expr,)*
+        }
+    ) => {
+        $(#[$attribute])*
+        #[derive(Debug, serde::Serialize)]
+        $visible struct $name<'a> {
+            $($(#[$about])* $field: $type,)*
+        }
+
+        impl<'a> From<&'a $source> for $name<'a> {
+            fn from($value: &'a $source) -> Self {
+                $($(let $part = $found;)+)?
+                Self { $($field: $content,)* }
+            }
+        }
+    };
+}
+pub(super) use define_json_view;
+
+define_json_view! {
+    pub AttachmentView of record: AttachmentRecord where
+        nic = record.nic.as_ref();
+    {
+        host: &'a str = &record.owner.host,
+        target: String = record.owner.target.to_string(),
+        ifname: &'a str = record.owner.ifname.as_str(),
+        kind: &'static str = record.kind.as_str(),
+        link: String = attach_point_name(record),
+        vlan: Option<&'a PortVlanMode> = record.vlan.as_ref(),
+        /// The provider's VLAN that its VLAN is in.
+        svlan: Option<VlanId> = nic.and_then(|nic| nic.svlan),
+        /// The parent of a link on a network interface: that interface, or a VLAN of it.
+        parent: Option<&'a str> = nic.map(|nic| nic.parent.as_str()),
+        mode: Option<LinkMode> = attachment_link_mode(record),
+        /// The MACs it accepts, in mode `source`.
+        source_macs: &'a [Mac] = nic.map_or(&[], |nic| &nic.sources),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        port_security: Option<bool> = record.port_security,
+        host_shim: Option<String> = host_shim_name(record),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        peer: Option<VethPeerView<'a>> = record.peer.as_ref().map(VethPeerView::from),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pkey: Option<Pkey> = record.ipoib.pkey,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        home: Option<&'a OriginalNicState> = record.home.as_deref(),
+        host_ifname: Option<&'a str> = record.host_ifname.as_ref().map(|name| name.as_str()),
+        /// The other end of a routed link, in its tenant's router.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        router_port: Option<&'a IfName> = record.router_port.as_ref(),
+        mac: String = record.mac.to_string(),
+        mtu: u32 = record.mtu,
+        /// The network of its addresses, unless they are not registered.
+        network: Option<&'a str> = record.network.as_ref().map(|name| name.as_str()),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tenant: Option<&'a TenantName> = record.tenant.as_ref(),
+        addresses: Vec<IpNetwork> = record.static_and_leased_addresses(),
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        publish: &'a [PortMapping] = &record.publish,
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        aliases: Vec<&'a DnsAlias> = record.aliases.iter().chain(&record.service).collect(),
+        /// The services that it is a backend of.
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        services: Vec<&'a ServiceName> = record.services().map(|it| &it.name).collect(),
+        /// Its own access lists.
+        #[serde(rename = "in", skip_serializing_if = "Option::is_none")]
+        inbound: Option<&'a InboundList> = record.inbound.as_ref(),
+        #[serde(rename = "out", skip_serializing_if = "Option::is_none")]
+        outbound: Option<&'a OutboundList> = record.outbound.as_ref(),
+        asks: &'a [LeaseKind] = &record.leasing.asks,
+        leases: &'a [AddressLease] = &record.leasing.leases,
+        gateways: &'a [IpAddr] = &record.gateways,
+        routes: &'a [RouteSpec] = &record.routes,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        shape: Option<&'a TrafficShape> = record.shape.as_ref(),
+        state: &'static str = record.state_label(),
+        container: Option<&'a str> = record.container.as_deref(),
+        /// The words by which the container asks for it at each start.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        at_start: Option<&'a str> = record.at_start.as_deref(),
+    }
+}
+
+define_json_view! {
+    VethPeerView of peer: PeerEnd {
+        target: String = peer.target.to_string(),
+        ifname: &'a str = peer.ifname.as_str(),
+        mac: String = peer.mac.to_string(),
+        addresses: &'a [IpNetwork] = &peer.addresses,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        shape: Option<&'a TrafficShape> = peer.shape.as_ref(),
+        container: Option<&'a str> = peer.container.as_deref(),
+    }
+}
+
+/// The facts about attachments that their own records lack.
+pub struct DefaultAccessListsAndServices {
+    /// The networks that have default access lists.
+    networks: BTreeMap<NetworkName, NetworkSpec>,
+    pub services: ServiceOverview,
+}
+
+impl DefaultAccessListsAndServices {
+    /// Reads the networks only if one of these attachments is in a tenant, and the services only for a backend.
+    pub fn read<'r>(
+        ctx: &Context,
+        mut records: impl Iterator<Item = &'r AttachmentRecord> + Clone,
+    ) -> Result<Self> {
+        let mut all = match records.clone().any(|record| record.tenant.is_some()) {
+            true => ctx.registry()?.readable_networks()?,
+            false => Vec::new(),
+        };
+        all.retain(|(_, spec)| spec.has_access_lists());
+        let services = match records.any(|record| record.backend.is_some()) {
+            true => ServiceOverview::read(ctx)?,
+            false => ServiceOverview::default(),
+        };
+        let networks = all.into_iter().collect();
+        Ok(Self { networks, services })
+    }
+
+    /// The default lists of an attachment's network.
+    pub fn network_access_lists(&self, record: &AttachmentRecord) -> netpipe_spec::AccessLists {
+        let network = record
+            .network
+            .as_ref()
+            .and_then(|name| self.networks.get(name));
+        network
+            .map(NetworkSpec::default_access_lists)
+            .unwrap_or_default()
+    }
+
+    /// The key and text of each list that applies to an attachment because it has none of its own.
+    pub fn inherited_access_lists(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
+        let defaults = self.network_access_lists(record).text_by_direction();
+        let both = defaults
+            .into_iter()
+            .zip(record.own_access_lists().text_by_direction());
+        let lacking = both.filter(|(_, (_, own))| own.is_none());
+        lacking
+            .filter_map(|((key, text), _)| Some((key, text?)))
+            .collect()
+    }
+
+    /// An attachment as JSON, with these lists as `network_in` and `network_out`, and a backend's state as `backend`.
+    pub fn attachment_to_json(&self, record: &AttachmentRecord) -> Value {
+        let mut view = json!(AttachmentView::from(record));
+        for (key, text) in self.inherited_access_lists(record) {
+            view[format!("network_{key}")] = text.into();
+        }
+        if let Some(state) = self.services.backend_state(&record.owner) {
+            view["backend"] = state.as_str().into();
+        }
+        view
+    }
+}
+
+fn attachment_link_mode(record: &AttachmentRecord) -> Option<LinkMode> {
+    let of_ipoib = record.ipoib.mode.map(LinkMode::Ipoib);
+    record.nic_mode().map(LinkMode::Nic).or(of_ipoib)
+}
+
+pub fn host_shim_name(record: &AttachmentRecord) -> Option<String> {
+    let shim = record.host_shim().ok().flatten();
+    shim.map(|shim| shim.name.to_string())
+}
+
+pub fn format_backend_state(state: BackendState, out: &Output) -> String {
+    let tone = match state {
+        BackendState::Healthy => StatusColour::Good,
+        BackendState::Unhealthy | BackendState::Unreachable => StatusColour::Bad,
+        _ => StatusColour::Warn,
+    };
+    out.colourize(tone, state.as_str())
+}

@@ -1,0 +1,180 @@
+//! The topology file of `netpipe apply` and `netpipe plan`.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+use netpipe_base::{Error, Result, file};
+use netpipe_console::output::Output;
+use netpipe_console::seconds_parser;
+use netpipe_context::Context;
+use netpipe_spec::topology::FileProblems;
+use netpipe_spec::{Topology, TopologyName, escape_truncated};
+use netpipe_sys::host_mount_namespace::path_into_own_container_root;
+use netpipe_topology::apply::{self, ApplyOptions, PruneMode, ResolvedTopology};
+
+/// The most bytes a file may have.
+const MAX_TOPOLOGY_FILE_BYTES: u64 = 8 << 20;
+
+/// How long `--wait` waits without a number, in seconds.
+const DEFAULT_WAIT_SECS: &str = "60";
+
+/// The objects that --prune removes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum PruneScopeArg {
+    /// Objects of this topology
+    Own,
+    /// All objects that netpipe created on this host
+    All,
+}
+
+/// The topology file, and how to apply it.
+#[derive(Debug, Args)]
+pub struct TopologyApplyArgs {
+    /// The topology file; use - for standard input
+    #[arg(short, long)]
+    file: PathBuf,
+    /// The topology's name [default: `name` in the file]
+    #[arg(long, value_name = "NAME")]
+    name: Option<TopologyName>,
+    /// Remove the topology's objects that are no longer in the file; --prune=all removes everything
+    /// else that netpipe created on this host
+    #[arg(long, value_name = "WHAT", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "own", value_enum)]
+    prune: Option<PruneScopeArg>,
+    /// Replace objects that differ, even if they do not belong to this topology
+    #[arg(long)]
+    replace: bool,
+    /// Wait until the containers are running, for at most SECONDS (60 if omitted)
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = DEFAULT_WAIT_SECS, value_parser = seconds_parser::<u64>(1..=86_400))]
+    wait: Option<u64>,
+}
+
+impl TopologyApplyArgs {
+    pub fn to_apply_options(&self) -> ApplyOptions {
+        ApplyOptions {
+            prune: match self.prune {
+                None => PruneMode::No,
+                Some(PruneScopeArg::Own) => PruneMode::Own,
+                Some(PruneScopeArg::All) => PruneMode::All,
+            },
+            replace: self.replace,
+            wait: self.wait.map(Duration::from_secs),
+        }
+    }
+
+    /// The contents of the file, for this host. The error lists all of its mistakes.
+    pub fn load_topology(&self, ctx: &Context, out: &Output) -> Result<ResolvedTopology> {
+        let read = Topology::parse(&self.read_file_text()?);
+        let mut topology = read.map_err(|problems| self.report_problems(problems, out))?;
+        if let Some(name) = &self.name {
+            topology.name = Some(name.clone());
+        }
+        apply::resolve_and_validate(ctx, topology, &self.to_apply_options())?
+            .map_err(|problems| self.report_problems(problems, out))
+    }
+
+    fn report_problems(&self, problems: FileProblems, out: &Output) -> Error {
+        let (shown, count) = (self.file_display_name(), problems.count());
+        let mut errors = problems
+            .into_sorted()
+            .into_iter()
+            .map(|problem| problem.into_located_error(&shown));
+        if count <= 1 {
+            let none = || Error::usage(format!("`{shown}` is not a topology"));
+            return errors.next().unwrap_or_else(none);
+        }
+        errors.for_each(|error| out.print_error(&error));
+        Error::usage(format!(
+            "`{shown}` has {count} mistakes, and nothing was changed"
+        ))
+    }
+
+    fn file_display_name(&self) -> String {
+        match self.file.as_os_str().as_encoded_bytes() {
+            b"-" => "standard input".into(),
+            _ => escape_truncated(&self.file.display().to_string()),
+        }
+    }
+
+    fn read_file_text(&self) -> Result<String> {
+        let name = self.file_display_name();
+        let cannot = || format!("cannot read `{name}`");
+        let bytes =
+            read_file_or_stdin(&self.file, MAX_TOPOLOGY_FILE_BYTES).map_err(|error| match error
+                .kind()
+            {
+                ErrorKind::NotFound => Error::not_found(cannot()).with_cause(error),
+                _ => Error::failed(cannot()).with_cause(error),
+            })?;
+        if bytes.len() as u64 > MAX_TOPOLOGY_FILE_BYTES {
+            return Err(Error::usage(format!(
+                "`{name}` is longer than {} MiB",
+                MAX_TOPOLOGY_FILE_BYTES >> 20
+            ))
+            .with_hint("split it into several topologies"));
+        }
+        String::from_utf8(bytes).map_err(|error| {
+            let valid = error.utf8_error().valid_up_to();
+            let before = &error.as_bytes()[..valid];
+            let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
+            Error::usage(format!("{name}:{line}: this is not UTF-8 text"))
+                .with_hint("save the file as UTF-8")
+        })
+    }
+}
+
+/// The first bytes of a file, or of standard input for `-`: at the most one more than `most`.
+pub fn read_file_or_stdin(file: &Path, most: u64) -> std::io::Result<Vec<u8>> {
+    // A Compose hook may name a file of its sidecar, or one of the host.
+    let in_sidecar = path_into_own_container_root(file);
+    match file.as_os_str().as_encoded_bytes() {
+        b"-" => file::read_with_byte_limit(std::io::stdin(), most + 1),
+        _ if in_sidecar.exists() => file::read_first_bytes(&in_sidecar, most + 1),
+        _ => file::read_first_bytes(file, most + 1),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::build_clap_command;
+    use netpipe_spec::topology::section_key_names;
+
+    #[test]
+    fn every_option_has_its_key() {
+        // Options of the command, not properties of the object.
+        const CLI_ONLY_OPTIONS: [&str; 10] = [
+            "help",
+            "dry-run",
+            "exact",
+            "hold",
+            "background",
+            "detach",
+            "no-in",
+            "no-out",
+            "no-service",
+            "no-exit",
+        ];
+        for (words, section) in [
+            (&["attach"][..], "attachments"),
+            (&["bridge", "add"], "bridges"),
+            (&["network", "add"], "networks"),
+            (&["tunnel", "add"], "tunnels"),
+        ] {
+            let mut found = build_clap_command();
+            found.build();
+            let found = words
+                .iter()
+                .fold(&found, |at, word| at.find_subcommand(word).unwrap());
+            let keys = section_key_names(section);
+            let own = found.get_arguments().filter(|arg| !arg.is_global_set());
+            for option in own.filter_map(|arg| arg.get_long()) {
+                let known = keys.contains(&option) || CLI_ONLY_OPTIONS.contains(&option);
+                assert!(known, "{section} have no key for --{option}");
+            }
+        }
+    }
+}
