@@ -7,12 +7,12 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use netpipe::error::{Error, Result};
-use netpipe::ops::attachment::attach::batch::attach_all;
-use netpipe::ops::attachment::detach::{InterfaceSelector, detach_interfaces};
-use netpipe::spec::{AddressSpec, AttachRequest, IfName, LinkSpec, Target};
-use netpipe::sys::netns::{self, Netns};
-use netpipe::sys::signal::Interrupt;
+use netpipe_attach::attach::batch::attach_all;
+use netpipe_attach::detach::{InterfaceSelector, detach_interfaces};
+use netpipe_base::{Error, Result};
+use netpipe_spec::{AddressSpec, AttachRequest, IfName, LinkSpec, Target};
+use netpipe_sys::netns::{self, Netns};
+use netpipe_sys::signal::Interrupt;
 
 /// Interfaces in each namespace.
 const EACH: usize = 10;
@@ -25,11 +25,14 @@ fn main() -> Result<()> {
     let count: usize = count.parse().map_err(|_| Error::usage("N is a number"))?;
     let state_dir =
         std::env::var_os("NETPIPE_STATE_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    let settings = netpipe::ops::context::HostSettings {
+    let settings = netpipe_context::HostSettings {
         state_dir,
         ..Default::default()
     };
-    let ctx = settings.build_context(netpipe::ops::StoreAccessMode::Claim, Interrupt::default())?;
+    let ctx = settings.build_context(
+        netpipe_context::StoreAccessMode::Claim,
+        Interrupt::default(),
+    )?;
     let namespaces = (0..count.div_ceil(EACH))
         .map(|_| without_ipv6())
         .collect::<Result<Vec<_>>>()?;

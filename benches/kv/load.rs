@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use netpipe::error::{Error, Result};
 use netpipe_base::ResultExt as _;
+use netpipe_base::{Error, Result};
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use serde_json::{Value, json};

@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Instant;
 
-use netpipe::error::{Error, Result};
-use netpipe::registry::Registry;
-use netpipe::spec::NetworkName;
+use netpipe_base::{Error, Result};
+use netpipe_registry::Registry;
+use netpipe_spec::NetworkName;
 use netpipe_store::LocalKv;
 use serde_json::Value;
 

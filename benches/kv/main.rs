@@ -18,7 +18,7 @@ mod wire;
 use netpipe_base::ResultExt as _;
 use std::time::Duration;
 
-use netpipe::error::{Error, Result};
+use netpipe_base::{Error, Result};
 use serde_json::{Value, json};
 
 /// How long a put's value is.

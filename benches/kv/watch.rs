@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use netpipe::error::{Error, Result};
+use netpipe_base::{Error, Result};
 use netpipe_store::prefix_range_end;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;

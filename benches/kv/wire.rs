@@ -2,7 +2,7 @@
 //! that is measured lacks. A request leaves in one piece, as from etcd's own client.
 
 use h2::client::{Builder, SendRequest};
-use netpipe::error::{Error, Result};
+use netpipe_base::{Error, Result};
 use prost::Message;
 use prost::bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::net::TcpStream;

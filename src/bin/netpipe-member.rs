@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use netpipe_member::allocator::{ALLOCATOR, Allocator};
+use netpipe_kv_server::allocator::{ALLOCATOR, Allocator};
 
 /// A member frees on one thread what it got on another, whole tables at a time: the C library's
 /// allocator has all others wait for that, and keeps twice the memory.

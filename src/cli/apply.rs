@@ -9,7 +9,7 @@ use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_engines::docker::mirrored_network;
+use netpipe_plugins::docker::mirrored_network;
 use netpipe_topology::apply::{
     self, ApplyReport, ChangeAction, ChangeResult, ResourceChange, ResourceKind,
 };

@@ -8,8 +8,8 @@ use netpipe_attach::detach;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_engines::docker::address_owner;
 use netpipe_exec::dry_run;
+use netpipe_plugins::docker::address_owner;
 
 /// Clean up after crashed commands and removed containers
 ///

@@ -10,8 +10,8 @@ use super::attach;
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
-use netpipe_engines::oci_hook;
-use netpipe_engines::oci_hook::dns::ResolvConfEdit;
+use netpipe_plugins::oci_hook;
+use netpipe_plugins::oci_hook::dns::ResolvConfEdit;
 use netpipe_spec::NetworkName;
 
 /// Connect a container while it starts (called by container engines)

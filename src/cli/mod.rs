@@ -247,9 +247,9 @@ define_subcommands! {
     DnsServer(agent::DnsServerCommand),
     Pipework(pipework::PipeworkCompatCommand),
     #[cfg(feature = "etcd")]
-    Service(netpipe_kv::ServiceArgs),
+    Service(netpipe_kv_cli::ServiceArgs),
     #[cfg(feature = "etcd")]
-    Kv(netpipe_kv::LazyKvArgs),
+    Kv(netpipe_kv_cli::LazyKvArgs),
     Completions(completions::CompletionsCommand),
     Man(man::ManCommand),
 }
@@ -362,7 +362,7 @@ pub fn main() -> ExitCode {
 /// Prints the answer of the plugin for CNI or netavark; none if the call is not an engine's.
 fn run_if_cni_or_netavark_call(words: &[OsString]) -> Option<ExitCode> {
     let reply =
-        netpipe_engines::handle_plugin_call(words, &|text| Output::new(false).print_warning(text))?;
+        netpipe_plugins::handle_plugin_call(words, &|text| Output::new(false).print_warning(text))?;
     let out = Output::new(false);
     if let Some(text) = reply.text {
         out.write_raw(format!("{text}\n").as_bytes());
@@ -395,7 +395,7 @@ fn parse_args_and_run(
     command: impl FnOnce(Cli, &Output) -> Result<()>,
 ) -> ExitCode {
     #[cfg(feature = "cluster")]
-    let words = netpipe_kv::member::normalize_etcd_args(words);
+    let words = netpipe_kv_cli::member::normalize_etcd_args(words);
     let (words, for_compose) = compose::strip_empty_provider_options(words);
     if let Some(text) = help_overview::format_version_or_help_topic(&words) {
         Output::new(false).write_raw(text.as_bytes());

@@ -10,7 +10,7 @@ use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_engines::docker::mirrored_network;
+use netpipe_plugins::docker::mirrored_network;
 use netpipe_spec::{
     AccessLists, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
     comma_list_or_dash,

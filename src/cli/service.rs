@@ -1,11 +1,11 @@
-//! The tenants' services in `netpipe service list` and `show`. The crate `kv` has the subcommands, because they
+//! The tenants' services in `netpipe service list` and `show`. The crate `kv-cli` has the subcommands, because they
 //! share their name and options with the announced addresses.
 
 use super::output_view::format_backend_state;
 use netpipe_base::Result;
 use netpipe_console::output::{Output, StatusColour, split_column_names};
 use netpipe_context::Context;
-use netpipe_kv::{TenantServiceListOutput, TenantServiceLister};
+use netpipe_kv_cli::{TenantServiceListOutput, TenantServiceLister};
 use netpipe_observe::service::{BackendView, ServiceOverview, ServiceView};
 use netpipe_spec::{TenantName, comma_list_or_dash, escape_truncated};
 use netpipe_tenants::ipam::tenant;

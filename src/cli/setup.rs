@@ -11,13 +11,13 @@ use netpipe_console::output::Output;
 use netpipe_context::records::RecordStore;
 use netpipe_context::settings_file::KvServeSettings;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_engines::docker::mirrored_network;
 use netpipe_host::setup::man_pages::{self, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
 use netpipe_host::setup::{
     self, DockerRuntimeEntry, SetupFileChangeKind, SetupFileStep, SetupPaths, SetupPlan,
     runc_wrapper, systemd,
 };
 use netpipe_install::uninstall::Uninstaller;
+use netpipe_plugins::docker::mirrored_network;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::ConvergeScope;
 
@@ -309,7 +309,7 @@ pub(super) fn sync_man_and_completions(
 fn parse_kv_serve_settings(words: &[String]) -> Result<KvServeSettings> {
     use netpipe_context::settings_file::{is_path_option, parse_kv_serve_option};
 
-    let given = netpipe_kv::member::parse_args_to_raw_flags(words)?.into_iter();
+    let given = netpipe_kv_cli::member::parse_args_to_raw_flags(words)?.into_iter();
     let full = given.map(|(key, value)| match std::path::absolute(&value) {
         Ok(path) if is_path_option(key) => {
             parse_kv_serve_option(key, &path.to_string_lossy().into())

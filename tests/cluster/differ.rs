@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::stream;
-use netpipe_member::openraft::alias::EntryOf;
-use netpipe_member::openraft::entry::RaftEntry as _;
-use netpipe_member::openraft::storage::RaftStateMachine as _;
-use netpipe_member::state_machine::{StateMachine, StateMachineOptions};
-use netpipe_member::{RaftCommand, StateChange, TypeConfig};
+use netpipe_kv_server::openraft::alias::EntryOf;
+use netpipe_kv_server::openraft::entry::RaftEntry as _;
+use netpipe_kv_server::openraft::storage::RaftStateMachine as _;
+use netpipe_kv_server::state_machine::{StateMachine, StateMachineOptions};
+use netpipe_kv_server::{RaftCommand, StateChange, TypeConfig};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{Op, PutRequest, Txn};
 

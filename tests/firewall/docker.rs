@@ -2,7 +2,7 @@
 
 use std::slice::from_ref;
 
-use netpipe::sys::firewall::{
+use netpipe_sys::firewall::{
     FirewallBackend, IpFamily, IptablesChain, list_own_bridge_accept_rules,
 };
 

@@ -6,11 +6,11 @@ use std::process::{Command, Output, Stdio};
 use std::slice::from_ref;
 use std::thread;
 
-use netpipe::error::Result;
-use netpipe::sys::firewall::{
+use netpipe_base::Result;
+use netpipe_sys::firewall::{
     self, BridgeAcceptRule, FirewallBackend, IpFamily, IptablesChain, IptablesTable, RuleBridgeName,
 };
-use netpipe::sys::link::BridgeNfCallFlags;
+use netpipe_sys::link::BridgeNfCallFlags;
 use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::sysctls;

@@ -5,9 +5,9 @@ use std::fs::File;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use netpipe::router::{DnatPortMap, PortForward};
-use netpipe::sys::conntrack::{self, ConntrackFlow};
-use netpipe::sys::firewall::{
+use netpipe_plan::router::{DnatPortMap, PortForward};
+use netpipe_sys::conntrack::{self, ConntrackFlow};
+use netpipe_sys::firewall::{
     IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftRule, NftSet,
     NftTable, NftTableDiff, NftTableSnapshot, NftValue, NftVerdict, PacketSide, SetElement,
     SetElementChanges, SetKeyField, has_third_party_tables,

@@ -3,7 +3,7 @@
 use std::fs;
 use std::slice::from_ref;
 
-use netpipe::sys::firewall::{
+use netpipe_sys::firewall::{
     FirewallBackend, ForwardFilterState, IpFamily, IptablesChain, list_own_bridge_accept_rules,
 };
 

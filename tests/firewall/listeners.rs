@@ -2,8 +2,8 @@
 
 use std::net::{TcpListener, TcpStream, UdpSocket};
 
-use netpipe::sys::firewall::L4Protocol::{Tcp, Udp};
-use netpipe::sys::listeners::find_port_owner;
+use netpipe_sys::firewall::L4Protocol::{Tcp, Udp};
+use netpipe_sys::listeners::find_port_owner;
 
 use crate::host::{run_in_new_netns, run_shell_script};
 

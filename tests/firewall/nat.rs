@@ -1,6 +1,6 @@
 //! The rules that let subnets behind NAT pass a FORWARD chain whose policy drops.
 
-use netpipe::sys::firewall::{
+use netpipe_sys::firewall::{
     FirewallBackend, LinkAndSubnetMatch, MatchDirection, add_accept_rules,
     list_own_bridge_accept_rules, list_own_nat_subnet_accept_rules, list_own_route_accept_rules,
     missing_nat_subnet_accept_rules, remove_accept_rules, rules_not_yet_installed,

@@ -4,7 +4,7 @@ use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use netpipe::sys::firewall::{
+use netpipe_sys::firewall::{
     FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_accept_rules,
     remove_accept_rules,
 };
@@ -130,7 +130,7 @@ fn rules_that_only_look_like_netpipes_stay() {
 #[test]
 fn removing_what_is_not_there_is_no_error() {
     run_in_new_netns(|| {
-        let everywhere = |check: &dyn Fn(&netpipe::sys::firewall::BridgeAcceptRule)| {
+        let everywhere = |check: &dyn Fn(&netpipe_sys::firewall::BridgeAcceptRule)| {
             for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
                 for (family, chain) in IpFamily::ALL.into_iter().zip(IptablesChain::ALL) {
                     check(&bridge_rule(family, backend, chain, "br0"));

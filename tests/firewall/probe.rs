@@ -1,9 +1,9 @@
 //! The probe's verdicts equal what the kernel does to packets, and its advice works.
 
-use netpipe::sys::firewall::{
+use netpipe_sys::firewall::{
     FirewallBlocker, FirewallSimulator, FlowProtocol, IpFamily, SimulatedFlow,
 };
-use netpipe::sys::link::BridgeNfCallFlags;
+use netpipe_sys::link::BridgeNfCallFlags;
 
 use crate::host::{Container, run_in_new_netns, run_shell_script, set_bridge_netfilter, sh};
 

@@ -1,6 +1,6 @@
 //! What `netpipe doctor` is told.
 
-use netpipe::sys::firewall::{
+use netpipe_sys::firewall::{
     ChainPolicy, FilterTableState, FirewallBackend, ForwardFilterState, IpFamily,
 };
 

@@ -1,6 +1,6 @@
 //! Two containers on one bridge, real packets.
 
-use netpipe::sys::firewall::{
+use netpipe_sys::firewall::{
     FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_accept_rules,
     remove_accept_rules,
 };

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use netpipe::sys::netns::Netns;
+use netpipe_sys::netns::Netns;
 
 /// Docker's `userns-remap` makes such namespaces.
 #[test]
@@ -25,7 +25,7 @@ fn queries_are_diverted_in_a_user_namespace() {
         .unwrap();
     let netns = Netns::open(format!("/proc/{}/ns/net", holder.id()).as_ref()).unwrap();
     let answerer = netns.run_inside(|| {
-        let _table = netpipe::exec::dns::divert::create_dns_divert_table().unwrap();
+        let _table = netpipe_exec::dns::divert::create_dns_divert_table().unwrap();
         let [server, client] = ["127.0.0.11:61053", "127.0.0.1:0"].map(|at| {
             let socket = UdpSocket::bind(at).unwrap();
             socket

@@ -4,9 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 use std::thread;
 
-use netpipe::containers::EngineClient;
-use netpipe::containers::events::{EngineEvent, watch_events};
-use netpipe::sys::signal::Interrupt;
+use netpipe_containers::EngineClient;
+use netpipe_containers::events::{EngineEvent, watch_events};
+use netpipe_sys::signal::Interrupt;
 use serde_json::json;
 
 use crate::support::Host;

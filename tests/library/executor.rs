@@ -1,12 +1,12 @@
 //! Steps that the executor runs after the kernel has changed since their plan.
 
-use netpipe::exec::Executor;
-use netpipe::plan::Step;
-use netpipe::plan::step::HostToTargetVeth;
-use netpipe::spec::Mac;
-use netpipe::sys::netlink::NetlinkSocket;
-use netpipe::sys::netns::{Netns, create};
-use netpipe::sys::signal::Interrupt;
+use netpipe_exec::Executor;
+use netpipe_plan::Step;
+use netpipe_plan::step::HostToTargetVeth;
+use netpipe_spec::Mac;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netns::{Netns, create};
+use netpipe_sys::signal::Interrupt;
 
 use crate::support::Host;
 

@@ -1,7 +1,7 @@
 //! The kernel deletes interfaces whenever it likes, as when the namespace at their other end dies.
 
-use netpipe::resolve::NetnsSnapshot;
-use netpipe::sys::netns::Netns;
+use netpipe_lookup::NetnsSnapshot;
+use netpipe_sys::netns::Netns;
 
 use crate::support::{Host, TestCommand};
 

@@ -4,11 +4,11 @@
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use netpipe::spec::IpoibOptions;
-use netpipe::sys::link;
-use netpipe::sys::netlink::NetlinkSocket;
-use netpipe::sys::netns::Netns;
-use netpipe::sys::new_link::{NewLinkParams, add_ipoib};
+use netpipe_spec::IpoibOptions;
+use netpipe_sys::link;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netns::Netns;
+use netpipe_sys::new_link::{NewLinkParams, add_ipoib};
 
 use crate::support::{Host, TestCommand};
 

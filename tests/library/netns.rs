@@ -1,6 +1,6 @@
 //! Visits of the program's own thread to a namespace, and its way back.
 
-use netpipe::sys::netns::{Netns, create};
+use netpipe_sys::netns::{Netns, create};
 
 use crate::support::Host;
 

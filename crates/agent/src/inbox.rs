@@ -12,7 +12,7 @@ use crate::event_loop::WorkQueueMessage;
 use crate::queue::{EVENT_COALESCE_DELAY, RankedWorkKey, WorkPriority};
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_context::records::host_query::HostQueryKind;
-use netpipe_engines::docker::DockerCleanupTask;
+use netpipe_plugins::docker::DockerCleanupTask;
 use netpipe_reconcile::{ObjectId, ObjectKind, WatchKey};
 use netpipe_registry::record::AttachmentId;
 use netpipe_spec::{ComposeName, NetworkName, TenantName};

@@ -34,7 +34,7 @@ use netpipe_containers::engine_socket;
 use netpipe_context::agent::{self, AgentEvent};
 use netpipe_context::records::STORE_TIMEOUT_AT_BOOT;
 use netpipe_context::{HostGlobalOptions, HostSettings, StoreAccessMode};
-use netpipe_engines::docker::{DockerCleanupTask, server};
+use netpipe_plugins::docker::{DockerCleanupTask, server};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watchdog};
 use status::AgentReporter;

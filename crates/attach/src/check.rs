@@ -17,10 +17,10 @@ use netpipe_context::targets::renamed;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_exec::dns::docker_dns_guard::DockerDnsRejectTableState;
 use netpipe_host::dns::bypass_guard;
+use netpipe_lookup::net_admin::NetnsProcessSelector;
+use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_registry::attachment_list::AttachmentList;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_resolve::net_admin::NetnsProcessSelector;
-use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{IfName, NetworkName, Target, escape_truncated};
 use netpipe_tenants::ComparisonDepth;
 

@@ -12,13 +12,13 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::combine_errors;
 use netpipe_context::{Context, NetworkDriverCall, RequestOrigin};
+use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::keys;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{
     AttachmentId, AttachmentRecord, EngineNetworkMembership, EngineNetworkName, decode,
 };
-use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{AddressSpec, AttachRequest, IfName, StaticAddress, Target};
 use netpipe_tenants::{ConvergeScope, converge};
 

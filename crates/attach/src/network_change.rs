@@ -15,10 +15,10 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_host::address::neighbour_probe;
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{AccessLists, NetworkName, TenantExit, escape_truncated, join_with_commas};
 use netpipe_tenants::ipam::{member_settings, network_defaults, network_update};
 

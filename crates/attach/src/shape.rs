@@ -11,10 +11,10 @@ use netpipe_context::targets::target_state;
 use netpipe_context::undo::keep_or_roll_back_steps;
 use netpipe_exec::fault_injection;
 use netpipe_exec::shaping::foreign_qdisc_error;
+use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::shaping::{desired_qdiscs, find_qdisc_mismatch, set_qdiscs_step};
 use netpipe_plan::{Step, veth_step};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{IfName, Target, TrafficShape};
 use netpipe_sys::qdisc::RootQdisc;
 

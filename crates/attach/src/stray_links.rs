@@ -11,6 +11,8 @@ use crate::link::names;
 use netpipe_base::{Error, Result};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
+use netpipe_lookup::NetnsSnapshot;
+use netpipe_lookup::router::OpenRouter;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::link_ends::OLD_NAME_SEPARATOR;
 use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
@@ -18,8 +20,6 @@ use netpipe_registry::record::{
     AddressRecord, AttachmentId, AttachmentRecord, format_owner_mark, mark_may_be_truncated,
 };
 use netpipe_registry::{attachment_list, keys, tunnel};
-use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{
     IfName, LinkKind, NetworkName, NetworkSpec, PortVlanMode, Target, TenantName, VlanId,
     escape_truncated,

@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::Context;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::EngineClient;
+use netpipe_lookup::target::canonicalize_target;
+use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::target::canonicalize_target;
-use netpipe_resolve::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_spec::{HOST_KEYWORD, HOST_NETNS_PATH, IfName, Target, TargetArg};
 
 impl Context {

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use crate::kernel_error::{ignore_not_found, wrap_kernel_error};
 use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_lookup::router::{self, OpenRouter};
 use netpipe_plan::router::{DesiredOverlayLink, names};
-use netpipe_resolve::router::{self, OpenRouter};
 use netpipe_spec::{HexBytes32, IfName};
 use netpipe_sys::events::MESH_SYNC_NETLINK_PORT_ID;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};

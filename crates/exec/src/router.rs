@@ -8,10 +8,10 @@ use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_e
 use crate::stale_flows::StaleFlowFilter;
 use crate::{Executor, access_lists, overlay, tenant_exit};
 use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_lookup::router::OpenRouter;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep};
-use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, link_creation_group_for_owner_mark};
 use netpipe_sys::firewall::{self, NftFamily, NftTable};
 use netpipe_sys::link::{self, NewVethParams};

@@ -11,10 +11,10 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use netpipe_base::{Result, ResultExt as _};
+use netpipe_lookup::router::OpenRouter;
 use netpipe_plan::router::stale::{StaleFlowsAndSetElements, StaleServiceFlows};
 use netpipe_plan::router::{NetnsConfigObject, PortForward};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step, TenantExitRoutingStep};
-use netpipe_resolve::router::OpenRouter;
 use netpipe_sys::addr;
 use netpipe_sys::conntrack::{self, ConntrackFlow};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, SetElement};

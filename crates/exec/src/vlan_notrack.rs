@@ -5,11 +5,11 @@
 
 use crate::dry_run;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_plan::vlan_notrack::build_notrack_table;
-use netpipe_plan::{Step, TunnelStep};
-use netpipe_resolve::vlan_bridges::{
+use netpipe_lookup::vlan_bridges::{
     NOTRACK_TABLE, VlanConntrackState, is_bridge_notrack_supported,
 };
+use netpipe_plan::vlan_notrack::build_notrack_table;
+use netpipe_plan::{Step, TunnelStep};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::{
     NftFamily, NftTable, NftTableDiff, NftTableSnapshot, NftValue, SetElement,

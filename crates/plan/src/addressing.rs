@@ -6,8 +6,8 @@ use ipnetwork::IpNetwork;
 
 use crate::{NetnsSide, RouteWithIfName, Step};
 use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::{AttachmentRecord, LO_DISABLE_IPV6_SYSCTL};
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, RouteSpec, Sysctl, sysctl_values_equal};
 use netpipe_sys::route::Route;
 

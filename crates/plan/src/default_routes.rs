@@ -1,8 +1,8 @@
 //! The default routes that attachments of one target have, or take from each other.
 
 use crate::addressing::{DefaultRoute, DefaultRouteMetrics};
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_sys::route::Route;
 
 /// The metric of default routes in a container, unless one was asked for. Its engine adds its own

@@ -11,9 +11,9 @@ use crate::dhcp_step::{
 };
 use crate::{NetnsSide, RouteWithIfName, Step, default_routes, lease_dependent_routes};
 use netpipe_base::Result;
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, LinkKind, RouteSpec, Target};
 use netpipe_sys::route::Route;
 

@@ -8,9 +8,9 @@ use ipnetwork::IpNetwork;
 use crate::addressing::DefaultRoute;
 use crate::lease::is_leased_address_on_link;
 use netpipe_base::{Error, Result};
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{RouteSpec, check_gateway_in_subnet, has_onlink_route_to};
 
 /// Whether a link has addresses of IPv4 only while it has a lease: with its last one, the kernel

@@ -11,8 +11,8 @@ use ipnetwork::IpNetwork;
 
 use crate::router::names::ip_with_prefix_len;
 use crate::{RouteWithIfName, Step};
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::LO_DISABLE_IPV6_SYSCTL;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::route::Route;

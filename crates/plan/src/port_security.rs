@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
+use netpipe_lookup::ovs::OvsBridge;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::ovs::OvsBridge;
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::firewall::NftExpr::{Accept, AnyHeaderBit, Bits, Drop, Frame, Header, Jump, Port};
 use netpipe_sys::firewall::{L4Protocol::Udp, NfHook, NftChain, NftExpr, PacketSide};

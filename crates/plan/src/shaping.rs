@@ -3,8 +3,8 @@
 
 use crate::{Step, veth_step};
 use netpipe_base::{Error, Result};
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{ByteSize, IfName, Nanoseconds, Percent, Rate, TrafficShape};
 use netpipe_sys::link::Link;
 use netpipe_sys::qdisc::{Netem, PSCHED_TICK_NANOS, RootQdisc, ShapingQdiscs, Tbf, burst_to_ticks};

@@ -15,9 +15,9 @@ use crate::{
     HostOrRouterNetns, NetnsSide, RouteWithIfName, RouterStep, Step, default_routes, teardown,
 };
 use netpipe_base::Result;
+use netpipe_lookup::NetnsSnapshot;
+use netpipe_lookup::router::RouterAttachPoint;
 use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
-use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::router::RouterAttachPoint;
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::route::Route;
 

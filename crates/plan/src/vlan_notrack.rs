@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use netpipe_resolve::vlan_bridges::{NOTRACK_TABLE, UntrackedFrames, VlanBridge};
+use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, UntrackedFrames, VlanBridge};
 use netpipe_sys::firewall::NftExpr::{
     Accept, AnyHeaderBit, Frame, Header, In, Jump, NoTrack, ToMac, ToOwnMac,
 };

@@ -8,8 +8,8 @@ use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::vlan_notrack;
+use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, VlanConntrackState};
 use netpipe_plan::link_kind::bridge::disable_mcast_snooping_step;
-use netpipe_resolve::vlan_bridges::{NOTRACK_TABLE, VlanConntrackState};
 use netpipe_spec::IfName;
 
 pub(super) struct SnoopingAndConntrackObject {

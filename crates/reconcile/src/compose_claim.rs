@@ -6,7 +6,7 @@ use crate::object::{DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject};
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_engines::compose::ServiceEditCallbacks;
+use netpipe_plugins::compose::ServiceEditCallbacks;
 use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_tenants::compose;
 

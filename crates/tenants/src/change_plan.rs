@@ -7,10 +7,10 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::nat_undo::NatUndoState;
+use netpipe_lookup::router::OpenRouter;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
-use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::NetworkName;
 use netpipe_sys::sysctl;
 

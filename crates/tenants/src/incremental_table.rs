@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use crate::change_plan::PlannedChange;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
+use netpipe_lookup::router::find_netns;
 use netpipe_plan::router::names;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::{HostOrRouterNetns, RouterStep};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::router::find_netns;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::{
     DesiredChainsAndElements, NftTable, NftTableConnection, NftTablePatch, NftTableSnapshot,

@@ -10,9 +10,9 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::managed_network;
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{
     AttachRequest, IfName, NetworkSpec, RouteSpec, default_route_prefix,
     link_creation_group_for_owner_mark,

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::change_plan::{self, PlannedChange};
 use netpipe_base::Result;
+use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::{DesiredOverlayLink, NetnsConfigObject, names};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
-use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::MulticastSnooping;

@@ -3,9 +3,9 @@
 use crate::managed_network::{ManagedNetworks, TenantNetworks};
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_lookup::router::{OpenRouter, RouterNetlinkDump};
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::router::{OpenRouter, RouterNetlinkDump};
 use netpipe_spec::TenantName;
 use netpipe_sys::netns::Netns;
 

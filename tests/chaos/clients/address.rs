@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use netpipe::registry::Registry;
-use netpipe::spec::NetworkName;
+use netpipe_registry::Registry;
+use netpipe_spec::NetworkName;
 use netpipe_store::etcd::{EtcdKv, KvClientConfig};
 
 use super::SharedRunState;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use netpipe::sys::netns::Netns;
+use netpipe_sys::netns::Netns;
 use netpipe_test_support::server::{self, ServerProgram};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use netpipe::sys::netns::{self, Netns};
+use netpipe_sys::netns::{self, Netns};
 
 use super::tap;
 use super::wire::{CLIENT_HOST_OCTET, FaultyLink, NetworkFaults};

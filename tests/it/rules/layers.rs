@@ -22,8 +22,8 @@ fn find_dependents<'a>(manifests: &'a Files, name: &'a str) -> BTreeSet<&'a str>
 fn the_networking_code_is_not_built_on_the_raft_server() {
     let manifests = files("crates", "Cargo.toml");
     assert_eq!(
-        find_dependents(&manifests, "member"),
-        ["kv", "member"].into()
+        find_dependents(&manifests, "kv-server"),
+        ["kv-cli", "kv-server"].into()
     );
     assert!(!find_dependents(&manifests, "observe").contains("fabric"));
 }

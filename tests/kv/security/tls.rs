@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use netpipe_member::certs::{self, CertGenerationOptions};
-use netpipe_member::tls::{PeerConnector, ReloadingTls, TlsPathsAndPolicy};
+use netpipe_kv_server::certs::{self, CertGenerationOptions};
+use netpipe_kv_server::tls::{PeerConnector, ReloadingTls, TlsPathsAndPolicy};
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 

@@ -26,7 +26,7 @@ use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_containers::runc_init::SHORT_ID_LEN;
 use netpipe_context::Context;
 use netpipe_dns::HostLiveness;
-use netpipe_engines::docker::DockerDriver;
+use netpipe_plugins::docker::DockerDriver;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::discovery_listing::DiscoveryListing;
 use netpipe_registry::keys;

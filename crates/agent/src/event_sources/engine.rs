@@ -12,7 +12,7 @@ use crate::status::AgentReporter;
 use netpipe_containers::events::{self, EngineEvent};
 use netpipe_containers::{engine_socket, engine_status};
 use netpipe_context::agent::{self, AgentEventKind};
-use netpipe_engines::docker::{API_UNREACHABLE_WARNING, DockerDriver};
+use netpipe_plugins::docker::{API_UNREACHABLE_WARNING, DockerDriver};
 use netpipe_reconcile::WatchKey;
 use netpipe_spec::Target;
 

@@ -19,10 +19,10 @@ use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, lock_ignoring_poiso
 use netpipe_context::agent::{AgentEvent, AgentEventKind};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, StoreAccessMode};
+use netpipe_lookup::ResolvedTarget;
 use netpipe_reconcile::ObjectId;
 use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::ResolvedTarget;
 use netpipe_sys::procfile;
 
 /// The pause after a thread has failed: a server may repeat an answer that cannot be used.

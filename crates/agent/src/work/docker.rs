@@ -14,7 +14,7 @@ use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
 use netpipe_containers::engine_status;
 use netpipe_context::Context;
 use netpipe_context::agent::{self, AgentEvent, AgentEventKind, DnsControlRequest};
-use netpipe_engines::docker::{
+use netpipe_plugins::docker::{
     DockerCleanupTask, address_owner, dns, mirrored_network, sync, tenant,
 };
 use netpipe_spec::NetworkName;

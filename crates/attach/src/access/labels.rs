@@ -7,9 +7,9 @@ use crate::access::{self, LabelOrAccessListWarning};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::{EngineClient, EngineLabels, ListedContainer, compose, starting};
 use netpipe_context::Context;
+use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
-use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::labels::{
     ATTACH_LABEL, AttachEntryPoint, IN_LABEL, LabelDefinition, LabelValueKind, OPTIONAL_LABEL,
     OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL, check_known_name_and_bool_value, is_access_list_label,

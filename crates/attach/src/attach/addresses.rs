@@ -12,10 +12,10 @@ use netpipe_host::address::{
     self, AddressRequest, AddressRequester, neighbour_probe, unrecorded_use,
 };
 use netpipe_host::ipam_warning;
+use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_registry::pool;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::{NamedNetworkSpecs, Segment};
-use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{
     AddressRange, AttachRequest, IPV6_MIN_MTU, IfName, LinkKind, NetworkName, NetworkSpec,
     check_assignable_address, check_gateway_in_subnet, has_onlink_route_to,

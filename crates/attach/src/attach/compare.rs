@@ -3,9 +3,9 @@
 use ipnetwork::IpNetwork;
 
 use netpipe_base::Error;
+use netpipe_lookup::target::canonicalize_target;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::target::canonicalize_target;
 use netpipe_spec::{
     AccessLists, AttachRequest, AttachmentDiff, LinkKind, ServiceName, subnets_overlap,
 };

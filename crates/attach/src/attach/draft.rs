@@ -16,6 +16,8 @@ use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
 use netpipe_context::{Context, RequestOrigin, links};
 use netpipe_host::bridge::{linux_bridge, vlan_filtering};
 use netpipe_host::network_manager;
+use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{Step, default_routes, link_kind, policy_routing_step};
 use netpipe_registry::inherited_settings::InheritedAndOwnSettings;
 use netpipe_registry::lease::{AttachmentLeases, LeaseKind};
@@ -24,8 +26,6 @@ use netpipe_registry::nic_link::MacvlanOrIpvlanRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
-use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{
     AttachRequest, BridgeFlag, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec, NicMode,
 };

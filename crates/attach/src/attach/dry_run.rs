@@ -16,9 +16,9 @@ use netpipe_context::locks::HostLinksByName;
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_host::address;
+use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::{Step, lease};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{AttachRequest, LinkKind};
 use netpipe_tenants::services;
 

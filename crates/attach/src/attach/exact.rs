@@ -24,10 +24,10 @@ use netpipe_context::locks::HostLinksByName;
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, RequestOrigin};
+use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::default_routes;
 use netpipe_plan::update::{config_still_displaced, find_freed_addresses};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
-use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 use netpipe_tenants::services;
 

@@ -9,9 +9,9 @@ use crate::link::{displaced_config, nic, nic_side, steps};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::{Step, lease, link_kind, policy_routing_step, update};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
-use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{AttachRequest, LinkKind};
 
 /// The additions of a request to an existing attachment.

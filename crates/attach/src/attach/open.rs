@@ -8,9 +8,9 @@ use crate::link::displaced_config;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
+use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::addressing::{self, IpFamilySet};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{AttachRequest, IfName};
 
 /// Opens a target for these requests, and the far target of a veth pair. Reads the veth pairs that

@@ -6,7 +6,7 @@ use netpipe_base::{ErrorKind, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::ovs_bridge;
-use netpipe_resolve::{attach_point, cgroup};
+use netpipe_lookup::{attach_point, cgroup};
 use netpipe_spec::pipework::{
     ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, PipeworkAttachRequest,
 };

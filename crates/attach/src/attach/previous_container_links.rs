@@ -8,8 +8,8 @@ use crate::change::remove;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::TargetPresence;
+use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::{AttachmentRecord, RecordState};
-use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::AttachRequest;
 
 /// Runs `work` with the target's remaining records, and restores the removed links if it fails.

@@ -13,9 +13,9 @@ use super::omitted_options::{can_change_in_place, describe_own_vs_inherited_diff
 use super::request::build_for_resolved_link;
 use crate::link::names;
 use netpipe_base::Result;
+use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::nic::ParentNic;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
-use netpipe_resolve::nic::ParentNic;
 use netpipe_spec::{
     AttachRequest, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicMode, VethPeerSpec,
     option_samples,

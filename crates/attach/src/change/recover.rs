@@ -10,12 +10,12 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_context::undo::first_failed_step_error;
 use netpipe_exec::Executor;
+use netpipe_lookup::ResolvedTarget;
 use netpipe_plan::update::host_side_update_steps;
 use netpipe_plan::{Step, teardown};
 use netpipe_registry::AddressConflict;
 use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
-use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::{AttachRequest, NetworkName, Target};
 use netpipe_tenants::ConvergeScope;
 

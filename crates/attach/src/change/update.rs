@@ -19,12 +19,12 @@ use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, dry_run, fault_injection};
 use netpipe_host::bridge::mtu::update_bridge_mtu;
 use netpipe_host::dns::bypass_guard;
+use netpipe_lookup::ResolvedTarget;
+use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::{NetnsSide, Step, port_security, update};
 use netpipe_registry::AddressConflict;
 use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::ResolvedTarget;
-use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{LinkKind, Sysctl};
 use netpipe_tenants::{ConvergeScope, converge, lookup, services};
 

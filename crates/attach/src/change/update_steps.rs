@@ -7,6 +7,8 @@ use crate::link::{displaced_config, nic_side, steps};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, RequestOrigin, links};
+use netpipe_lookup::NetnsSnapshot;
+use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::update::{self, RouterPortUpdateSteps};
 use netpipe_plan::{
@@ -14,8 +16,6 @@ use netpipe_plan::{
     policy_routing_step, port_security, shaping, teardown,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::{IPV6_MIN_MTU, Sysctl};
 use netpipe_sys::qdisc;
 

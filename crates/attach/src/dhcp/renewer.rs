@@ -18,11 +18,11 @@ use netpipe_exec::dhcp::{
     build_dhcp4_client_config, build_dhcp6_client_config, lease_to_dhcp4_binding,
     lease_to_dhcp6_binding,
 };
+use netpipe_lookup::target::TargetExitWatch;
+use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::lease::dhcp_client_identity;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::target::TargetExitWatch;
-use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::Target;
 use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp_renewal::{DhcpClientEvent, DhcpRenewalClient};

@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnetwork::{IpNetwork, Ipv4Network};
 
 use netpipe_base::{Error, Result, unix_now_secs};
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::dhcp_step::format_colon_hex;
 use netpipe_plan::lease::dhcp_client_identity;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{
     DhcpHostname, IPV6_MIN_MTU, RouteSpec, check_assignable_address, check_gateway_in_subnet,
     escape_truncated,

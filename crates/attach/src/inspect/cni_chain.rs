@@ -7,9 +7,9 @@ use std::borrow::Cow;
 use ipnetwork::IpNetwork;
 
 use super::drift::Drift;
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::default_routes;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership};
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::RouteSpec;
 use netpipe_sys::route::Route;
 

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use super::drift::Drift;
 use netpipe_base::unix_now_secs;
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::addressing::DefaultRoute;
 use netpipe_plan::default_routes::{is_not_displaced, metrics_for_attachment};
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::RouteSpec;
 use netpipe_sys::link::Link;
 

@@ -8,10 +8,10 @@ use super::{HostSideState, find_attachment_link, find_drift};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_lookup::NetnsSnapshot;
+use netpipe_lookup::net_admin::NetnsProcessSelector;
 use netpipe_plan::update::default_routes_from_record;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::net_admin::NetnsProcessSelector;
 
 /// Whether netpipe has finished configuring the record's link, and must leave the rest to the container.
 pub fn is_self_managed(

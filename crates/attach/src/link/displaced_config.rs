@@ -4,12 +4,12 @@
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::{Executor, FailedSteps};
+use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{NetnsSide, RouteWithIfName, Step, VethStep, teardown};
 use netpipe_registry::link_ends::PeerEnd;
 use netpipe_registry::record::{
     AttachmentId, AttachmentRecord, LO_DISABLE_IPV6_SYSCTL, SavedRoutesAndSysctls,
 };
-use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::Sysctl;
 
 /// What the steps displace, for a later detach: deleted routes, and changed namespace-wide sysctls.

@@ -6,10 +6,10 @@ use netpipe_context::hints::not_found;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::port;
+use netpipe_lookup::attach_point::{self, AttachPoint};
+use netpipe_lookup::nic::{ParentNic, ShimState};
 use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::attach_point::{self, AttachPoint};
-use netpipe_resolve::nic::{ParentNic, ShimState};
 use netpipe_spec::{
     AttachRequest, IfName, LinkKind, LinkSpec, Mac, NicMode, PortVlanMode, VlanId, VlanProtocol,
 };

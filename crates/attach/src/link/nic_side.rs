@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
+use netpipe_lookup::nic::{ShimState, format_vlan_ifname};
 use netpipe_plan::link_kind::macvlan_ipvlan as plan;
 use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{Step, teardown};
 use netpipe_registry::nic_link::{HostShim, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, format_owner_mark};
-use netpipe_resolve::nic::{ShimState, format_vlan_ifname};
 use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;

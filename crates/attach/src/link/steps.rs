@@ -5,6 +5,8 @@ use ipnetwork::IpNetwork;
 use super::names;
 use netpipe_base::{Error, Result};
 use netpipe_host::bridge::linux_bridge;
+use netpipe_lookup::NetnsSnapshot;
+use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::addressing::{self, DefaultRoute, IpFamilySet};
 use netpipe_plan::link_kind::bridge::is_half_created;
 use netpipe_plan::{
@@ -12,8 +14,6 @@ use netpipe_plan::{
     policy_routing_step, shaping,
 };
 use netpipe_registry::record::{AttachmentRecord, LO_DISABLE_IPV6_SYSCTL};
-use netpipe_resolve::NetnsSnapshot;
-use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::{BridgeAcceptRule, PortIngressTable};

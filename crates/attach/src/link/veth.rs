@@ -11,10 +11,10 @@ use netpipe_context::locks::TargetLock;
 use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_exec::{Executor, FailedSteps};
+use netpipe_lookup::ResolvedTarget;
 use netpipe_plan::{NetnsSide, Step, teardown, veth_step};
 use netpipe_registry::link_ends::PeerEnd;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::{AttachRequest, IfName};
 use netpipe_sys::netlink::NetlinkSocket;
 

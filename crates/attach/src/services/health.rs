@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use netpipe_containers::{engine_socket, engine_status};
 use netpipe_context::{Context, agent};
+use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
-use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::{BackendHealth, Target};
 
 /// Sets the health of a backend that gets a link in a namespace for the first time.

@@ -4,9 +4,9 @@ use crate::access;
 use crate::access::labels;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::{AccessLists, AttachRequest};
 
 /// Gives the records the lists of this start. A link that was attached by hand keeps a list that no label replaces.

@@ -6,9 +6,9 @@ use crate::link::names;
 use netpipe_base::{Error, Result};
 use netpipe_containers::{engine_socket, starting};
 use netpipe_context::Context;
+use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::Target;
 use netpipe_tenants::{ConvergeScope, converge};
 

@@ -5,8 +5,8 @@ use crate::locks::TargetLock;
 use crate::{Context, links};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::{Container, EngineClient, starting};
+use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_spec::{LinkKind, Target};
 use netpipe_sys::netns::Netns;
 

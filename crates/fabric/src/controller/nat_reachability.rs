@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::records::membership::FabricMembership;
+use netpipe_lookup::router;
 use netpipe_plan::router::names;
 use netpipe_registry::fabric::{FabricHosts, VtepRecord};
-use netpipe_resolve::router;
 use netpipe_sys::store_id;
 use netpipe_tenants::hub::wireguard_sync;
 

@@ -3,7 +3,7 @@
 use super::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_resolve::ovs::may_be_internal_port;
+use netpipe_lookup::ovs::may_be_internal_port;
 use netpipe_spec::{BridgeFlag, IfName, PortVlans, VlanId, VlanSet, escape_truncated};
 use netpipe_sys::link::{self, BR_STATE_DISABLED, BR_STATE_FORWARDING, Link};
 use netpipe_sys::segment_probe::{self, ProbeLinkAndVlanTag};

@@ -11,12 +11,12 @@ use super::{
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
+use netpipe_lookup::ovs::{choose_datapath_type, may_be_internal_port};
 use netpipe_plan::link_kind::bridge as plan;
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::record::{
     AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK, auto_bridge_owner_mark,
 };
-use netpipe_resolve::ovs::{choose_datapath_type, may_be_internal_port};
 use netpipe_spec::{IfName, OvsDatapath, escape_truncated, has_ovs_prefix};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};

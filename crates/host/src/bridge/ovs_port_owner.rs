@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use netpipe_resolve::attach_point::is_bridge_owner_mark;
+use netpipe_lookup::attach_point::is_bridge_owner_mark;
 use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, escape_truncated};
 use netpipe_sys::ovsdb::{OvsBridgeRow, OvsPortRow};
 

@@ -3,9 +3,9 @@
 use super::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{Context, links};
+use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_spec::{AttachRequest, IfName, PortVlans, VlanId, VlanProtocol};
 use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
 use netpipe_sys::link::{self, Link};

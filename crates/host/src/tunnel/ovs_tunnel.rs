@@ -8,13 +8,13 @@ use crate::bridge::ovs_port_owner::TUNNEL_OWNER_MARK;
 use crate::bridge::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
+use netpipe_lookup::ovs::{self, OvsBridge, parse_tunnel_kind};
+use netpipe_lookup::underlay;
 use netpipe_plan::link_kind::bridge::disable_accept_ra_step;
 use netpipe_plan::link_kind::ovs as plan;
 use netpipe_plan::{NetnsSide, OvsStep, Step};
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::ovs::{self, OvsBridge, parse_tunnel_kind};
-use netpipe_resolve::underlay;
 use netpipe_spec::{
     EncapParams, IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, TunnelKind, TunnelSpec,
     VlanId, escape_truncated,

@@ -8,8 +8,8 @@ use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::with_error_context;
+use netpipe_lookup::underlay;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay;
 use netpipe_spec::{IfName, TunnelKind, check_tunnel_endpoint};
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,8 +6,8 @@ use super::{key_conflict, ovs_tunnel};
 use crate::bridge::{linux_bridge, vlan_filtering};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
+use netpipe_lookup::underlay;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay;
 use netpipe_spec::{BridgeFlag, IfName, check_tunnel_endpoint};
 use netpipe_sys::netlink::NetlinkSocket;
 

@@ -9,8 +9,8 @@ use crate::uninstall::Uninstaller;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::records::membership::{self, FabricFile};
 use netpipe_context::{HostGlobalOptions, StoreAccessMode, agent};
-use netpipe_engines::docker::mirrored_network;
 use netpipe_host::setup::{SetupPaths, SetupSnapshot};
+use netpipe_plugins::docker::mirrored_network;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::drain::DrainWaiter;
 

@@ -7,7 +7,7 @@ use netpipe_base::{Error, Result};
 use netpipe_containers::engine_socket;
 use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_context::{Context, agent};
-use netpipe_engines::docker::mirrored_network;
+use netpipe_plugins::docker::mirrored_network;
 use netpipe_spec::escape_truncated;
 
 pub(super) struct DockerNetworkToRemove {

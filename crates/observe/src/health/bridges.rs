@@ -3,8 +3,8 @@
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_lookup::vlan_bridges::{self, VlanBridge, VlanConntrackState};
 use netpipe_plan::link_kind::bridge::{has_risky_mcast_snooping, is_created_by_netpipe};
-use netpipe_resolve::vlan_bridges::{self, VlanBridge, VlanConntrackState};
 use netpipe_sys::firewall::{self, IpFamily};
 
 const REPAIR_HINT: &str = "netpipe check --repair";

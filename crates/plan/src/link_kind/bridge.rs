@@ -4,8 +4,8 @@ use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
 use crate::vlan_step::VlanStep;
 use crate::{NetnsSide, Step, port_security};
 use netpipe_base::Result;
+use netpipe_lookup::attach_point::{ExistingOrMissingBridge, is_bridge_owner_mark};
 use netpipe_registry::record::auto_bridge_owner_mark;
-use netpipe_resolve::attach_point::{ExistingOrMissingBridge, is_bridge_owner_mark};
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, PortVlans, StoreId, Sysctl, VlanId};
 use netpipe_sys::link::{Link, MulticastSnooping};
 

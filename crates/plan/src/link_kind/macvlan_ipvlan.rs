@@ -9,9 +9,9 @@ use crate::new_link::{NewTargetLink, VirtualLinkKind};
 use crate::nic_subinterface_step::{HostRouteToContainer, NewVlanLink, NicSubinterfaceStep};
 use crate::{NetnsSide, Step, teardown};
 use netpipe_base::{Error, Result};
+use netpipe_lookup::nic::{ParentNic, ShimState};
 use netpipe_registry::nic_link::auto_vlan_owner_mark;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::nic::{ParentNic, ShimState};
 use netpipe_spec::{IfName, Mac, Sysctl};
 use netpipe_sys::link::Link;
 

@@ -12,8 +12,8 @@ use crate::new_link::{NewTargetLink, VirtualLinkKind};
 use crate::step::HostToTargetVeth;
 use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
+use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::attach_point::AttachPoint;
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::BridgeAcceptRule;
 

@@ -5,8 +5,8 @@ use super::bridge::{derive_bridge_mac, disable_accept_ra_step};
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
 use crate::{NetnsSide, OvsStep, Step, port_security};
 use netpipe_base::Result;
+use netpipe_lookup::ovs::OvsBridge;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge_owner_mark};
-use netpipe_resolve::ovs::OvsBridge;
 use netpipe_spec::{IPV6_MIN_MTU, Mac, StoreId};
 use netpipe_sys::ovsdb::{OvsBridgeConfig, OvsPortConfig};
 

@@ -6,8 +6,8 @@ use super::{LinkPlanInput, set_owner_mark_step};
 use crate::router::{NetnsConfigObject, desired_port_objects, names};
 use crate::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
 use netpipe_base::{Error, Result};
+use netpipe_lookup::router::RouterAttachPoint;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::router::RouterAttachPoint;
 use netpipe_spec::IfName;
 
 fn require_router_port_ifname(record: &AttachmentRecord) -> Result<&IfName> {

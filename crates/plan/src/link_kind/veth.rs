@@ -4,8 +4,8 @@ use super::{LinkPlanInput, set_owner_mark_step};
 use crate::veth_step::{TargetToTargetVeth, VethStep, step_in_peer_netns};
 use crate::{NetnsSide, Step, addressing};
 use netpipe_base::{Error, Result};
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::NetnsSnapshot;
 
 /// The other target, for a plan.
 #[derive(Debug, Clone, Copy)]

@@ -11,9 +11,9 @@ use crate::router_snapshot::{self, RouterSnapshot};
 use crate::{access, lookup, mesh};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
+use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::names;
 use netpipe_registry::query::AttachmentFilter;
-use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{NftTableConnection, NftTablePatch, NftTableSnapshot};
 

@@ -9,9 +9,9 @@ use super::desired::{
 use crate::incremental_table::IncrementalNftTable;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
+use netpipe_lookup::router::find_netns;
 use netpipe_plan::router::names;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
-use netpipe_resolve::router::find_netns;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::NftTableConnection;

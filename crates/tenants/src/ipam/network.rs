@@ -11,10 +11,10 @@ use netpipe_context::{Context, links};
 use netpipe_host::address::{self, AddressRequest, AddressRequester};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_host::setup;
+use netpipe_lookup::attach_point;
 use netpipe_registry::AddressConflict;
 use netpipe_registry::record::{AddressRecord, NetworkRecord};
 use netpipe_registry::segment::Segment;
-use netpipe_resolve::attach_point;
 use netpipe_spec::{
     AddressSpec, AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkRequest,
     NetworkSpec, VethPeerSpec, VlanId, join_with_commas,

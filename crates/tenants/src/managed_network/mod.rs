@@ -7,10 +7,10 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
+use netpipe_lookup::router::RouterAttachPoint;
 use netpipe_plan::router::tenant_snat_range::TenantSnatRange;
 use netpipe_plan::router::{LocalOverlayConfig, names};
 use netpipe_registry::record::NetworkRecord;
-use netpipe_resolve::router::RouterAttachPoint;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, RouteSpec, StoreId, TenantExit, TenantName};
 use netpipe_sys::firewall::ConntrackHelper;
 

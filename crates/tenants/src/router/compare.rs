@@ -15,13 +15,13 @@ use crate::router_snapshot::{self, RouterSnapshot};
 use crate::{access, host_member, lookup, mesh, nft_diff, services};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{Context, agent, links};
+use netpipe_lookup::router::{self, OpenRouter, RouterNetlinkDump};
 use netpipe_plan::router::{
     NetnsConfigObject, PortForward, desired_port_objects, names, tenant_snat_range,
 };
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::router::{self, OpenRouter, RouterNetlinkDump};
 use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;

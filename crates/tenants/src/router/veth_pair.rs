@@ -3,9 +3,9 @@
 use super::desired::{DesiredRouter, RouterToHostVethPair};
 use netpipe_base::{Error, Result};
 use netpipe_context::links;
+use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::names;
 use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
-use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 

@@ -10,15 +10,15 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::{linux_bridge, ovs_bridge, vlan_filtering};
+use netpipe_lookup::attach_point::{self, AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::ovs::OvsBridge;
+use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::link_kind::{self, bridge, ovs};
 use netpipe_plan::router::names;
 use netpipe_plan::{
     HostIpConfigStep, HostOrRouterNetns, NetnsSide, OvsStep, RouterStep, Step, VlanStep,
 };
 use netpipe_registry::record::auto_bridge_owner_mark;
-use netpipe_resolve::attach_point::{self, AttachPoint, ExistingOrMissingBridge};
-use netpipe_resolve::ovs::OvsBridge;
-use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_spec::{IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, VlanId};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;

@@ -14,10 +14,10 @@ use crate::router_snapshot::{self, RouterSnapshot};
 use crate::{lookup, netns_diff};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
+use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::names;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_sys::firewall::{NftTableConnection, NftTableSnapshot};
 use netpipe_sys::netns::Netns;
 

@@ -10,10 +10,10 @@ use crate::change_plan::PlannedChange;
 use crate::incremental_table::IncrementalNftTable;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
+use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::HostOrRouterNetns;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::router::{NetnsConfigObject, names};
-use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_spec::TenantName;
 
 pub(super) const SERVICES_TABLE: IncrementalNftTable = IncrementalNftTable {

@@ -15,10 +15,10 @@ use netpipe_attach::attach::omitted_options;
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_lookup::target::canonicalize_target;
+use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_reconcile::DriftRemedy;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::target::canonicalize_target;
-use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::topology::AttachmentItem;
 use netpipe_spec::{
     AccessLists, AttachRequest, IfName, ServiceName, Target, Topology, TrafficShape,

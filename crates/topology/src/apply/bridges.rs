@@ -11,10 +11,10 @@ use netpipe_context::{Context, links};
 use netpipe_host::bridge::change::{self, BridgeChange};
 use netpipe_host::bridge::{self, BridgeRequest, port};
 use netpipe_host::lifecycle;
+use netpipe_lookup::target::canonicalize_target;
 use netpipe_reconcile::ObjectKind;
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::target::canonicalize_target;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{AttachRequest, IfName, join_with_commas};
 

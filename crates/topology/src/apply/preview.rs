@@ -20,10 +20,10 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address;
 use netpipe_host::bridge::ovs_bridge;
+use netpipe_lookup::ResolvedTarget;
+use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::Step;
 use netpipe_registry::record::{AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
-use netpipe_resolve::ResolvedTarget;
-use netpipe_resolve::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_spec::{AttachRequest, IfName, LinkKind, Topology, VlanId};
 use netpipe_sys::link::Link;
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use super::{ApplyOptions, PruneMode};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
+use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_registry::tenant_numbers::UsedTenantNumbers;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
 
 /// The state with which a topology is compared: the records of this host.

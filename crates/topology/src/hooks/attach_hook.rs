@@ -13,11 +13,11 @@ use netpipe_attach::detach::{self, InterfaceSelector};
 use netpipe_attach::{publish, record_update};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
+use netpipe_lookup::ResolvedTarget;
 use netpipe_reconcile::ObjectId;
 use netpipe_registry::compose_hooks::{AttachHook, HookedInterface};
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::options::format_clap_error;
 use netpipe_spec::{AttachLinkArgs, AttachRequest, LinkConfig, Target};
 

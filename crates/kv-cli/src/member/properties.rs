@@ -1,0 +1,294 @@
+//! What holds for the files that others give to a member: etcd's snapshots, and certificates.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use netpipe_kv_server::state_machine::{self, AppliedPosition, StateMachine, StateMachineOptions};
+use netpipe_kv_server::tls::{ReloadingTls, TlsPathsAndPolicy};
+use netpipe_store::RangeRequest;
+use netpipe_store::bolt::{BoltReader, BoltWriter, BucketNameOrKeyValue};
+use netpipe_store::proto::mvccpb::KeyValue;
+use prost::Message as _;
+use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
+use tempfile::{NamedTempFile, TempDir};
+
+use netpipe_base::Result;
+use netpipe_fuzz::{ValueGenerator, assert_error_printable};
+
+type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
+type Buckets = BTreeMap<Vec<u8>, BucketRows>;
+
+const PAGE_BYTES: usize = 4096;
+
+/// A directory in memory, where a sync costs nothing.
+fn create_tmpfs_dir() -> TempDir {
+    TempDir::new_in("/dev/shm")
+        .or_else(|_| TempDir::new())
+        .unwrap()
+}
+
+fn write_bolt_file(buckets: &Buckets, directory: &Path) -> NamedTempFile {
+    let file = NamedTempFile::new_in(directory).unwrap();
+    let mut writer = BoltWriter::new(file.as_file());
+    for (name, rows) in buckets {
+        writer.begin_bucket(name).unwrap();
+        for (key, value) in rows {
+            writer.append_pair(key, value).unwrap();
+        }
+    }
+    writer.finish().unwrap();
+    file
+}
+
+fn read_bolt_file(path: &Path) -> Result<Buckets> {
+    let mut all: Vec<(Vec<u8>, BucketRows)> = Vec::new();
+    BoltReader::open(path)?.for_each_row(&mut |found| {
+        match found {
+            BucketNameOrKeyValue::Bucket(name) => all.push((name.into(), BucketRows::new())),
+            BucketNameOrKeyValue::Pair(key, value) => {
+                all.last_mut().unwrap().1.insert(key.into(), value.into());
+            }
+        }
+        Ok(())
+    })?;
+    Ok(all.into_iter().collect())
+}
+
+/// Small buckets lie in their parent's page, and large ones have branches and overflow pages.
+#[test]
+fn bolt_file_round_trips_despite_a_torn_meta_page() {
+    let directory = create_tmpfs_dir();
+    netpipe_fuzz::fuzz_generated(200, &|draw| {
+        let row = |draw: &mut ValueGenerator<'_>| {
+            let key = vec![draw.gen_byte(); draw.pick_one(&[1, 2, 17, 1500])];
+            (
+                key,
+                vec![draw.gen_byte(); draw.pick_one(&[0, 9, 900, 5000])],
+            )
+        };
+        let bucket = |draw: &mut ValueGenerator<'_>| {
+            let most = draw.pick_one(&[2, 30]);
+            (
+                vec![draw.gen_byte()],
+                BucketRows::from_iter(draw.gen_vec(most, row)),
+            )
+        };
+        let mut buckets = Buckets::from_iter(draw.gen_vec(3, bucket));
+        buckets.entry(b"meta".into()).or_default();
+        let file = write_bolt_file(&buckets, directory.path());
+        let put = |at: usize, bytes: &[u8]| file.as_file().write_all_at(bytes, at as u64).unwrap();
+        assert!(read_bolt_file(file.path()).unwrap() == buckets);
+
+        // One meta page may be torn: the other one counts then.
+        put(
+            draw.gen_below(2) * PAGE_BYTES + draw.gen_below(80),
+            &draw.gen_byte_array::<4>(),
+        );
+        assert!(read_bolt_file(file.path()).unwrap() == buckets);
+
+        // The other pages have no checksum, so their damage may go unnoticed; but reading ends.
+        let size = file.as_file().metadata().unwrap().len() as usize;
+        for _ in 0..=draw.gen_below(4) {
+            let at =
+                (2 + draw.gen_below(size / PAGE_BYTES - 2)) * PAGE_BYTES + 2 * draw.gen_below(64);
+            put(
+                at,
+                &draw.gen_u32().to_le_bytes()[..draw.pick_one(&[1, 2, 4])],
+            );
+            let _ = read_bolt_file(file.path()).inspect_err(assert_error_printable);
+        }
+        file.as_file().set_len(draw.gen_below(size) as u64).unwrap();
+        assert_error_printable(&read_bolt_file(file.path()).map(drop).unwrap_err());
+    });
+}
+
+/// etcd's key of a change: the revision, and the number of the change in it.
+fn encode_revision_key(revision: i64) -> Vec<u8> {
+    [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat()
+}
+
+/// The buckets after some puts and deletes, and the keys that are left.
+fn generate_random_history(draw: &mut ValueGenerator<'_>) -> (Buckets, BucketRows) {
+    let (mut changes, mut left) = (BucketRows::new(), BucketRows::new());
+    let last = 1 + draw.gen_below(12) as i64;
+    for revision in 2..=last {
+        let mut row = KeyValue {
+            key: draw.gen_string(2, "ab\0").into(),
+            ..KeyValue::default()
+        };
+        let mut place = encode_revision_key(revision);
+        if left.remove(&row.key).is_some() && draw.gen_bool() {
+            place.push(b't');
+        } else {
+            (row.create_revision, row.mod_revision, row.version) = (revision, revision, 1);
+            (row.value, row.lease) = (
+                draw.gen_vec(4, ValueGenerator::gen_byte),
+                draw.pick_one(&[0, 7]),
+            );
+            left.insert(row.key.clone(), row.value.clone());
+        }
+        changes.insert(place, row.encode_to_vec());
+    }
+    let compacted = encode_revision_key(draw.gen_below(last as usize) as i64);
+    let one = |key: &[u8], value: &[u8]| BucketRows::from([(key.to_vec(), value.to_vec())]);
+    let buckets = [
+        ("key", changes),
+        ("meta", one(b"finishedCompactRev", &compacted)),
+        ("lease", one(&7i64.to_be_bytes(), &[8, 7, 16, 60])),
+        ("alarm", one(&[8, 1, 16, 1], &[])),
+        ("auth", one(b"authRevision", &3u64.to_be_bytes())),
+        ("authRoles", one(b"r", b"\n\x01r\x12\x05\x08\x02\x12\x01a")),
+        ("authUsers", one(b"u", b"\n\x01u\x1a\x01r")),
+    ];
+    (buckets.map(|(name, rows)| (name.into(), rows)).into(), left)
+}
+
+/// The keys of the member that a snapshot becomes. If it is restored, the member starts.
+fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
+    let directory = create_tmpfs_dir();
+    let (path, file) = (directory.path(), write_bolt_file(buckets, directory.path()));
+    let done = state_machine::restore_from_snapshot(
+        &BoltReader::open(file.path())?,
+        path,
+        &AppliedPosition::default(),
+    );
+    assert_eq!(state_machine::has_state_file(path), done.is_ok());
+    let revision = done?;
+    let member = StateMachine::open(path, &StateMachineOptions::default()).unwrap();
+    assert_eq!(member.revision(), revision);
+    let all = member.with_reader(|reader| reader.range(&RangeRequest::for_range([0u8], [0u8])));
+    let all = all.unwrap().kvs.into_iter();
+    Ok(all.map(|row| (row.key, row.value)).collect())
+}
+
+#[test]
+fn restore_keeps_live_keys_or_fails_cleanly() {
+    netpipe_fuzz::fuzz_generated(16, &|draw| {
+        let (mut buckets, left) = generate_random_history(draw);
+        if draw.gen_below(4) == 0 {
+            return assert_eq!(restore_and_read_keys(&buckets).unwrap(), left);
+        }
+        let nth = draw.gen_below(buckets.len());
+        let rows = buckets.values_mut().nth(nth).unwrap();
+        let (mut key, mut value) = rows.pop_last().unwrap_or((vec![0], Vec::new()));
+        let part = if draw.gen_bool() {
+            &mut key
+        } else {
+            &mut value
+        };
+        let at = draw.gen_below(part.len() + 1);
+        let end = part.len().min(at + draw.gen_below(10));
+        let new = match draw.gen_bool() {
+            true => i64::MAX.to_be_bytes().into(),
+            false => draw.gen_vec(10, ValueGenerator::gen_byte),
+        };
+        part.splice(at..end, new);
+        rows.insert(key, value);
+        let _ = restore_and_read_keys(&buckets).inspect_err(assert_error_printable);
+    });
+}
+
+/// An Ed25519 key (RFC 8410 section 7), whose signatures are the same in each run.
+fn fixed_ed25519_key() -> KeyPair {
+    let head = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    KeyPair::try_from([&head[..], &[7; 32][..]].concat()).unwrap()
+}
+
+/// A certificate with a common name, and with `other` in the rest of its subject.
+fn generate_certificate(
+    name: Option<&str>,
+    other: &str,
+    draw: &mut ValueGenerator<'_>,
+) -> rcgen::Certificate {
+    let mut parts = vec![
+        (DnType::OrganizationName, other),
+        (DnType::CustomDnType(vec![2, 5, 4, 3, 1]), other),
+    ];
+    parts.extend(name.map(|name| (DnType::CommonName, name)));
+    parts.rotate_left(draw.gen_below(2));
+    let mut params = CertificateParams::new([String::from("member.test")]).unwrap();
+    params.distinguished_name = DistinguishedName::new();
+    for (kind, text) in parts {
+        let value = match text.try_into() {
+            Ok(text) if draw.gen_bool() => DnValue::PrintableString(text),
+            _ => DnValue::Utf8String(text.into()),
+        };
+        params.distinguished_name.push(kind, value);
+    }
+    params.self_signed(&fixed_ed25519_key()).unwrap()
+}
+
+fn write_tls_files(directory: &Path, allowed: &str) -> TlsPathsAndPolicy {
+    let files = TlsPathsAndPolicy {
+        cert: directory.join("cert.pem"),
+        key: directory.join("key.pem"),
+        allowed_cn: vec![allowed.into()],
+        ..TlsPathsAndPolicy::default()
+    };
+    let own = CertificateParams::default()
+        .self_signed(&fixed_ed25519_key())
+        .unwrap();
+    fs::write(&files.cert, own.pem()).unwrap();
+    fs::write(&files.key, fixed_ed25519_key().serialize_pem()).unwrap();
+    files
+}
+
+/// The common name alone decides, in each form of its length (X.690 section 8.1.3).
+#[test]
+fn only_the_exact_common_name_is_allowed() {
+    let directory = create_tmpfs_dir();
+    netpipe_fuzz::fuzz_generated(100, &|draw| {
+        let allowed = draw
+            .gen_string(3, "ab é\0")
+            .repeat(draw.pick_one(&[1, 50, 200]));
+        let near = format!("{allowed}{}", draw.gen_string(1, "a\0 "));
+        let name = draw.pick_one(&[Some(&*allowed), Some(&*allowed), Some(&*near), None]);
+        let chain = [generate_certificate(name, &allowed, draw).der().clone()];
+        let tls = ReloadingTls::load(write_tls_files(directory.path(), &allowed)).unwrap();
+        let allows = tls.check_allowed_names(Some(&chain[..]));
+        assert_eq!(allows.is_ok(), name == Some(&*allowed), "{allows:?}");
+    });
+}
+
+#[test]
+fn damaged_certificate_still_needs_the_allowed_name() {
+    let directory = create_tmpfs_dir();
+    let tls = ReloadingTls::load(write_tls_files(directory.path(), "peer")).unwrap();
+    let samples = netpipe_fuzz::generate_samples(8, &|draw| {
+        let name = draw.pick_one(&["peer", "pees"]);
+        generate_certificate(Some(name), "peer", draw)
+            .der()
+            .to_vec()
+    });
+    netpipe_fuzz::fuzz_bytes(1500, &samples, &|der| {
+        if tls.check_allowed_names(Some(&[der.into()][..])).is_ok() {
+            let is_name = |part: &[u8]| {
+                part.starts_with(b"\x55\x04\x03") && is_der_attribute_value_peer(part)
+            };
+            assert!((0..der.len()).any(|at| is_name(&der[at..])));
+        }
+    });
+}
+
+/// Whether the name follows the object id, behind a tag and a length of up to three bytes.
+fn is_der_attribute_value_peer(attribute: &[u8]) -> bool {
+    (5..=7).any(|at| attribute.get(at..at + 4) == Some(&b"peer"[..]))
+}
+
+/// A file that cannot be used is refused by its name.
+#[test]
+fn damaged_certificate_file_is_named_in_the_error() {
+    let directory = create_tmpfs_dir();
+    let mut files = write_tls_files(directory.path(), "peer");
+    files.trusted_ca = Some(files.cert.clone());
+    let own = fs::read(&files.cert).unwrap();
+    ReloadingTls::load(files.clone()).unwrap();
+    netpipe_fuzz::fuzz_bytes(200, &[own.repeat(2), own], &|pem| {
+        fs::write(&files.cert, pem).unwrap();
+        if let Err(error) = ReloadingTls::load(files.clone()) {
+            assert!(error.to_string().contains("cert.pem"), "{error}");
+        }
+    });
+}

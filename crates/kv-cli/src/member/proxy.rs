@@ -1,0 +1,255 @@
+//! `netpipe kv proxy`
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
+
+use crate::client::KvConnectionArgs;
+use crate::client::value_format::parse_duration;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_console::output::Output;
+use netpipe_console::{GlobalOptions, logging};
+use netpipe_kv_server::config::MemberTlsConfig;
+use netpipe_kv_server::proxy::{self, ProxyConfig, ProxyRegistrar};
+use netpipe_kv_server::tls::TlsPolicy;
+use netpipe_sys::boot;
+
+/// Run a proxy that forwards requests from a local address to the members of a store
+///
+/// With a proxy, programs on a host without a member do not need a list of members. Requests are
+/// spread over the members that respond, and watches of the same keys are merged into one watch on
+/// a member. If that member fails, the watches continue on another member. Specify some members, of
+/// netpipe or etcd, with --endpoints; the proxy discovers the others. If the store uses
+/// authentication, this discovery needs a user for the proxy (--user). Clients always log in with
+/// their own credentials.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  netpipe kv proxy --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379
+  netpipe kv proxy --endpoints https://10.0.0.1:2379 --cacert ca.crt \\
+    --cert client.crt --key client.key --listen-addr unix:///run/netpipe/kv.sock
+  netpipe kv proxy --endpoints http://10.0.0.1:2379 --namespace shop/
+  etcdctl --endpoints 127.0.0.1:23790 get greeting")]
+pub struct KvProxyArgs {
+    /// The addresses to listen on, as HOST:PORT or unix:///PATH, separated by commas
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
+    listen_addr: String,
+    /// The URL that clients receive when they request the member list
+    #[arg(long, value_name = "URL")]
+    advertise_client_url: Option<String>,
+    /// Add this prefix to all keys, locks and elections, so that clients cannot see other keys
+    #[arg(long, value_name = "PREFIX")]
+    namespace: Option<String>,
+    /// Register the proxy under this key; clients that request the member list receive all
+    /// registered proxies
+    #[arg(long, value_name = "PREFIX", requires_all = ["resolver_ttl", "advertise_client_url"])]
+    resolver_prefix: Option<String>,
+    /// The time for which a proxy stays registered after it stops
+    #[arg(long, value_name = "SECONDS", requires = "resolver_prefix")]
+    #[arg(value_parser = netpipe_console::seconds_parser::<u32>(1..=86_400))]
+    resolver_ttl: Option<u32>,
+    /// An additional address that serves only /health and /metrics
+    #[arg(long, value_name = "ADDRESS")]
+    metrics_addr: Option<String>,
+    /// The interval between updates of the member list [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    endpoints_auto_sync_interval: Option<Duration>,
+    /// The server certificate of the proxy
+    #[arg(long, value_name = "FILE")]
+    cert_file: Option<PathBuf>,
+    /// The private key of --cert-file
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// The CA certificates that sign client certificates; clients must then present a certificate
+    #[arg(long, value_name = "FILE")]
+    trusted_ca_file: Option<PathBuf>,
+    /// The certificate revocation list for clients
+    #[arg(long, value_name = "FILE")]
+    client_crl_file: Option<PathBuf>,
+    /// Generate a self-signed certificate at startup
+    #[arg(long, conflicts_with = "cert_file")]
+    auto_tls: bool,
+    /// The number of years for which the self-signed certificate is valid
+    #[arg(long, value_name = "YEARS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    self_signed_cert_validity: u32,
+    /// The directory for the self-signed certificate
+    #[arg(long, value_name = "DIR", default_value = "default.proxy")]
+    data_dir: PathBuf,
+    /// The minimum TLS version for clients, TLS1.2 or TLS1.3
+    #[arg(long, value_name = "VERSION", default_value = "TLS1.2")]
+    tls_min_version: String,
+    /// The maximum TLS version for clients
+    #[arg(long, value_name = "VERSION", default_value = "TLS1.3")]
+    tls_max_version: String,
+    /// The ciphers of TLS 1.2 for clients, separated by commas [default: all]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    listen_cipher_suites: Vec<String>,
+    /// The maximum number of concurrent calls on one connection, up to the default
+    #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
+    max_concurrent_streams: u32,
+    /// The idle time after which a client is pinged; 0 disables pings
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration)]
+    grpc_keepalive_interval: Duration,
+    /// The time that a client has to answer a ping
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
+    grpc_keepalive_timeout: Duration,
+    /// The maximum size of a request in bytes
+    #[arg(long, value_name = "BYTES", default_value_t = 2 << 20)]
+    max_send_bytes: u32,
+    /// Allow listening without TLS on addresses that other hosts can reach
+    #[arg(long)]
+    insecure: bool,
+    /// End with the process that started this one.
+    #[arg(long, hide = true)]
+    with_parent: bool,
+    /// etcd's name for -vv.
+    #[arg(long, hide = true)]
+    debug: bool,
+    #[command(flatten)]
+    ignored: IgnoredEtcdFlags,
+}
+
+/// Options that tune etcd's proxy and have no counterpart here. Those that promise clients something,
+/// such as --experimental-leasing-prefix, are refused.
+#[derive(Debug, Args)]
+struct IgnoredEtcdFlags {
+    #[arg(long, hide = true)]
+    dial_keepalive_time: Option<String>,
+    #[arg(long, hide = true)]
+    dial_keepalive_timeout: Option<String>,
+    #[arg(long, hide = true)]
+    grpc_keepalive_min_time: Option<String>,
+    #[arg(long, hide = true)]
+    max_recv_bytes: Option<String>,
+    #[arg(long, hide = true)]
+    enable_pprof: bool,
+    #[arg(long, hide = true)]
+    insecure_discovery: bool,
+    #[arg(long, hide = true)]
+    permit_without_stream: bool,
+}
+
+impl IgnoredEtcdFlags {
+    fn warn_if_set(&self, out: &Output) {
+        let all = [
+            ("dial-keepalive-time", self.dial_keepalive_time.is_some()),
+            (
+                "dial-keepalive-timeout",
+                self.dial_keepalive_timeout.is_some(),
+            ),
+            (
+                "grpc-keepalive-min-time",
+                self.grpc_keepalive_min_time.is_some(),
+            ),
+            ("max-recv-bytes", self.max_recv_bytes.is_some()),
+            ("enable-pprof", self.enable_pprof),
+            ("insecure-discovery", self.insecure_discovery),
+            ("permit-without-stream", self.permit_without_stream),
+        ];
+        for (name, _) in all.iter().filter(|(_, is_given)| *is_given) {
+            out.print_warning(&format!("--{name} has no effect here"));
+        }
+    }
+}
+
+/// A word of etcd's command line, in which Go lets a switch have `=true` or `=false`.
+pub(super) fn normalize_go_bool_flag(word: OsString) -> Option<OsString> {
+    let is_switch = |name| {
+        let all = KvProxyArgs::augment_args(clap::Command::new("proxy"));
+        let mut all = all.get_arguments();
+        all.any(|one| one.get_long() == Some(name) && !one.get_action().takes_values())
+    };
+    let flag = word.to_str().and_then(|text| text.strip_prefix("--"));
+    match flag.and_then(|flag| flag.split_once('=')) {
+        Some((name, "true")) if is_switch(name) => Some(format!("--{name}").into()),
+        Some((name, "false")) if is_switch(name) => None,
+        _ => Some(word),
+    }
+}
+
+/// The default of --endpoints-auto-sync-interval, which is also taken for etcd's 0.
+const DEFAULT_SYNC_INTERVAL: Duration = Duration::from_secs(30);
+
+impl KvProxyArgs {
+    pub fn run(
+        self,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
+        out: &Output,
+    ) -> Result<()> {
+        if self.with_parent {
+            prctl::set_pdeathsig(Signal::SIGTERM)
+                .or_fail_with(|| "cannot end with another process".into())?;
+        }
+        self.ignored.warn_if_set(out);
+        logging::init_server_log(
+            if self.debug { "debug" } else { "warn" },
+            Output::print_json_log_line,
+        );
+        let config = self.into_config(connect, global)?;
+        netpipe_sys::watch::new_current_thread_runtime()?.block_on(proxy::run_proxy(config))
+    }
+
+    fn into_config(
+        self,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
+    ) -> Result<ProxyConfig> {
+        let access = connect.resolve_client_config(global)?.ok_or_else(|| {
+            Error::usage("this host uses a local store, and no members are specified")
+                .with_hint("specify members with --endpoints")
+        })?;
+        let (tls, terms) = self.build_tls_settings()?;
+        let namespace = self.namespace.unwrap_or_default();
+        let prefix = self.resolver_prefix.map(|own| format!("{namespace}{own}"));
+        let resolver = prefix.zip(self.resolver_ttl);
+        let sync = self.endpoints_auto_sync_interval;
+        Ok(ProxyConfig {
+            access,
+            sync: sync
+                .filter(|time| !time.is_zero())
+                .unwrap_or(DEFAULT_SYNC_INTERVAL),
+            listen: proxy::parse_listen_addresses("--listen-addr", &self.listen_addr, &tls)?,
+            monitors: match &self.metrics_addr {
+                Some(text) => proxy::parse_listen_addresses("--metrics-addr", text, &tls)?,
+                None => Vec::new(),
+            },
+            namespace,
+            name: global
+                .with_settings_file_defaults()?
+                .host_name
+                .map_or_else(boot::read_hostname, Ok)?,
+            resolver: resolver.map(|(prefix, ttl)| ProxyRegistrar { prefix, ttl }),
+            advertise: self.advertise_client_url,
+            tls,
+            terms,
+            directory: self.data_dir.join("fixtures/proxy"),
+            insecure: self.insecure,
+            most: self.max_send_bytes as usize,
+            max_streams: self.max_concurrent_streams,
+            keepalive: (self.grpc_keepalive_interval, self.grpc_keepalive_timeout),
+        })
+    }
+
+    fn build_tls_settings(&self) -> Result<(MemberTlsConfig, TlsPolicy)> {
+        let days = self.self_signed_cert_validity * 365;
+        let files = MemberTlsConfig {
+            cert: self.cert_file.clone(),
+            key: self.key_file.clone(),
+            client_auth: self.trusted_ca_file.is_some(),
+            ca: self.trusted_ca_file.clone(),
+            crl: self.client_crl_file.clone(),
+            auto: self.auto_tls.then_some(days),
+            ..MemberTlsConfig::default()
+        };
+        let (least, most) = (&self.tls_min_version, &self.tls_max_version);
+        Ok((
+            files,
+            TlsPolicy::new(least, most, &self.listen_cipher_suites)?,
+        ))
+    }
+}

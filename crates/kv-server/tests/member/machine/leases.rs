@@ -1,0 +1,54 @@
+//! Leases of a member that leads.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use netpipe_kv_server::{EtcdError, StateChange};
+use netpipe_store::{Op, RangeRequest, Txn};
+
+use super::support::{apply_change, open_in_memory};
+
+#[tokio::test]
+async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
+    let machine = open_in_memory();
+    let put = Txn::unconditional([Op::put_leased("leased", "x", 5)]);
+    apply_change(&machine, 1, StateChange::LeaseGrant { id: 5, ttl: 1 }).await;
+    apply_change(&machine, 2, StateChange::LeaseGrant { id: 6, ttl: 100 }).await;
+    apply_change(&machine, 3, StateChange::Txn(put)).await;
+    assert_eq!(machine.lease_keepalive(5).await, Err(EtcdError::NotLeader));
+    assert_eq!(machine.lease_time_to_live(5, false).unwrap().ttl, 2);
+    machine.start_lease_timers(Duration::ZERO);
+    assert_eq!(machine.lease_keepalive(6).await, Ok(100));
+    assert_eq!(machine.lease_keepalive(7).await, Ok(0));
+    let index = AtomicU64::new(3);
+    let revoke = |id| {
+        let machine = machine.clone();
+        let index = index.fetch_add(1, Ordering::Relaxed) + 1;
+        async move {
+            // It is known to be over here, and still there.
+            let late = tokio::spawn({
+                let machine = machine.clone();
+                async move { machine.lease_keepalive(id).await }
+            });
+            tokio::task::yield_now().await;
+            assert!(!late.is_finished());
+            apply_change(&machine, index, StateChange::LeaseRevoke(id)).await;
+            assert_eq!(late.await.unwrap(), Ok(0));
+        }
+    };
+    let gone = async {
+        while !machine
+            .with_reader(|r| Ok(r.range(&RangeRequest::for_key("leased"))?.kvs.is_empty()))
+            .unwrap()
+        {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        () = machine.run_lease_expiry_loop(revoke) => {}
+        () = gone => {}
+    }
+    assert_eq!(machine.lease_ids(), [6]);
+    machine.stop_lease_timers();
+    assert_eq!(machine.lease_keepalive(6).await, Err(EtcdError::NotLeader));
+}

@@ -1,0 +1,208 @@
+//! The same log gives the same state, checkpointed or not, and after a restart.
+
+use std::sync::{Arc, Mutex};
+
+use netpipe_kv_server::StateChange;
+use netpipe_kv_server::state_machine::ApplyObserver;
+use netpipe_store::state::{EventHistoryRequest, KvEvent};
+use netpipe_store::{KvError, Op, RangeRequest, Revision, Txn};
+
+use super::support::{
+    RandomCommandLog, applied_index, apply_change, format_full_state, hash_state, open_in_dir,
+    open_in_memory, open_on_disk,
+};
+use crate::dice::seeded_rng;
+use crate::disk::FaultDisk;
+
+#[tokio::test]
+async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
+    for seed in 1..=6 {
+        let mut log = RandomCommandLog::new(seed);
+        let mut dice = seeded_rng(seed);
+        let plain = open_in_memory();
+        let dir = tempfile::tempdir().unwrap();
+        let mut checkpointed = open_in_dir(dir.path());
+        for step in 0..12 {
+            let from = log.changes.len() as u64 + 1;
+            (0..40).for_each(|_| log.push_random_command());
+            let to = log.changes.len() as u64;
+            let first = log.apply_range(&plain, from, to).await;
+            // The checkpoint is under way while the next commands are applied.
+            let checkpointing = checkpointed.clone();
+            let checkpoint = tokio::spawn(async move { checkpointing.write_checkpoint().await });
+            if dice().is_multiple_of(2) {
+                tokio::task::yield_now().await;
+            }
+            let second = log.apply_range(&checkpointed, from, to).await;
+            assert_eq!(format!("{first:?}"), format!("{second:?}"));
+            assert_eq!(
+                format_full_state(&plain),
+                format_full_state(&checkpointed),
+                "seed {seed}, step {step}"
+            );
+            checkpoint.await.unwrap().unwrap();
+            assert_eq!(
+                format_full_state(&plain),
+                format_full_state(&checkpointed),
+                "seed {seed}, step {step}, folded"
+            );
+            if dice().is_multiple_of(3) {
+                drop(checkpointed);
+                checkpointed = open_in_dir(dir.path());
+                let at = applied_index(&checkpointed);
+                assert!(at + 40 >= to, "the checkpoint is on the disk");
+                log.apply_range(&checkpointed, at + 1, to).await;
+                assert_eq!(
+                    format_full_state(&plain),
+                    format_full_state(&checkpointed),
+                    "seed {seed}, step {step}, again"
+                );
+            }
+        }
+        let [one, other] =
+            [plain.hash_kv(0), checkpointed.hash_kv(0)].map(|hash| async { hash.await.unwrap() });
+        assert_eq!(one.await, other.await);
+    }
+}
+
+#[tokio::test]
+async fn what_was_compacted_goes_and_counts_in_no_hash() {
+    let (swept, kept) = (FaultDisk::default(), open_in_memory());
+    let machine = open_on_disk(&swept);
+    let mut at = 0;
+    for number in 0..300 {
+        let change = StateChange::Txn(Txn::unconditional([Op::put(
+            "key",
+            vec![number as u8; 2000],
+        )]));
+        at += 1;
+        for machine in [&machine, &kept] {
+            apply_change(machine, at, change.clone()).await;
+        }
+    }
+    machine.write_checkpoint().await.unwrap();
+    let before = machine.db_size_in_use();
+    at += 1;
+    for machine in [&machine, &kept] {
+        apply_change(machine, at, StateChange::Compact(290)).await;
+    }
+    machine.write_checkpoint().await.unwrap();
+    assert!(
+        machine.db_size_in_use() < before / 10,
+        "{} of {before}",
+        machine.db_size_in_use()
+    );
+    assert_eq!(hash_state(&machine), hash_state(&kept));
+    let read = |revision| {
+        machine
+            .with_reader(|reader| reader.range(&RangeRequest::for_key("key").at_revision(revision)))
+    };
+    assert!(matches!(read(289), Err(KvError::Compacted)));
+    assert_eq!(read(290).unwrap().kvs[0].mod_revision, 290);
+    let error = machine.hash_kv(289).await.unwrap_err();
+    assert!(error.to_string().contains("compacted"), "{error}");
+    let error = machine.hash_kv(999).await.unwrap_err();
+    assert!(error.to_string().contains("future revision"), "{error}");
+    let size = machine.db_size();
+    assert!(machine.defragment().await.is_err(), "there is no directory");
+    assert_eq!(machine.db_size(), size);
+}
+
+#[derive(Debug, Default)]
+struct RecordingObserver(Mutex<Vec<(Revision, Vec<KvEvent>)>>);
+
+impl ApplyObserver for RecordingObserver {
+    fn needs_events(&self) -> bool {
+        true
+    }
+
+    fn on_events_applied(&self, revision: Revision, events: &Arc<[KvEvent]>) {
+        self.0.lock().unwrap().push((revision, events.to_vec()));
+    }
+
+    fn on_snapshot_installed(&self, _revision: Revision) {}
+}
+
+#[tokio::test]
+async fn what_is_told_as_it_happens_is_what_is_read_later() {
+    let machine = open_in_memory();
+    let told = Arc::new(RecordingObserver::default());
+    machine.set_observer(told.clone());
+    let mut log = RandomCommandLog::with_length(7, 400);
+    log.changes
+        .retain(|change| !matches!(change, StateChange::Compact(_)));
+    let length = log.changes.len() as u64;
+    log.apply_range(&machine, 1, length).await;
+    let told = told.0.lock().unwrap();
+    let live: Vec<_> = told.iter().flat_map(|(_, events)| events.clone()).collect();
+    assert!(live.len() > 100);
+    let mut request = EventHistoryRequest {
+        key: vec![0],
+        range_end: vec![0],
+        from: 2,
+        prev_kv: true,
+        limit: 7,
+    };
+    let mut later = Vec::new();
+    while request.from <= machine.revision() {
+        let found = machine.read_events(&request).unwrap();
+        assert!(found.next > request.from, "it goes on");
+        later.extend(found.events);
+        request.from = found.next;
+    }
+    assert_eq!(live, later);
+    for (revision, events) in told.iter() {
+        assert!(
+            events
+                .iter()
+                .all(|event| event.kv.mod_revision == *revision)
+        );
+    }
+    let some = machine.read_events(&EventHistoryRequest {
+        key: b"kkey/3".to_vec(),
+        range_end: b"kkey/4".to_vec(),
+        from: 2,
+        prev_kv: false,
+        limit: usize::MAX,
+    });
+    let wanted = live
+        .iter()
+        .filter(|event| event.is_in_range(b"kkey/3", b"kkey/4"));
+    let wanted: Vec<_> = wanted.map(|event| &event.kv).collect();
+    let some = some.unwrap().events;
+    assert!(!some.is_empty() && some.iter().all(|event| event.prev_kv.is_none()));
+    assert_eq!(
+        some.iter().map(|event| &event.kv).collect::<Vec<_>>(),
+        wanted
+    );
+}
+
+#[tokio::test]
+async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
+    let machine = open_in_memory();
+    let put = |value: &str| StateChange::Txn(Txn::unconditional([Op::put("key", value)]));
+    let delete = StateChange::Txn(Txn::unconditional([Op::delete("key")]));
+    for (index, change) in (1..).zip([
+        put("1"),
+        put("2"),
+        delete,
+        StateChange::Compact(4),
+        put("3"),
+    ]) {
+        apply_change(&machine, index, change).await;
+    }
+    machine.write_checkpoint().await.unwrap();
+    let events = |from| {
+        machine.read_events(&EventHistoryRequest {
+            key: b"key".to_vec(),
+            range_end: Vec::new(),
+            from,
+            prev_kv: true,
+            limit: 100,
+        })
+    };
+    assert!(matches!(events(3), Err(KvError::Compacted)));
+    let found = events(4).unwrap().events;
+    let revisions: Vec<_> = found.iter().map(|event| event.kv.mod_revision).collect();
+    assert_eq!(revisions, [4, 5], "the deletion too");
+}

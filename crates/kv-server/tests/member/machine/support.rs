@@ -1,0 +1,215 @@
+//! Logs to be applied, and machines to compare.
+
+use std::sync::Arc;
+
+use futures_util::stream;
+use netpipe_kv_server::state_machine::{
+    AlarmKind, AlarmRequest, MemberAlarm, StateMachine, StateMachineOptions,
+};
+use netpipe_kv_server::{ApplyOutcome, RaftCommand, StateChange, TypeConfig};
+use netpipe_store::state::{EventHistoryRequest, StoreHash};
+use netpipe_store::{Compare, Op, PutRequest, RangeRequest, Txn};
+use openraft::alias::EntryOf;
+use openraft::entry::RaftEntry as _;
+use openraft::storage::RaftStateMachine as _;
+use openraft::testing::log_id;
+
+use crate::dice::seeded_rng;
+use crate::disk::FaultDisk;
+
+/// A log of commands, and how to make more of it.
+pub struct RandomCommandLog {
+    dice: Box<dyn FnMut() -> u64>,
+    pub changes: Vec<StateChange>,
+    revision: i64,
+}
+
+impl RandomCommandLog {
+    pub fn new(seed: u64) -> Self {
+        Self {
+            dice: Box::new(seeded_rng(seed)),
+            changes: Vec::new(),
+            revision: 1,
+        }
+    }
+
+    /// A log of so many commands.
+    pub fn with_length(seed: u64, length: usize) -> Self {
+        let mut log = Self::new(seed);
+        (0..length).for_each(|_| log.push_random_command());
+        log
+    }
+
+    fn random_below(&mut self, of: u64) -> u64 {
+        (self.dice)() % of
+    }
+
+    fn random_key(&mut self) -> Vec<u8> {
+        let number = self.random_below(60);
+        // Some hold zeroes, some begin as others do.
+        match number % 3 {
+            0 => format!("key/{number}").into_bytes(),
+            1 => vec![0; number as usize / 2],
+            _ => format!("key/{number}\0more").into_bytes(),
+        }
+    }
+
+    fn random_put(&mut self) -> Op {
+        let key = [&b"k"[..], &self.random_key()].concat();
+        let value = vec![self.random_below(256) as u8; self.random_below(700) as usize];
+        let lease = if self.random_below(4) == 0 {
+            self.random_below(5) as i64
+        } else {
+            0
+        };
+        Op::Put(PutRequest {
+            key,
+            value,
+            lease,
+            prev_kv: self.random_below(3) == 0,
+            ..PutRequest::default()
+        })
+    }
+
+    /// Adds a command; some of them are refused.
+    pub fn push_random_command(&mut self) {
+        let change = match self.random_below(20) {
+            0 => StateChange::LeaseGrant {
+                id: 1 + self.random_below(4) as i64,
+                ttl: 60,
+            },
+            1 => StateChange::LeaseRevoke(1 + self.random_below(4) as i64),
+            2 => {
+                let to = self.revision.max(2) as u64;
+                StateChange::Compact(1 + self.random_below(to) as i64)
+            }
+            3 | 4 => {
+                let (from, to) = (self.random_put(), self.random_key());
+                let Op::Put(PutRequest { key, .. }) = from else {
+                    unreachable!()
+                };
+                StateChange::Txn(Txn::unconditional([Op::delete_range(key, to)]))
+            }
+            5 | 6 => {
+                let (first, second) = (self.random_put(), self.random_put());
+                let Op::Put(put) = &first else { unreachable!() };
+                let read = Op::Range(RangeRequest::for_prefix("k").with_limit(3));
+                let when = Compare::key_exists(put.key.clone());
+                StateChange::Txn(Txn::when([when]).then([first, read]).otherwise([second]))
+            }
+            7 => StateChange::Alarm(AlarmRequest::Raise(MemberAlarm {
+                kind: AlarmKind::NoSpace,
+                member: 1,
+            })),
+            8 | 9 => StateChange::Alarm(AlarmRequest::End(MemberAlarm {
+                kind: AlarmKind::NoSpace,
+                member: 1,
+            })),
+            _ => StateChange::Txn(Txn::unconditional([self.random_put()])),
+        };
+        self.changes.push(change);
+    }
+
+    /// Applies the entries from an index (the first is 1) up to another; returns what came of
+    /// them.
+    pub async fn apply_range(
+        &mut self,
+        machine: &StateMachine,
+        from: u64,
+        to: u64,
+    ) -> Vec<ApplyOutcome> {
+        let mut outcomes = Vec::new();
+        for index in from..=to {
+            let change = self.changes[index as usize - 1].clone();
+            outcomes.push(apply_change(machine, index, change).await);
+        }
+        self.revision = machine.revision();
+        outcomes
+    }
+}
+
+/// Applies one command.
+pub async fn apply_change(machine: &StateMachine, index: u64, change: StateChange) -> ApplyOutcome {
+    try_apply_change(machine, index, change).await.unwrap()
+}
+
+/// Applies one command, unless the disk fails.
+pub async fn try_apply_change(
+    machine: &StateMachine,
+    index: u64,
+    change: StateChange,
+) -> std::io::Result<ApplyOutcome> {
+    let before = machine.revision();
+    let entry = EntryOf::<TypeConfig>::new_normal(
+        log_id::<TypeConfig>(1, 1, index),
+        RaftCommand::with_internal_identity(change),
+    );
+    // A real member returns the answer in another way; here it is read from the state.
+    machine
+        .clone()
+        .apply(stream::iter([Ok((entry, None))]))
+        .await?;
+    Ok(ApplyOutcome {
+        revision: machine.revision() - before,
+        result: Ok(netpipe_kv_server::ApplyResponse::Done),
+    })
+}
+
+/// A machine without files.
+pub fn open_in_memory() -> StateMachine {
+    open_on_disk(&FaultDisk::default())
+}
+
+/// A machine on a disk.
+pub fn open_on_disk(disk: &FaultDisk) -> StateMachine {
+    StateMachine::open_on_disk(Arc::new(disk.clone()), &StateMachineOptions::default()).unwrap()
+}
+
+pub fn open_in_dir(dir: &std::path::Path) -> StateMachine {
+    StateMachine::open(dir, &StateMachineOptions::default()).unwrap()
+}
+
+/// How far a machine is.
+pub fn applied_index(machine: &StateMachine) -> u64 {
+    machine.applied_position().applied.map_or(0, |id| id.index)
+}
+
+/// The hash of everything.
+pub fn hash_state(machine: &StateMachine) -> StoreHash {
+    machine
+        .with_reader(|reader| reader.hash_replicated_state())
+        .unwrap()
+}
+
+/// Everything that can be asked of a machine.
+pub fn format_full_state(machine: &StateMachine) -> String {
+    let told = machine.with_reader(|reader| {
+        let mut told = vec![format!(
+            "{:?} {:?}",
+            reader.hash_replicated_state()?,
+            reader.list_leases()?
+        )];
+        for id in reader.list_leases()? {
+            told.push(format!("{:?}", reader.lease_time_to_live(id, true)?));
+        }
+        for revision in [
+            reader.compacted_revision(),
+            (reader.compacted_revision() + reader.revision()) / 2,
+            0,
+        ] {
+            let request = RangeRequest::for_prefix("").at_revision(revision);
+            told.push(format!("{:?}", reader.range(&request)?));
+            told.push(format!("{:?}", reader.hash_kv(revision)?));
+        }
+        let request = EventHistoryRequest {
+            key: vec![0],
+            range_end: vec![0],
+            from: reader.compacted_revision(),
+            prev_kv: true,
+            limit: usize::MAX,
+        };
+        told.push(format!("{:?}", reader.read_events(&request)?));
+        Ok(told)
+    });
+    format!("{:#?} {:?}", told.unwrap(), machine.alarms())
+}

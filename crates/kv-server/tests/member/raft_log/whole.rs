@@ -1,0 +1,345 @@
+//! The log as a member uses it: with threads, in a directory, full, large.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use netpipe_kv_server::TypeConfig;
+use netpipe_kv_server::log::files::{LogDirectory, LogFileSystem};
+use netpipe_kv_server::log::{RaftLog, RaftLogSettings};
+use netpipe_store::local::disk::StorageFile;
+use nix::errno::Errno;
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
+use openraft::testing::log_id;
+use openraft::type_config::TypeConfigExt;
+use tempfile::TempDir;
+
+use super::files::{DirectoryImage, FaultyFileSystem};
+use super::work::{
+    LogContents, LogOperation, SMALL_SEGMENT_SETTINGS, Vote, append_and_sync,
+    apply_to_log_and_model, block_on, build_entry, open_log, read_log_contents,
+};
+
+/// Opens a log in a directory of the disk.
+pub fn open_log_in_dir(directory: &TempDir, settings: RaftLogSettings) -> RaftLog {
+    let files = LogDirectory::create_and_lock(&directory.path().join("raft")).unwrap();
+    RaftLog::open_with_settings(Arc::new(files), settings).unwrap()
+}
+
+/// Many appends at once, each told for itself, with a log that goes from segment to segment, purges
+/// behind itself, and is read by others all the while.
+#[test]
+fn appends_at_once_share_syncs() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = RaftLogSettings {
+        segment: 64 << 10,
+        cache: 16 << 10,
+        alone: false,
+        ..SMALL_SEGMENT_SETTINGS
+    };
+    let before = block_on(async {
+        let mut log = open_log_in_dir(&directory, settings);
+        let mut reader = log.clone();
+        let mut told = Vec::new();
+        for index in 0..5000 {
+            let (tell, flushed) = TypeConfig::oneshot();
+            log.append([build_entry(1, index, 200)], IOFlushed::signal(tell))
+                .await
+                .unwrap();
+            told.push(flushed);
+            if index % 50 == 0 {
+                tokio::task::yield_now().await;
+            }
+            if index % 1000 == 700 {
+                log.purge(log_id::<TypeConfig>(1, 1, index - 600))
+                    .await
+                    .unwrap();
+                log.save_vote(&Vote::new(index, 1)).await.unwrap();
+                log.save_committed(Some(log_id::<TypeConfig>(1, 1, index)))
+                    .await
+                    .unwrap();
+                let some = reader
+                    .try_get_log_entries(index - 599..=index)
+                    .await
+                    .unwrap();
+                assert_eq!(some.len(), 600);
+                assert_eq!(some[0].index(), index - 599);
+                let few = reader
+                    .limited_get_log_entries(index - 9, index)
+                    .await
+                    .unwrap();
+                assert_eq!(few.len(), 9);
+            }
+        }
+        for flushed in told {
+            flushed.await.unwrap().unwrap();
+        }
+        let status = log.status();
+        assert_eq!(status.syncs.entries, 5000);
+        assert!(status.syncs.count < 1000, "{status:?}");
+        assert_eq!(status.syncs.buckets.iter().sum::<u64>(), status.syncs.count);
+        assert!(status.full.is_none() && status.failed.is_none());
+        read_log_contents(&mut log).await.unwrap()
+    });
+    assert_eq!(before.entries.len(), 5000 - 4101);
+    let mut log = open_log_in_dir(&directory, settings);
+    assert_eq!(block_on(read_log_contents(&mut log)).unwrap(), before);
+    assert_eq!(
+        block_on(log.read_committed()).unwrap().map(|id| id.index),
+        Some(4700)
+    );
+    let status = log.status();
+    // 899 entries of about 280 bytes, in segments of 64 KiB, and a spare.
+    assert!(
+        status.segments <= 6 && status.bytes <= 7 * (64 << 10),
+        "{status:?}"
+    );
+    assert!(
+        status.syncs.count == 0 && status.entries == 899,
+        "{status:?}"
+    );
+}
+
+#[test]
+fn a_runtime_that_ends_takes_no_flush_with_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = RaftLogSettings {
+        alone: false,
+        ..SMALL_SEGMENT_SETTINGS
+    };
+    let mut log = open_log_in_dir(&directory, settings);
+    block_on(log.append([build_entry(1, 0, 10)], IOFlushed::noop())).unwrap();
+    assert_eq!(log.status().syncs.count, 1);
+    let next = append_and_sync(&mut log, vec![build_entry(1, 1, 10)]);
+    let bound = Duration::from_secs(30);
+    block_on(async { tokio::time::timeout(bound, next).await })
+        .unwrap()
+        .unwrap();
+}
+
+#[test]
+fn what_is_committed_is_written_though_nothing_else_is() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = RaftLogSettings {
+        alone: false,
+        ..SMALL_SEGMENT_SETTINGS
+    };
+    let file = directory.path().join("raft/0000000001.log");
+    block_on(async {
+        let mut log = open_log_in_dir(&directory, settings);
+        append_and_sync(&mut log, vec![build_entry(1, 0, 10)])
+            .await
+            .unwrap();
+        let before = std::fs::read(&file).unwrap();
+        let committed = Some(log_id::<TypeConfig>(1, 1, 0));
+        log.save_committed(committed).await.unwrap();
+        let begun = Instant::now();
+        while std::fs::read(&file).unwrap() == before {
+            assert!(begun.elapsed() < Duration::from_secs(10));
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(log.status().syncs.count, 1, "a hint is not synced");
+        // As if the process had been killed.
+        let copy = tempfile::tempdir().unwrap();
+        std::fs::create_dir(copy.path().join("raft")).unwrap();
+        std::fs::copy(&file, copy.path().join("raft/0000000001.log")).unwrap();
+        let mut log = open_log_in_dir(&copy, settings);
+        assert_eq!(log.read_committed().await.unwrap(), committed);
+    });
+}
+
+#[test]
+fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
+    block_on(async {
+        let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
+        let mut log = open_log(&files).unwrap();
+        let mut models = vec![LogContents::default()];
+        apply_to_log_and_model(&mut log, &LogOperation::Append(1, 3, 100), &mut models)
+            .await
+            .unwrap();
+        files.set_capacity(Some(files.total_bytes()));
+        let before = read_log_contents(&mut log).await.unwrap();
+        let large = vec![build_entry(1, 3, 3000)];
+        let error = append_and_sync(&mut log, large.clone()).await.unwrap_err();
+        assert!(
+            error.to_string().contains("`/log`: the disk is full"),
+            "{error}"
+        );
+        assert!(
+            log.status()
+                .full
+                .is_some_and(|why| why.contains("the disk is full"))
+        );
+        assert!(log.status().failed.is_none());
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), before);
+        // Small writes still have room: entries that fit, then votes, and entries that free space.
+        apply_to_log_and_model(&mut log, &LogOperation::Append(1, 2, 200), &mut models)
+            .await
+            .unwrap();
+        apply_to_log_and_model(&mut log, &LogOperation::Append(1, 1, 700), &mut models)
+            .await
+            .unwrap();
+        append_and_sync(&mut log, vec![build_entry(1, 6, 700)])
+            .await
+            .unwrap_err();
+        apply_to_log_and_model(&mut log, &LogOperation::Vote(4), &mut models)
+            .await
+            .unwrap();
+        apply_to_log_and_model(&mut log, &LogOperation::Purge(2), &mut models)
+            .await
+            .unwrap();
+        let now = read_log_contents(&mut log).await.unwrap();
+        assert_eq!(Some(&now), models.last());
+        drop(log);
+        let mut log = open_log(&files).unwrap();
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), now);
+        files.set_capacity(None);
+        append_and_sync(&mut log, vec![build_entry(1, 6, 3000)])
+            .await
+            .unwrap();
+        assert!(log.status().full.is_none());
+    });
+}
+
+/// A directory in which so many files cannot be made, as the process has too many.
+#[derive(Debug)]
+struct EmfileDirectory(LogDirectory, Arc<AtomicU32>);
+
+impl LogFileSystem for EmfileDirectory {
+    fn list_file_names(&self) -> io::Result<Vec<String>> {
+        self.0.list_file_names()
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn StorageFile>> {
+        self.0.open(name)
+    }
+
+    fn create(&self, name: &str) -> io::Result<Box<dyn StorageFile>> {
+        let left = self.1.load(Ordering::Relaxed);
+        self.1.store(left.saturating_sub(1), Ordering::Relaxed);
+        match left {
+            0 => self.0.create(name),
+            _ => Err(Errno::EMFILE.into()),
+        }
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.0.path(name)
+    }
+}
+
+#[test]
+fn an_append_waits_while_there_are_too_many_open_files() {
+    let directory = tempfile::tempdir().unwrap();
+    let lacking = Arc::new(AtomicU32::new(0));
+    let files = EmfileDirectory(
+        LogDirectory::create_and_lock(directory.path()).unwrap(),
+        lacking.clone(),
+    );
+    let settings = RaftLogSettings {
+        alone: false,
+        ..SMALL_SEGMENT_SETTINGS
+    };
+    block_on(async {
+        let mut log = RaftLog::open_with_settings(Arc::new(files), settings).unwrap();
+        lacking.store(3, Ordering::Relaxed);
+        append_and_sync(&mut log, vec![build_entry(1, 0, 6000)])
+            .await
+            .unwrap();
+        assert_eq!(lacking.load(Ordering::Relaxed), 0);
+        assert!(log.status().full.is_none());
+    });
+}
+
+#[test]
+fn a_disk_that_fails_ends_writing_but_not_reading() {
+    block_on(async {
+        let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
+        let mut log = open_log(&files).unwrap();
+        append_and_sync(&mut log, (0..3).map(|i| build_entry(1, i, 900)).collect())
+            .await
+            .unwrap();
+        let before = read_log_contents(&mut log).await.unwrap();
+        files.fail_next_sync();
+        append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
+            .await
+            .unwrap_err();
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), before);
+        // The disk may have dropped what it could not write, so nothing is built on it.
+        let error = append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
+            .await
+            .unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .contains("cannot write the Raft log `/log`"),
+            "{error}"
+        );
+        log.save_vote(&Vote::new(9, 1)).await.unwrap_err();
+        assert!(log.status().failed.is_some());
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), before);
+        drop(log);
+        let mut log = open_log(&files).unwrap();
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), before);
+        append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
+            .await
+            .unwrap();
+    });
+}
+
+#[test]
+fn an_entry_that_leaves_a_hole_is_refused() {
+    block_on(async {
+        let mut log = open_log(&FaultyFileSystem::with_contents(&DirectoryImage::new())).unwrap();
+        append_and_sync(&mut log, vec![build_entry(1, 0, 10)])
+            .await
+            .unwrap();
+        let error = append_and_sync(&mut log, vec![build_entry(1, 2, 10)])
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("entry 2 does not follow"),
+            "{error}"
+        );
+        append_and_sync(&mut log, vec![build_entry(1, 1, 10)])
+            .await
+            .unwrap();
+    });
+}
+
+#[test]
+fn a_large_log_is_opened_whole() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = RaftLogSettings::default();
+    block_on(async {
+        let mut log = open_log_in_dir(&directory, settings);
+        for from in (0..100_000).step_by(1000) {
+            let entries = (from..from + 1000)
+                .map(|index| build_entry(1, index, 256))
+                .collect();
+            append_and_sync(&mut log, entries).await.unwrap();
+        }
+    });
+    let mut log = open_log_in_dir(&directory, settings);
+    assert_eq!(log.status().entries, 100_000);
+    let some = block_on(log.try_get_log_entries(49_990..50_010)).unwrap();
+    assert!(
+        (49_990..)
+            .zip(&some)
+            .all(|(index, entry)| entry.index() == index)
+    );
+}

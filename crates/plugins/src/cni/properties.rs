@@ -1,0 +1,111 @@
+//! What holds for every configuration and every result that a runtime or a plugin can send.
+
+use serde_json::{Value, json};
+
+use super::call::{CniCall, CniError, SUPPORTED_VERSIONS};
+use super::config::CniConfig;
+use super::network::CniNetwork;
+use super::result::CniResult;
+use super::routes;
+use netpipe_fuzz::assert_printable;
+use netpipe_lookup::NetnsSnapshot;
+use netpipe_spec::{LinkConfig, RouteSpec};
+
+const SAMPLE_CONFIGS: [&str; 4] = [
+    r#"{"cniVersion":"1.1.0","name":"a","type":"netpipe","bridge":"br0","address":["10.0.0.5/24"],
+    "mtu":1400,"route":"10.1.0.0/16","runtimeConfig":{"ips":["10.0.0.6/24"],"mac":"U:a"}}"#,
+    r#"{"cniVersion":"0.3.1","name":"a","type":"netpipe","isGateway":true,"hairpinMode":true,
+    "vlan":5,"vlanTrunk":[{"id":7},{"minID":20,"maxID":29}],"ipam":{"type":"host-local"}}"#,
+    r#"{"cniVersion":"0.4.0","name":"a","type":"netpipe","master":"eth0","mode":"l2","ipam":{
+    "type":"netpipe","subnet":"10.0.0.0/24","rangeStart":"10.0.0.9","gateway":"10.0.0.1",
+    "ranges":[[{"subnet":"fd00::/64","rangeEnd":"fd00::99"}]],"routes":[{"dst":"0.0.0.0/0"}]}}"#,
+    r#"{"cniVersion":"1.0.0","name":"a","type":"netpipe","network":"lan","args":{"cni":{"ips":[]}},
+    "cni.dev/valid-attachments":[{"containerID":"c","ifname":"eth0"}],"prevResult":{"ips":[]}}"#,
+];
+
+const SAMPLE_RESULT: &str = r#"{"interfaces":[{"name":"eth0","sandbox":"/a","mtu":1500}],
+    "ips":[{"address":"10.0.0.5/24","gateway":"10.0.0.1","interface":0},{"address":"fd00::5/64"}],
+    "routes":[{"dst":"0.0.0.0/0"},{"dst":"10.1.0.0/16","gw":"10.0.0.2","priority":5,"table":9},
+    {"dst":"fd01::/48","scope":253,"mtu":1400},{"dst":"0.0.0.0/0","gw":"10.0.0.3"}],"dns":{}}"#;
+
+/// A refusal has one of the codes for bad input (CNI 1.1, section 5, "Error"), and plain words.
+fn assert_bad_input_error(refused: &CniError) -> Value {
+    let told = refused.to_json(None);
+    assert!(
+        [1, 2, 6, 7].map(Value::from).contains(&told["code"]),
+        "{told}"
+    );
+    assert_printable(&format!(
+        "{} {}",
+        told["msg"].as_str().unwrap(),
+        told["details"].as_str().unwrap()
+    ));
+    told["code"].clone()
+}
+
+fn parse_and_validate_config(text: &[u8]) -> Result<(), CniError> {
+    let config = CniConfig::from_json_bytes(text.into())?;
+    config.require_supported_version()?;
+    CniResult::parse_prev_result(&config)?;
+    CniNetwork::from_config(&CniCall::default(), &config).map(drop)
+}
+
+#[test]
+fn configs_parse_or_fail_as_bad_input() {
+    let samples = SAMPLE_CONFIGS.map(Vec::<u8>::from);
+    for sample in &samples {
+        assert_eq!(
+            parse_and_validate_config(sample).map_err(|why| why.to_json(None)),
+            Ok(())
+        );
+    }
+    netpipe_fuzz::fuzz_bytes(400, &samples, &|text| {
+        let outcome = parse_and_validate_config(text).map_err(|why| assert_bad_input_error(&why));
+        // A runtime adds keys of its own and writes the text anew: that changes nothing.
+        match serde_json::from_slice::<Value>(text) {
+            Ok(Value::Object(mut all)) => {
+                all.insert("cni.dev/other".into(), json!({ "a": null }));
+                let again = serde_json::to_vec_pretty(&all).unwrap();
+                assert_eq!(
+                    parse_and_validate_config(&again).map_err(|why| assert_bad_input_error(&why)),
+                    outcome
+                );
+            }
+            Ok(_) => {}
+            Err(_) => assert_eq!(outcome, Err(6.into())),
+        }
+    });
+}
+
+/// A result is passed on with its addresses and routes, and no two of its routes collide.
+#[test]
+fn results_round_trip_without_route_clashes() {
+    netpipe_fuzz::fuzz_bytes(1500, &[SAMPLE_RESULT.into()], &|text| {
+        let read = || serde_json::from_slice::<CniResult>(text);
+        let Ok(given) = read() else {
+            return;
+        };
+        let version = SUPPORTED_VERSIONS[text.len() % SUPPORTED_VERSIONS.len()];
+        let told = read().unwrap().into_json(version);
+        let again: CniResult = serde_json::from_value(told.clone()).unwrap();
+        let parts = |all: &CniResult| {
+            let ips = all.ips.iter().map(|ip| (ip.address, ip.gateway));
+            (ips.collect::<Vec<_>>(), json!(all.routes))
+        };
+        assert_eq!(parts(&again), parts(&given));
+        assert_eq!(again.into_json(version), told);
+
+        let mut options = LinkConfig::default();
+        let added = routes::merge_into_link_config(&given, &NetnsSnapshot::default(), &mut options);
+        let Ok(defaults) = added.map_err(|why| assert_bad_input_error(&why)) else {
+            return;
+        };
+        let all: Vec<RouteSpec> = [options.routes, defaults].concat();
+        for (nth, route) in all.iter().enumerate() {
+            assert_eq!(route.to_string().parse::<RouteSpec>().unwrap(), *route);
+            let place = |one: &RouteSpec| (one.destination, one.table, one.metric);
+            let is_rival = |other: &RouteSpec| place(other) == place(route);
+            assert!(route.metric == Some(u32::MAX) || !all[..nth].iter().any(is_rival));
+        }
+    });
+}

@@ -1,0 +1,370 @@
+//! Updates the records from Docker's API, which alone tells where a link went and who has an address.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::address_owner::{self, ContainerIpReservation};
+use super::records::{self, endpoint_id};
+use super::{DockerDriver, access, dns, endpoint, ports, service_labels};
+use netpipe_attach::change::{remove, repair};
+use netpipe_attach::engine_network::{
+    self, build_owner_mark_step, name_conflict_error, rename_running_attachment,
+};
+use netpipe_attach::inspect;
+use netpipe_base::{Result, lock_ignoring_poison};
+use netpipe_containers::Container;
+use netpipe_containers::ListedContainer;
+use netpipe_containers::network_settings::ContainerEndpoint;
+use netpipe_context::Context;
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
+use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
+use netpipe_plan::Step;
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, EngineNetworkName};
+use netpipe_spec::Target;
+use netpipe_tenants::{ConvergeScope, converge};
+
+/// The time in which Docker takes a link or address that it asked for, unless it was killed.
+const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(20);
+
+/// The differences between the records and Docker's list of containers.
+#[derive(Default)]
+pub struct DockerRecordDiff {
+    /// The containers that need [`DockerDriver::sync_container`].
+    pub containers: BTreeSet<String>,
+    /// The endpoints that have a link but are unknown to Docker.
+    pub unclaimed: Vec<String>,
+}
+
+/// The links and addresses that no container had at one time.
+#[derive(Default)]
+pub(super) struct UnclaimedResources {
+    endpoints: Vec<String>,
+    addresses: Vec<ContainerIpReservation>,
+}
+
+/// Compares the records with Docker's list. Docker is not asked on a host without endpoints.
+pub fn compare_records_with_docker(ctx: &Context) -> Result<DockerRecordDiff> {
+    if !ctx
+        .registry()?
+        .has_matching_attachment(AttachmentFilter::DockerNetwork)?
+    {
+        return Ok(DockerRecordDiff::default());
+    }
+    let listed = address_owner::list_containers_with_retries(ctx, None, || true)?;
+    Ok(diff_records_and_containers(
+        &records::list_attachments(ctx)?,
+        &listed,
+    ))
+}
+
+/// Whether a record has what only Docker's API tells. Those of earlier releases lack the DNS settings.
+fn is_record_synced_from_docker(record: &AttachmentRecord) -> bool {
+    !record.awaits_engine_move() && record.dns.is_some()
+}
+
+fn diff_records_and_containers(
+    records: &[AttachmentRecord],
+    listed: &[ListedContainer],
+) -> DockerRecordDiff {
+    let (mut by_endpoint, mut by_name) = (HashMap::new(), HashMap::new());
+    for container in listed {
+        by_name.insert(container.name.as_str(), container);
+        by_endpoint.extend(container.endpoints.iter().map(|it| (&*it.id, container)));
+    }
+    let mut found = DockerRecordDiff::default();
+    for record in records {
+        let (name, endpoint) = (record.owner.target.to_string(), endpoint_id(record));
+        let stale = match by_endpoint.get(endpoint) {
+            Some(container) if is_record_synced_from_docker(record) && container.name == name => {
+                None
+            }
+            Some(container) => Some(container),
+            None => {
+                let unclaimed = record.awaits_engine_move().then(|| endpoint.to_owned());
+                found.unclaimed.extend(unclaimed);
+                by_name.get(name.as_str())
+            }
+        };
+        found.containers.extend(stale.map(|stale| stale.id.clone()));
+    }
+    found
+}
+
+impl DockerDriver {
+    /// Frees the links and addresses that the engine at `socket` has not claimed in two comparisons,
+    /// 20 seconds apart. Returns the time until the next one, if anything still waits.
+    pub fn free_unclaimed(
+        &self,
+        ctx: &Context,
+        socket: &Path,
+        mut endpoints: Vec<String>,
+        keeps_addresses: impl FnOnce() -> bool,
+    ) -> Result<Option<Duration>> {
+        let before = lock_ignoring_poison(&self.unclaimed).remove(socket);
+        let (mut overdue, waiting) = match before {
+            Some((since, before)) if since.elapsed() >= UNCLAIMED_GRACE_PERIOD => (before, None),
+            waiting => (UnclaimedResources::default(), waiting),
+        };
+        for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
+            self.delete_orphaned_endpoint(ctx, &id)?;
+        }
+        if !overdue.addresses.is_empty() && keeps_addresses() {
+            overdue.addresses.clear();
+        }
+        let addresses = address_owner::free_unused_addresses(ctx, &overdue.addresses, false)?;
+        if endpoints.is_empty() && addresses.is_empty() {
+            return Ok(None);
+        }
+        let unclaimed = UnclaimedResources {
+            endpoints,
+            addresses,
+        };
+        let waiting = waiting.unwrap_or((Instant::now(), unclaimed));
+        let left = UNCLAIMED_GRACE_PERIOD.saturating_sub(waiting.0.elapsed());
+        lock_ignoring_poison(&self.unclaimed).insert(socket.into(), waiting);
+        Ok(Some(left))
+    }
+
+    /// Deletes an endpoint whose `DeleteEndpoint` never arrived.
+    fn delete_orphaned_endpoint(&self, ctx: &Context, id: &str) -> Result<()> {
+        let own = ctx.with_new_store_connection(ctx.interrupt.clone());
+        let deleted = endpoint::delete(self, &own, id);
+        own.records.refresh_local_copy(&deleted);
+        own.take_warnings()
+            .into_iter()
+            .for_each(|text| ctx.warn(text));
+        deleted
+    }
+
+    /// Updates a container's records from Docker: where it moved the links that netpipe left on the
+    /// host, the container's current name, and disconnects that were missed. Returns the result for
+    /// each changed record.
+    pub fn sync_container(
+        &self,
+        ctx: &Context,
+        container: &str,
+    ) -> Result<Vec<Result<AttachmentRecord>>> {
+        if !ctx
+            .registry()?
+            .has_matching_attachment(AttachmentFilter::DockerNetwork)?
+        {
+            return Ok(Vec::new());
+        }
+        let found = ctx
+            .connect_engine()?
+            .inspect_container(container, &ctx.interrupt)?;
+        let Some(pid) = found.pid else {
+            return Ok(Vec::new());
+        };
+        let sandbox: Target = format!("/proc/{pid}/ns/net").parse()?;
+        let ids = found
+            .endpoints
+            .iter()
+            .map(|it| AttachmentFilter::EngineId(&it.id));
+        let any = Vec::from_iter(ids.chain([AttachmentFilter::Sandbox(&sandbox)]));
+        let mut records = ctx.registry()?.find_attachments(&any)?;
+        records.retain(AttachmentRecord::is_docker_endpoint);
+        if records.is_empty() {
+            return Ok(Vec::new());
+        }
+        let synced = records.into_iter().filter_map(|record| {
+            let is_recorded = |endpoint: &&ContainerEndpoint| endpoint.id == endpoint_id(&record);
+            match found.endpoints.iter().find(is_recorded) {
+                Some(endpoint) => {
+                    sync_endpoint(ctx, &record, &found, endpoint, &sandbox).transpose()
+                }
+                None if record.sandbox.as_ref() == Some(&sandbox) => self
+                    .delete_orphaned_endpoint(ctx, endpoint_id(&record))
+                    .err()
+                    .map(Err),
+                None => None,
+            }
+        });
+        let mut synced: Vec<_> = synced.collect();
+        synced.extend(
+            service_labels::apply_to_running_container(ctx, &found)
+                .err()
+                .map(Err),
+        );
+        synced.extend(
+            ports::publish_after_route_change(ctx, &found, &sandbox)
+                .err()
+                .map(Err),
+        );
+        Ok(synced)
+    }
+}
+
+fn sync_endpoint(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    found: &Container,
+    endpoint: &ContainerEndpoint,
+    sandbox: &Target,
+) -> Result<Option<AttachmentRecord>> {
+    let target = &Target::Container(found.name.clone());
+    if is_record_synced_from_docker(record) && record.owner.target == *target {
+        return Ok(None);
+    }
+    let locks = ctx.lock_targets([&record.owner.target, target])?;
+    let registry = ctx.registry()?;
+    if registry.attachment(&record.owner)?.as_ref() != Some(record) {
+        // The container that takes its former name may have set it aside.
+        drop(locks);
+        let now = records::find_endpoint_attachment(ctx, &endpoint.id)?.filter(|now| now != record);
+        return now.map_or(Ok(None), |now| {
+            sync_endpoint(ctx, &now, found, endpoint, sandbox)
+        });
+    }
+    let record = &access::apply_access_lists_after_start(ctx, record, found)?;
+    let dns = Some(Box::new(dns::build_container_dns_settings(found, endpoint)));
+    let compose = record.compose.clone().or_else(|| found.compose_identity());
+    if !record.awaits_engine_move() && record.owner.target == *target {
+        let after = AttachmentRecord {
+            dns,
+            compose,
+            ..record.clone()
+        };
+        registry.update_attachment(record, &after)?;
+        return converge(ctx, ConvergeScope::Renamed(record, &after)).map(|_| None);
+    }
+    let place = ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
+    let mut site = OpenTarget::open(ctx, &place, |_| inspect::list_sysctl_keys(record))?;
+    let Some(after) = build_record_for_moved_link(ctx, record, &mut site, endpoint)? else {
+        return Ok(None);
+    };
+    let after = AttachmentRecord {
+        dns,
+        compose,
+        ..after
+    };
+    evict_record_with_same_name(ctx, &after.owner)?;
+    registry.rename_attachment(record, &after)?;
+    converge(ctx, ConvergeScope::Renamed(record, &after))?;
+    site.executor(ctx)
+        .run_steps(&[build_owner_mark_step(record, &after)])?;
+    if let Some(space) = &after.network {
+        for ip in &after.reserved {
+            address_owner::record_container_as_owner(ctx, space, *ip, found)?;
+        }
+    }
+    let all = registry.attachments_of_target(target)?;
+    let repaired = repair::repair_attachment(
+        ctx,
+        &mut site,
+        &after,
+        &all,
+        repair::NetAdminRepairMode::AddMissing,
+    )?;
+    let after = repaired.unwrap_or(after);
+    let link = site.inside.link(&after.owner.ifname);
+    let is_as_docker_left_it = link
+        .is_some_and(|link| link.up && (after.shares_parent_mac() || link.mac == Some(after.mac)));
+    if after.should_announce_addresses() && is_as_docker_left_it {
+        // Neighbours may still map the addresses to the previous start's MAC.
+        site.executor(ctx).run_steps(&[Step::Announce {
+            dev: after.owner.ifname.clone(),
+            port: after.host_ifname.clone(),
+            mac: after.mac,
+            addresses: after.addresses.iter().map(|ip| ip.ip()).collect(),
+        }])?;
+    }
+    Ok(Some(after))
+}
+
+/// The updated record of a link that Docker has moved into this target; none if it is not there.
+fn build_record_for_moved_link(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    site: &mut OpenTarget<'_>,
+    endpoint: &ContainerEndpoint,
+) -> Result<Option<AttachmentRecord>> {
+    let Some(link) = inspect::find_link_ignoring_name(record, &mut site.host, &site.inside)? else {
+        return Ok(None);
+    };
+    let inside = &site.inside;
+    let mut after = record.clone();
+    after.owner.target = site.place.target.clone();
+    after.owner.ifname = link.name.parse()?;
+    after.sandbox.clone_from(&site.place.sandbox);
+    after.netns_cookie = inside.cookie;
+    after.boot_id = ctx.boot_id()?.to_owned();
+    if record.is_routed_by_docker() {
+        let routes = inside.routes.iter();
+        let defaults = routes.filter(|route| route.link == link.index && route.is_default());
+        after.gateways = defaults.filter_map(|route| route.gateway).collect();
+        after.default_route &= !after.gateways.is_empty();
+    }
+    if let Some(own) = &mut after.engine_network {
+        own.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
+    }
+    let aliases = endpoint.aliases.iter().filter_map(|text| text.parse().ok());
+    let aliases = aliases.filter(|alias| !record.aliases.contains(alias));
+    after.aliases.extend(aliases);
+    Ok(Some(after))
+}
+
+/// Frees a name that another container's record has. That container may run under a new name, which
+/// Docker will report, or may have ended without an event.
+fn evict_record_with_same_name(ctx: &Context, owner: &AttachmentId) -> Result<()> {
+    let registry = ctx.registry()?;
+    let Some(former) = registry.attachment(owner)? else {
+        return Ok(());
+    };
+    let place = match target_state::query_for_record(ctx, &former)? {
+        TargetState::Here(place) if former.is_docker_endpoint() => place,
+        TargetState::Here(place) if former.engine_network.is_some() => {
+            return engine_network::rename_record_to_id_with_alias(ctx, &former, &place);
+        }
+        TargetState::Here(_) | TargetState::Stopped if !former.is_docker_endpoint() => {
+            return Err(name_conflict_error(owner));
+        }
+        _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &former),
+    };
+    let aside = records::driver_call_for_unknown_container(endpoint_id(&former))?.target;
+    rename_running_attachment(ctx, &former, &place, aside)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn records_are_compared_with_dockers_list() {
+        let record = |(target, endpoint, is_moved): (&str, &str, bool)| {
+            let record = json!({
+                "version": 1, "host": "h", "target": target, "ifname": "eth0", "boot_id": "b", "kind": "bridge",
+                "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+                "engine_network": { "name": "Docker network", "container": endpoint },
+                "sandbox": is_moved.then_some("/proc/7/ns/net"), "dns": {},
+            });
+            serde_json::from_value(record).unwrap()
+        };
+        let listed = [ListedContainer {
+            id: "4f".into(),
+            name: "web".into(),
+            endpoints: vec![ContainerEndpoint {
+                id: "e1".into(),
+                ..ContainerEndpoint::default()
+            }],
+            ..ListedContainer::default()
+        }];
+        for (case, recorded, is_stale, is_unclaimed) in [
+            ("current", ("web", "e1", true), false, false),
+            ("just moved", ("docker-e1", "e1", false), true, false),
+            ("renamed", ("old", "e1", true), true, false),
+            ("disconnected", ("web", "e2", true), true, false),
+            ("never taken", ("docker-e2", "e2", false), false, true),
+            ("removed", ("db", "e2", true), false, false),
+        ] {
+            let found = diff_records_and_containers(&[record(recorded)], &listed);
+            assert_eq!(found.containers.contains("4f"), is_stale, "{case}");
+            assert_eq!(found.unclaimed == ["e2"], is_unclaimed, "{case}");
+        }
+    }
+}
