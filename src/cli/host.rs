@@ -204,7 +204,7 @@ fn rotate_exposed_ca_if_forced(
         .rotate_ca_if_exposed_to(ctx, host)
         .map_err(|error| error.with_prefix(&still))?;
     Ok(rotated
-        .map(|rotated| super::fabric_credentials::print_ca_rotation(out, &rotated))
+        .map(|rotated| crate::cli::fabric::credentials::print_ca_rotation(out, &rotated))
         .into())
 }
 

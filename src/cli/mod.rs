@@ -21,12 +21,6 @@ mod exec;
 mod export;
 #[cfg(feature = "cluster")]
 mod fabric;
-#[cfg(feature = "cluster")]
-mod fabric_credentials;
-#[cfg(feature = "cluster")]
-mod fabric_deploy;
-#[cfg(feature = "cluster")]
-mod fabric_status;
 mod fast_parse;
 mod gc;
 mod graph;

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use netpipe_spec::IpoibOptions;
 use netpipe_sys::link;
+use netpipe_sys::link::new_link::{NewLinkParams, add_ipoib};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::new_link::{NewLinkParams, add_ipoib};
 
 use crate::support::{Host, TestCommand};
 

@@ -13,7 +13,7 @@ use netpipe_context::{Context, agent};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, Target};
-use netpipe_sys::other_netns;
+use netpipe_sys::netns::other_netns;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DisconnectedTarget {

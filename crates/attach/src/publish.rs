@@ -18,8 +18,9 @@ use netpipe_spec::{
     BridgeFlag, IfName, LinkKind, NetworkSpec, PortMapping, PortProtocol, Target, TenantName,
     escape_truncated,
 };
+use netpipe_sys::listeners;
 use netpipe_sys::lock::FileLock;
-use netpipe_sys::{listeners, route_get};
+use netpipe_sys::route::route_get;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, host_member};
 

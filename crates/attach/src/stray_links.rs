@@ -28,7 +28,8 @@ use netpipe_sys::firewall::PortIngressTable;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{addr, bridge_vlan, other_netns, ovsdb};
+use netpipe_sys::netns::other_netns;
+use netpipe_sys::{addr, bridge_vlan, ovsdb};
 use netpipe_tenants::{ConvergeScope, lookup};
 
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use crate::kernel_error::ignore_not_found;
 use crate::recorded_lease::lease_to_server_reply;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
 use netpipe_plan::NetnsSide;
-use netpipe_plan::dhcp_step::{
+use netpipe_plan::step::dhcp_step::{
     AcceptRaConfig, DhcpClientIdentity, DhcpStep, LeaseRequest, parse_colon_hex,
 };
 use netpipe_registry::lease::{AddressLease, LeaseKind};

@@ -7,17 +7,18 @@ use crate::dhcp::UnansweredRequestOutcome;
 use crate::{dry_run, fault_injection, vlan_notrack};
 use netpipe_base::{Error, Result, ResultExt};
 use netpipe_lookup::router::OpenRouter;
-use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::port_security::SecuredPort;
+use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{HostIpConfigStep, NetnsSide, Step, teardown};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::dhcp::DhcpOrSlaacResult;
 use netpipe_sys::firewall::{ForwardAcceptRule, PortIngressTable};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
+use netpipe_sys::netns::named_netns;
 use netpipe_sys::ovsdb::OvsdbClient;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{firewall, link, named_netns, process, qdisc, sysctl};
+use netpipe_sys::{firewall, link, process, qdisc, sysctl};
 
 /// The steps that could not be done or undone, each with the reason.
 pub type FailedSteps = Vec<(Step, Error)>;

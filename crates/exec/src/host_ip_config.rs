@@ -15,8 +15,9 @@ use netpipe_spec::{IfName, Mac};
 use netpipe_sys::arp_probe::{self, NeighbourQuery};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::raw_ip_config::{self, RawAddress};
+use netpipe_sys::route::route_prefsrc;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{addr, announce, firewall, link, route_prefsrc};
+use netpipe_sys::{addr, announce, firewall, link};
 
 impl Executor<'_> {
     /// Adding an address or route that exists, or deleting one that is missing, is no change, so

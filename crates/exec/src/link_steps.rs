@@ -12,7 +12,8 @@ use netpipe_spec::{IfName, Mac};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::{KernelError, KernelResult};
-use netpipe_sys::{other_netns, route};
+use netpipe_sys::netns::other_netns;
+use netpipe_sys::route;
 
 impl Executor<'_> {
     pub(super) fn apply_link_step(&mut self, step: &Step) -> Result<bool> {

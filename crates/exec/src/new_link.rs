@@ -7,11 +7,11 @@ use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_plan::NetnsSide;
-use netpipe_plan::ipoib_step::{IpoibChild, IpoibStep};
-use netpipe_plan::new_link::{NewTargetLink, VirtualLinkKind};
+use netpipe_plan::step::ipoib_step::{IpoibChild, IpoibStep};
+use netpipe_plan::step::new_link::{NewTargetLink, VirtualLinkKind};
 use netpipe_sys::link;
+use netpipe_sys::link::new_link::{self, NewLinkParams};
 use netpipe_sys::netlink::{KernelError, KernelResult};
-use netpipe_sys::new_link::{self, NewLinkParams};
 use netpipe_sys::signal::Interrupt;
 
 /// How long the kernel may take to delete the links of a namespace that has ended.

@@ -3,12 +3,12 @@
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result};
-use netpipe_plan::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
+use netpipe_plan::step::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
 use netpipe_plan::{NetnsSide, teardown};
 use netpipe_spec::{IfName, Mac, VlanProtocol};
+use netpipe_sys::link::new_link::{self, NewLinkParams};
 use netpipe_sys::neigh;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
-use netpipe_sys::new_link::{self, NewLinkParams};
 use netpipe_sys::route::{self, Route};
 
 impl Executor<'_> {

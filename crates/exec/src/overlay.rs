@@ -12,7 +12,7 @@ use netpipe_spec::{HexBytes32, IfName};
 use netpipe_sys::events::MESH_SYNC_NETLINK_PORT_ID;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::{self, Netns};
-use netpipe_sys::static_route::{self, StaticRoute};
+use netpipe_sys::route::static_route::{self, StaticRoute};
 use netpipe_sys::wireguard::{self, KernelWireguardPeer};
 use netpipe_sys::{link, tunnel};
 

@@ -5,7 +5,7 @@ use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_e
 use netpipe_base::{Error, Result};
 use netpipe_plan::{NetnsSide, PolicyRoutingStep};
 use netpipe_sys::netlink::KernelError;
-use netpipe_sys::policy_routing::{self, NonMainTableRoute};
+use netpipe_sys::route::policy_routing::{self, NonMainTableRoute};
 
 impl Executor<'_> {
     /// An existing rule was not added by this step: undo leaves it.

@@ -17,7 +17,8 @@ use netpipe_sys::firewall::{self, NftFamily, NftTable};
 use netpipe_sys::link::{self, NewVethParams};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{addr, ethtool, fdb, fwmark_route, neigh, static_route, sysctl};
+use netpipe_sys::route::{fwmark_route, static_route};
+use netpipe_sys::{addr, ethtool, fdb, neigh, sysctl};
 
 impl Executor<'_> {
     pub(super) fn apply_router_step(

@@ -3,8 +3,9 @@
 use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
 use netpipe_base::Result;
 use netpipe_plan::TenantExitRoutingStep;
+use netpipe_sys::conntrack;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{conntrack, policy_routing, tenant_exit_rule};
+use netpipe_sys::route::{policy_routing, tenant_exit_rule};
 
 pub(super) fn apply_exit_routing_step(
     netlink: &mut NetlinkSocket,

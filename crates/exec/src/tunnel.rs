@@ -9,11 +9,13 @@ use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result, ResultExt};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
-use netpipe_plan::tunnel_step::{MeshLinkNameAliasMac, NewTunnelLink, TunnelStep};
+use netpipe_plan::step::tunnel_step::{MeshLinkNameAliasMac, NewTunnelLink, TunnelStep};
 use netpipe_spec::{IfName, TunnelKind};
+use netpipe_sys::link::new_link;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
+use netpipe_sys::route::route_get;
 use netpipe_sys::tunnel::KernelTunnel;
-use netpipe_sys::{fdb, link, new_link, route, route_get, tunnel};
+use netpipe_sys::{fdb, link, route, tunnel};
 
 impl Executor<'_> {
     pub(super) fn apply_tunnel_step(&mut self, step: &TunnelStep) -> Result<bool> {

@@ -4,7 +4,7 @@ use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result};
 use netpipe_plan::NetnsSide;
-use netpipe_plan::vlan_step::{PortVlanDiff, VlanStep};
+use netpipe_plan::step::vlan_step::{PortVlanDiff, VlanStep};
 use netpipe_spec::{IfName, PortVlans};
 use netpipe_sys::bridge_vlan::{self, PortOrBridge};
 use netpipe_sys::link;

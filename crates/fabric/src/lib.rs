@@ -4,7 +4,6 @@
 //! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds and removes the
 //! store's voters. Container traffic does not depend on the control plane. See docs/design/fabric.md.
 
-mod acting_manager;
 mod admin;
 mod admission;
 pub mod backup;
@@ -20,16 +19,12 @@ mod join;
 mod leave;
 mod listener;
 mod locate_store;
-mod manager_candidates;
 mod member_process;
-mod member_startup;
 mod membership_check;
 mod pki;
 mod protocol;
 mod recover;
-mod request_handler;
 mod requirements;
-mod role_planner;
 mod tls;
 mod token;
 mod token_admin;

@@ -19,7 +19,8 @@ use netpipe_spec::{
 use netpipe_store::KvCache;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{link, ping, route_get};
+use netpipe_sys::route::route_get;
+use netpipe_sys::{link, ping};
 use netpipe_tenants::mesh;
 
 /// The maximum number of subnets that a host publishes.

@@ -22,7 +22,8 @@ use netpipe_sys::firewall::{
     SimulatedFlow,
 };
 use netpipe_sys::link::Link;
-use netpipe_sys::{procfile, route_get};
+use netpipe_sys::procfile;
+use netpipe_sys::route::route_get;
 
 const DHCP_SERVER_PORT: u16 = 67;
 

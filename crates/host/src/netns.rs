@@ -8,8 +8,8 @@ use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NETNS_DIR, Target, join_with_commas};
-use netpipe_sys::named_netns;
 use netpipe_sys::netns::Netns;
+use netpipe_sys::netns::named_netns;
 
 /// A name in /run/netns.
 #[derive(Debug)]

@@ -18,7 +18,6 @@ mod command;
 pub mod config;
 mod connection_threads;
 pub mod error;
-mod fallback_endpoints;
 mod fd_limit;
 mod ids;
 pub mod log;

@@ -11,9 +11,9 @@ use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::policy_routing::{self, NonMainTableRoute, PolicyRoutingState};
 use netpipe_sys::qdisc::{self, Qdisc, RootQdisc};
 use netpipe_sys::route::Route;
+use netpipe_sys::route::policy_routing::{self, NonMainTableRoute, PolicyRoutingState};
 use netpipe_sys::sysctl;
 
 #[derive(Debug, Clone, Default)]

@@ -11,7 +11,7 @@ use netpipe_spec::{
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeAndDatapaths, OvsBridgeRow, OvsInterfaceRow, OvsdbClient};
-use netpipe_sys::route_get;
+use netpipe_sys::route::route_get;
 use netpipe_sys::signal::Interrupt;
 
 /// Where the sockets of Open vSwitch are (ovs-vsctl(8), `--db`).

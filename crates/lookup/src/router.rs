@@ -10,8 +10,9 @@ use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::static_route::{self, StaticRoute};
-use netpipe_sys::{fdb, fwmark_route, neigh, tunnel};
+use netpipe_sys::route::fwmark_route;
+use netpipe_sys::route::static_route::{self, StaticRoute};
+use netpipe_sys::{fdb, neigh, tunnel};
 
 /// The router of a routed network, as an attachment needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]

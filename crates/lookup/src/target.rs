@@ -16,9 +16,10 @@ use netpipe_spec::ComposeIdentity;
 use netpipe_spec::labels::{compose_dns_alias, is_one_off};
 use netpipe_spec::{BackendHealth, DnsAlias, NETNS_DIR, Target};
 use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netns::other_netns;
 use netpipe_sys::netns::{Netns, PinnedProcDir};
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{other_netns, watch};
+use netpipe_sys::watch;
 
 #[derive(Debug, Clone, Default)]
 pub struct ContainerWaitOptions {

@@ -11,8 +11,9 @@ use netpipe_spec::{IfName, PortVlans, TunnelKind, TunnelSpec};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::route::route_get;
 use netpipe_sys::tunnel::KernelTunnel;
-use netpipe_sys::{bridge_vlan, fdb, route, route_get, sysctl, tunnel};
+use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel};
 
 /// The state of a tunnel in the kernel.
 #[derive(Debug, Clone, Default)]

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 
 use crate::addressing::{self, DefaultRoute, DesiredIpConfig};
-use crate::dhcp_step::{
+use crate::step::dhcp_step::{
     AcceptRaConfig, AddressWithLifetimes, DhcpClientIdentity, DhcpStep, LeaseRequest,
 };
 use crate::{NetnsSide, RouteWithIfName, Step, default_routes, lease_dependent_routes};

@@ -1,7 +1,8 @@
 //! Traffic shaping: turns a shape into queueing disciplines, with the defaults that one would compute by hand, and
 //! into the equal commands.
 
-use crate::{Step, veth_step};
+use crate::Step;
+use crate::step::veth_step;
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
@@ -224,7 +225,7 @@ fn format_tbf_args(tbf: &Tbf) -> String {
 #[cfg(test)]
 mod tests {
     use super::{ShapingStep, shape_to_qdiscs};
-    use crate::shell_command::join_lines;
+    use crate::step::shell_command::join_lines;
     use netpipe_spec::TrafficShape;
     use netpipe_sys::qdisc::ShapingQdiscs;
 

@@ -2,10 +2,11 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::ipoib_step::IpoibStep;
 use crate::link_kind::{self, ovs};
-use crate::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
-use crate::{NetnsSide, Step, default_routes, lease, policy_routing_step, port_security};
+use crate::step::ipoib_step::IpoibStep;
+use crate::step::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
+use crate::step::policy_routing_step;
+use crate::{NetnsSide, Step, default_routes, lease, port_security};
 use netpipe_base::Result;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::nic_link::HostShim;

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::link_kind::bridge;
-use crate::tunnel_step::{NewTunnelLink, TunnelStep};
-use crate::vlan_step::VlanStep;
+use crate::step::tunnel_step::{NewTunnelLink, TunnelStep};
+use crate::step::vlan_step::VlanStep;
 use crate::{HostIpConfigStep, NetnsSide, Step};
 use netpipe_lookup::underlay::TunnelKernelState;
 use netpipe_registry::record::auto_bridge_owner_mark;

@@ -14,7 +14,7 @@ use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::{bridge_record, linux_bridge};
 use netpipe_host::tunnel;
-use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{NetnsSide, NicMovedIntoTarget, PhysicalNicStep, Step};
 use netpipe_registry::host_address::HostAddress;
 use netpipe_registry::link_ends::{OLD_NAME_SEPARATOR, OriginalNicState, parse_original_nic_name};
@@ -25,10 +25,11 @@ use netpipe_registry::record::{
 };
 use netpipe_registry::tunnel::parse_name_from_mark;
 use netpipe_spec::{IfName, LinkKind, StoreId, Target, escape_truncated};
+use netpipe_sys::firewall;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{firewall, other_netns};
+use netpipe_sys::netns::other_netns;
 
 /// The links that the current records claim.
 pub struct RecordedLinks {

@@ -16,7 +16,7 @@ use crate::link::{self, Link};
 use crate::netlink::NetlinkSocket;
 use crate::netlink::attribute::{find_attribute, parse_u32};
 use crate::netns::Netns;
-use crate::other_netns;
+use crate::netns::other_netns;
 use crate::socket::{self, bpf_instruction};
 
 /// The length of `struct nlmsghdr`.

@@ -15,7 +15,9 @@ use netpipe_registry::record::{AttachmentRecord, is_auto_bridge_mark};
 use netpipe_spec::{IPV6_MIN_MTU, IfName, NetworkName, TenantName};
 use netpipe_sys::firewall::ConntrackHelper;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{conntrack, link, named_netns, route_get};
+use netpipe_sys::netns::named_netns;
+use netpipe_sys::route::route_get;
+use netpipe_sys::{conntrack, link};
 
 /// The served networks. Those of a newer netpipe that cannot be read are left out.
 pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {

@@ -10,8 +10,8 @@ use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::MulticastSnooping;
-use netpipe_sys::named_netns;
 use netpipe_sys::netns::Netns;
+use netpipe_sys::netns::named_netns;
 
 pub(crate) fn is_not_loopback_or_link_local6(address: &InterfaceAddress) -> bool {
     !address.is_ipv6_link_local() && !address.ip.ip().is_loopback()

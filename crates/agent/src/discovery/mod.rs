@@ -34,7 +34,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::record_change::{LazyRecord, RecordCacheEvent, RecordChange};
 use netpipe_spec::Target;
 use netpipe_store::{CacheContents, KeyValue, Kv as _};
-use netpipe_sys::other_netns;
+use netpipe_sys::netns::other_netns;
 use netpipe_tenants::mesh::{self, unreachable_hosts};
 
 pub struct DiscoveryServer {

@@ -19,8 +19,9 @@ use netpipe_sys::events::{FirewallSubscription, RtnetlinkEvent, RtnetlinkSubscri
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
+use netpipe_sys::netns::other_netns;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{link, other_netns, watch};
+use netpipe_sys::{link, watch};
 
 /// The namespaces and directories that are watched.
 pub struct WatchedNamespacesAndFiles {

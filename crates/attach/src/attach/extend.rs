@@ -10,7 +10,8 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_lookup::attach_point::AttachPoint;
-use netpipe_plan::{Step, lease, link_kind, policy_routing_step, update};
+use netpipe_plan::step::policy_routing_step;
+use netpipe_plan::{Step, lease, link_kind, update};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_spec::{AttachRequest, LinkKind};
 

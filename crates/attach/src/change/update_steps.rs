@@ -10,10 +10,11 @@ use netpipe_context::{Context, RequestOrigin, links};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::port_security::SecuredPort;
+use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::update::{self, RouterPortUpdateSteps};
 use netpipe_plan::{
-    NetnsSide, PolicyRoutingStep, RouteWithIfName, Step, addressing, default_routes,
-    policy_routing_step, port_security, shaping, teardown,
+    NetnsSide, PolicyRoutingStep, RouteWithIfName, Step, addressing, default_routes, port_security,
+    shaping, teardown,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IPV6_MIN_MTU, Sysctl};

@@ -7,8 +7,8 @@ use ipnetwork::{IpNetwork, Ipv4Network};
 
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_plan::dhcp_step::format_colon_hex;
 use netpipe_plan::lease::dhcp_client_identity;
+use netpipe_plan::step::dhcp_step::format_colon_hex;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{

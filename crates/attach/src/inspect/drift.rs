@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::link::ovs_side::OvsDrift;
-use netpipe_plan::nic_subinterface_step::MacvlanOrIpvlanMode;
+use netpipe_plan::step::nic_subinterface_step::MacvlanOrIpvlanMode;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BridgeFlag, IfName, PortVlans, Sysctl, TenantName, escape_truncated};

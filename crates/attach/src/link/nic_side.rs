@@ -6,7 +6,7 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_lookup::nic::{ShimState, format_vlan_ifname};
 use netpipe_plan::link_kind::macvlan_ipvlan as plan;
-use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{Step, teardown};
 use netpipe_registry::nic_link::{HostShim, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, format_owner_mark};
@@ -14,7 +14,7 @@ use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::other_netns;
+use netpipe_sys::netns::other_netns;
 
 /// The steps that add the host's routes through the shim to further addresses of an attachment.
 pub fn plan_shim_routes(

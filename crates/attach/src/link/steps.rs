@@ -9,9 +9,10 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::addressing::{self, DefaultRoute, IpFamilySet};
 use netpipe_plan::link_kind::bridge::is_half_created;
+use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{
     NetnsSide, PolicyRoutingStep, Step, default_routes, lease, lease_dependent_routes, link_kind,
-    policy_routing_step, shaping,
+    shaping,
 };
 use netpipe_registry::record::{AttachmentRecord, LO_DISABLE_IPV6_SYSCTL};
 use netpipe_spec::{IfName, Sysctl};

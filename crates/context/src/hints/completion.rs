@@ -5,7 +5,8 @@ use netpipe_plan::router::names::parse_tenant_from_netns;
 use netpipe_registry::{host, keys};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
-use netpipe_sys::{named_netns, ovsdb};
+use netpipe_sys::netns::named_netns;
+use netpipe_sys::ovsdb;
 
 /// Containers, named network namespaces, and all targets with attachments.
 pub fn list_targets(ctx: &Context) -> Vec<String> {

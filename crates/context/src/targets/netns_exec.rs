@@ -8,7 +8,8 @@ use crate::hints::spelling;
 use crate::messages::with_error_context;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_spec::Target;
-use netpipe_sys::{netns_exec, process};
+use netpipe_sys::netns::netns_exec;
+use netpipe_sys::process;
 
 /// Moves this process into the target's network namespace and a private mount namespace. Returns
 /// warnings.

@@ -2,11 +2,16 @@
 //!
 //! It is level-triggered: changes in the store or the kernel, and the exit of the member, only wake it.
 
+mod acting_manager;
 mod address;
 mod certificates;
 mod etcd_tls_files;
+mod manager_candidates;
+mod member_startup;
 mod member_supervisor;
 mod nat_reachability;
+mod request_handler;
+mod role_planner;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,9 +23,8 @@ use crate::backup::daily::{self, DailyBackupScheduler};
 use crate::locate_store::StoreLocator;
 use crate::member_process::{self, MemberProcess};
 use crate::membership_check::RemovalAndCaPoller;
-use crate::request_handler::ControlRequestHandler;
 use crate::underlay::VtepPublisher;
-use crate::{acting_manager, controller_process, listener};
+use crate::{controller_process, listener};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_context::records::removed_hosts;
@@ -33,6 +37,7 @@ use netpipe_sys::events::RtnetlinkSubscription;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{watch, watchdog};
 use netpipe_tenants::mesh;
+use request_handler::ControlRequestHandler;
 
 /// The interval between rounds: while the managers change, after a failure, on a manager (which times unreachable
 /// hosts), and on any other host.

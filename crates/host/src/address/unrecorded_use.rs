@@ -15,7 +15,8 @@ use netpipe_spec::{AttachRequest, IfName, LinkKind, Mac};
 use netpipe_sys::fdb::{self, BridgeFdbEntry};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{route, route_get};
+use netpipe_sys::route;
+use netpipe_sys::route::route_get;
 
 /// The host's link on an attachment's segment, if it has one.
 pub fn find_host_link_on_segment<'l>(

@@ -10,8 +10,8 @@ use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_exec::dns::docker;
 use netpipe_exec::dns::resolv_conf::ResolvConf;
 use netpipe_sys::firewall::{NftFamily, NftTableSnapshot};
+use netpipe_sys::netns::other_netns;
 use netpipe_sys::netns::{self, Netns};
-use netpipe_sys::other_netns;
 
 /// A directory of symbolic links: `COOKIE.net` leads to a network namespace, and `COOKIE.conf` to a resolv.conf.
 #[derive(Clone)]

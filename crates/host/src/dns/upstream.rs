@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use netpipe_base::file;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::route_get;
+use netpipe_sys::route::route_get;
 
 const DNS_PORT: u16 = 53;
 

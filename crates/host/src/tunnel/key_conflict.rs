@@ -10,7 +10,7 @@ use netpipe_registry::tunnel::{TunnelRecord, parse_name_from_mark};
 use netpipe_spec::{EncapParams, OWNER_MARK_PREFIX, StoreId, escape_truncated};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::other_netns;
+use netpipe_sys::netns::other_netns;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 
 /// Refuses a key or VNI that another tunnel has, in the kernel or in a record that a repair would

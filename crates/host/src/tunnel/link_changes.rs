@@ -7,7 +7,7 @@ use crate::bridge::addresses;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_lookup::underlay::{self, TunnelKernelState};
-use netpipe_plan::tunnel_step::MeshLinkNameAliasMac;
+use netpipe_plan::step::tunnel_step::MeshLinkNameAliasMac;
 use netpipe_plan::{OvsStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{EncapParams, IfName, TunnelKind};

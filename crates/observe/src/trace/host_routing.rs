@@ -10,7 +10,8 @@ use netpipe_host::direct_route;
 use netpipe_host::firewall_check::build_reverse_flow;
 use netpipe_sys::firewall::{AllowRuleConditions, FilterHook, SimulatedFlow};
 use netpipe_sys::link::Link;
-use netpipe_sys::{arp_probe, conntrack, forwarding, ping, route_get, sysctl};
+use netpipe_sys::route::route_get;
+use netpipe_sys::{arp_probe, conntrack, forwarding, ping, sysctl};
 
 impl PathWalker<'_> {
     /// Follows the path from the container to its gateway, and onward if the gateway is this host.

@@ -8,7 +8,7 @@ use super::host_topology::{HostTopology, free_address_placeholder};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::route_get;
+use netpipe_sys::route::route_get;
 
 impl TraceEndpoint {
     /// The outgoing interface for an address, or the reason why there is none.

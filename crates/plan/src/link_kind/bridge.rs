@@ -1,7 +1,7 @@
 //! A Linux bridge: the target gets one end of a veth pair, the bridge the other.
 
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
-use crate::vlan_step::VlanStep;
+use crate::step::vlan_step::VlanStep;
 use crate::{NetnsSide, Step, port_security};
 use netpipe_base::Result;
 use netpipe_lookup::attach_point::{ExistingOrMissingBridge, is_bridge_owner_mark};

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{LinkPlanInput, set_owner_mark_step};
-use crate::new_link::{NewTargetLink, VirtualLinkKind};
-use crate::nic_subinterface_step::{HostRouteToContainer, NewVlanLink, NicSubinterfaceStep};
+use crate::step::new_link::{NewTargetLink, VirtualLinkKind};
+use crate::step::nic_subinterface_step::{HostRouteToContainer, NewVlanLink, NicSubinterfaceStep};
 use crate::{NetnsSide, Step, teardown};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::nic::{ParentNic, ShimState};

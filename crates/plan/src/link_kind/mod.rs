@@ -7,9 +7,9 @@ pub mod physical_nic;
 pub mod routed;
 pub mod veth;
 
-use crate::ipoib_step::{IpoibChild, IpoibStep};
-use crate::new_link::{NewTargetLink, VirtualLinkKind};
 use crate::step::HostToTargetVeth;
+use crate::step::ipoib_step::{IpoibChild, IpoibStep};
+use crate::step::new_link::{NewTargetLink, VirtualLinkKind};
 use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::attach_point::AttachPoint;

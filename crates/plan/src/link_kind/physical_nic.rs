@@ -1,7 +1,7 @@
 //! A NIC of the host itself, which moves into the target.
 
 use super::LinkPlanInput;
-use crate::physical_nic_step::{NicMovedIntoTarget, PhysicalNicStep};
+use crate::step::physical_nic_step::{NicMovedIntoTarget, PhysicalNicStep};
 use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;

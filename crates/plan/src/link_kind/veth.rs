@@ -1,7 +1,7 @@
 //! A veth pair with one end in the target and the other in a second target.
 
 use super::{LinkPlanInput, set_owner_mark_step};
-use crate::veth_step::{TargetToTargetVeth, VethStep, step_in_peer_netns};
+use crate::step::veth_step::{TargetToTargetVeth, VethStep, step_in_peer_netns};
 use crate::{NetnsSide, Step, addressing};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use netpipe_spec::{IfName, Mac};
-use netpipe_sys::static_route::StaticRoute;
+use netpipe_sys::route::static_route::StaticRoute;
 
 /// One fact about a network namespace. In this order, each can be made after those before it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::{NetnsConfigObject, names};
 use netpipe_registry::fabric::{FabricHosts, NodeRecord, VtepRecord};
 use netpipe_spec::{EncapParams, FabricTransport, IPV6_MIN_MTU, IfName, Mac, StoreId, TunnelKind};
-use netpipe_sys::static_route::StaticRoute;
+use netpipe_sys::route::static_route::StaticRoute;
 
 /// That of the outer packets. An inherited one would end multicast at the first router.
 pub const OUTER_TTL: u8 = 64;

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use super::NetnsConfigObject;
 use netpipe_spec::IfName;
-use netpipe_sys::static_route::StaticRoute;
+use netpipe_sys::route::static_route::StaticRoute;
 
 /// The router's port for a container with these addresses, in a network with these gateways.
 ///

@@ -17,7 +17,8 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, agent};
 use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
-use netpipe_plan::{RouteWithIfName, Step, policy_routing_step};
+use netpipe_plan::step::policy_routing_step;
+use netpipe_plan::{RouteWithIfName, Step};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::labels::{

@@ -1,5 +1,6 @@
 //! Network interfaces: read, create, change, delete (rtnetlink(7), ip-link(8)).
 
+pub mod new_link;
 mod parse;
 
 use std::os::fd::{AsRawFd, BorrowedFd};

@@ -14,8 +14,9 @@ use netpipe_plan::router::{names, tenant_snat_range};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, TenantExitRoutingStep};
 use netpipe_spec::{IfName, TenantExit};
 use netpipe_sys::firewall::SetElement;
-use netpipe_sys::policy_routing::{self, NonMainTableRoute};
-use netpipe_sys::{link, route_get, tenant_exit_rule};
+use netpipe_sys::link;
+use netpipe_sys::route::policy_routing::{self, NonMainTableRoute};
+use netpipe_sys::route::{route_get, tenant_exit_rule};
 
 /// Reads the facts that the exits depend on, and the routes of their own tables.
 pub(crate) fn read_host_routing_state(

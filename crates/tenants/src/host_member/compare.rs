@@ -19,7 +19,7 @@ use netpipe_plan::router::NetnsConfigObject;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, escape_truncated, subnets_overlap};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{policy_routing, route_get, static_route};
+use netpipe_sys::route::{policy_routing, route_get, static_route};
 
 /// A shorter prefix is a default route, or a VPN's half of one.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;

@@ -14,7 +14,7 @@ use netpipe_spec::StoreId;
 use netpipe_sys::firewall::NftExpr::{Accept, Drop, Established, Translated, Within};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{NfHook, NftTable};
-use netpipe_sys::static_route::StaticRoute;
+use netpipe_sys::route::static_route::StaticRoute;
 
 /// It is apart from NAT's table, which a tenant with only internal networks does not have.
 pub const TABLE_NAME: &str = "netpipe-host";

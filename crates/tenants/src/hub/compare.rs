@@ -13,7 +13,8 @@ use netpipe_plan::router::{DesiredOverlayLink, names};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_spec::{FabricTransport, IfName};
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{named_netns, sysctl};
+use netpipe_sys::netns::named_netns;
+use netpipe_sys::sysctl;
 
 /// Makes the hub as it should be. Returns whether anything changed.
 pub(crate) fn converge_hub(ctx: &Context) -> Result<bool> {

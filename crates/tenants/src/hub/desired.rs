@@ -11,7 +11,7 @@ use netpipe_plan::router::port::build_route_object;
 use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, NetnsConfigObject, names};
 use netpipe_registry::fabric::{FabricHosts, VtepRecord};
 use netpipe_spec::{EncapParams, FabricTransport, IfName, StoreId, TunnelKind};
-use netpipe_sys::static_route::StaticRoute;
+use netpipe_sys::route::static_route::StaticRoute;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredHub {

@@ -11,7 +11,7 @@ use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AddressRecord, AttachmentId};
 use netpipe_spec::{IfName, NetworkName, TenantName};
-use netpipe_sys::static_route::StaticRoute;
+use netpipe_sys::route::static_route::StaticRoute;
 
 /// All hosts of a fabric, and on which of the others each address is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,8 +17,8 @@ use netpipe_plan::HostOrRouterNetns;
 use netpipe_plan::router::tenant_snat_range::{TenantSnatRange, is_tenant_router_address};
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_sys::firewall::{self, PacketSide};
-use netpipe_sys::routing_rule::RoutingRule;
-use netpipe_sys::{policy_routing, static_route};
+use netpipe_sys::route::routing_rule::RoutingRule;
+use netpipe_sys::route::{policy_routing, static_route};
 
 /// A shorter prefix is a default route, or a VPN's half of one.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;

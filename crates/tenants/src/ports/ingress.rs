@@ -17,7 +17,7 @@ use netpipe_spec::{PortProtocol, StoreId, TenantName};
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Jump, Within};
 use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
 use netpipe_sys::firewall::{ConntrackExpr, FwmarkExpr, NfHook, NftChain, NftRule, NftTable};
-use netpipe_sys::static_route::StaticRoute;
+use netpipe_sys::route::static_route::StaticRoute;
 
 pub const TABLE_NAME: &str = "netpipe-ingress";
 

@@ -25,7 +25,9 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{addr, named_netns, static_route, sysctl};
+use netpipe_sys::netns::named_netns;
+use netpipe_sys::route::static_route;
+use netpipe_sys::{addr, sysctl};
 
 /// Whether a router has its links to the host, its bridges, and its table, which is made last.
 pub(crate) fn looks_fully_created(

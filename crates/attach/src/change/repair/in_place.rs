@@ -8,8 +8,9 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_host::bridge::linux_bridge::read_default_accept_ra;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::link_kind::bridge;
-use netpipe_plan::nic_subinterface_step::NicSubinterfaceStep;
-use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shaping, update, veth_step};
+use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::step::veth_step;
+use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shaping, update};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::route::RouteWithIfName;
 

@@ -13,9 +13,9 @@ use std::net::IpAddr;
 use crate::managed_network::ManagedNetworks;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_spec::{IfName, TenantExit, TenantName};
-use netpipe_sys::policy_routing::NonMainTableRoute;
-use netpipe_sys::routing_rule::RoutingRule;
-use netpipe_sys::tenant_exit_rule::TenantExitRule;
+use netpipe_sys::route::policy_routing::NonMainTableRoute;
+use netpipe_sys::route::routing_rule::RoutingRule;
+use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
 
 /// A tenant's routing table has this number plus the tenant's.
 const ROUTING_TABLE_BASE: u32 = 7_110_000;

@@ -17,7 +17,7 @@ use netpipe_sys::firewall::{
     ConntrackExpr, IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftRule, NftSet, NftTable,
     NftValue, SetElement, SetKeyField,
 };
-use netpipe_sys::tenant_exit_rule::EXIT_FWMARK;
+use netpipe_sys::route::tenant_exit_rule::EXIT_FWMARK;
 
 pub const TABLE_NAME: &str = "netpipe-exit";
 

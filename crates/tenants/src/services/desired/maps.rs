@@ -10,7 +10,7 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_sys::firewall::{
     IpFamily, L4Protocol, NftDataType, NftSet, NftValue, PacketSide, SetElement, SetKeyField,
 };
-use netpipe_sys::static_route::StaticRoute;
+use netpipe_sys::route::static_route::StaticRoute;
 
 /// A destination whose connections are spread over backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,6 +1,6 @@
 //! Changes to a NIC of the host that moves into a target, and comes home.
 
-use crate::shell_command::netns_path_from_nsenter;
+use crate::step::shell_command::netns_path_from_nsenter;
 use netpipe_registry::link_ends::OriginalNicState;
 use netpipe_spec::IfName;
 

@@ -1,5 +1,9 @@
 //! Network namespaces: open, compare, enter (setns(2), namespaces(7), nsfs).
 
+pub mod named_netns;
+pub mod netns_exec;
+pub mod other_netns;
+
 use std::cell::Cell;
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};

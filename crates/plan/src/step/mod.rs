@@ -1,28 +1,43 @@
 //! One change to the system, its inverse, and the command it equals.
 
+pub mod dhcp_step;
+pub mod host_ip_config_step;
+pub mod ipoib_step;
+pub mod new_link;
+pub mod nic_subinterface_step;
+pub mod ovs_step;
+pub mod physical_nic_step;
+pub mod policy_routing_step;
+pub mod router_step;
+pub(crate) mod shell_command;
+pub mod tenant_exit_step;
+pub mod tunnel_step;
+pub mod veth_step;
+pub mod vlan_step;
+
 use std::mem::swap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::dhcp_step::DhcpStep;
-use crate::host_ip_config_step::HostIpConfigStep;
-use crate::ipoib_step::IpoibStep;
-use crate::new_link::NewTargetLink;
-use crate::nic_subinterface_step::NicSubinterfaceStep;
-use crate::ovs_step::OvsStep;
-use crate::physical_nic_step::PhysicalNicStep;
-use crate::policy_routing_step::PolicyRoutingStep;
 use crate::port_security::SecuredPort;
-use crate::router_step::{HostOrRouterNetns, RouterStep};
 use crate::shaping::ShapingStep;
-use crate::tunnel_step::TunnelStep;
-use crate::veth_step::VethStep;
-use crate::vlan_step::VlanStep;
+use dhcp_step::DhcpStep;
+use host_ip_config_step::HostIpConfigStep;
+use ipoib_step::IpoibStep;
 use netpipe_registry::record::NetnsSide;
 use netpipe_spec::{BridgeFlag, IfName, Mac, Sysctl};
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::route::RouteWithIfName;
+use new_link::NewTargetLink;
+use nic_subinterface_step::NicSubinterfaceStep;
+use ovs_step::OvsStep;
+use physical_nic_step::PhysicalNicStep;
+use policy_routing_step::PolicyRoutingStep;
+use router_step::{HostOrRouterNetns, RouterStep};
+use tunnel_step::TunnelStep;
+use veth_step::VethStep;
+use vlan_step::VlanStep;
 
 /// A veth pair whose far end is in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -358,7 +373,7 @@ impl Step {
 #[cfg(test)]
 mod tests {
     use super::{NetnsSide, NicSubinterfaceStep, Step, VlanStep};
-    use crate::nic_subinterface_step::{HostRouteToContainer, MacvlanOrIpvlanMode};
+    use crate::step::nic_subinterface_step::{HostRouteToContainer, MacvlanOrIpvlanMode};
     use netpipe_spec::{IfName, PortVlans, Sysctl};
 
     #[test]

@@ -5,8 +5,8 @@ use netlink_packet_route::RouteNetlinkMessage;
 
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::route::message_with_table_id;
-use crate::routing_rule::RoutingRule;
-use crate::static_route::{self, StaticRoute};
+use crate::route::routing_rule::RoutingRule;
+use crate::route::static_route::{self, StaticRoute};
 
 /// Between the rules for the tables `local` and `main`. The kernel finds a rule again only if it has a priority.
 const RULE_PRIORITY: u32 = 1000;

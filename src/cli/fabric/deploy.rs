@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::setup;
+use crate::cli::setup;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::{GlobalOptions, seconds_parser};

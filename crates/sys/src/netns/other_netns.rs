@@ -116,7 +116,7 @@ pub fn ensure_nsid(
     }
 }
 
-pub(super) fn get_nsid(
+pub(crate) fn get_nsid(
     netlink: &mut NetlinkSocket,
     netns: BorrowedFd<'_>,
 ) -> KernelResult<Option<i32>> {

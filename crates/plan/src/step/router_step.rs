@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use crate::router::names::ROUTER_PORT_MAC;
 use crate::router::stale::StaleFlowsAndSetElements;
 use crate::router::{DesiredOverlayLink, NetnsConfigObject};
-use crate::shell_command::{
+use crate::step::shell_command::{
     format_iptables_deletes, ip_family_flag, join_lines, netns_path_from_nsenter,
 };
 use crate::{NetnsSide, Step, TenantExitRoutingStep};

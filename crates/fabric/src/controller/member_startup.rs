@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::role_planner::RaftMemberStatus;
+use crate::controller::role_planner::RaftMemberStatus;
 use netpipe_spec::HexBytes32;
 
 /// How long a new member may take to start, and how long its host is skipped if it does not.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::shell_command::netns_path_from_nsenter;
+use crate::step::shell_command::netns_path_from_nsenter;
 use crate::{NetnsSide, Step};
 use netpipe_spec::{IfName, Mac, NicMode};
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::route::MAIN_TABLE;
-use crate::routing_rule::RoutingRule;
+use crate::route::routing_rule::RoutingRule;
 
 /// The bit of a packet's mark that selects its tenant's table. Tailscale, Kubernetes and wg-quick use other bits.
 pub const EXIT_FWMARK: u32 = 0x1000;

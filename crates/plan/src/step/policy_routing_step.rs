@@ -4,14 +4,14 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::shell_command::{ip_family_flag, nsenter_prefix};
+use crate::step::shell_command::{ip_family_flag, nsenter_prefix};
 use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, escape_truncated};
-use netpipe_sys::policy_routing::{NonMainTableRoute, SourceRoutingRule};
 use netpipe_sys::route::Route;
+use netpipe_sys::route::policy_routing::{NonMainTableRoute, SourceRoutingRule};
 
 /// One change inside the target.
 #[derive(Debug, Clone, PartialEq, Eq)]

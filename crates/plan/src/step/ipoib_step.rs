@@ -1,7 +1,7 @@
 //! Changes to a child of an InfiniBand NIC. Its hardware address is not netpipe's choice and
 //! proves nothing, so before it is marked it is known by its name, its kind and its NIC.
 
-use crate::shell_command::netns_path_from_nsenter;
+use crate::step::shell_command::netns_path_from_nsenter;
 use netpipe_spec::{IfName, IpoibOptions};
 
 /// A child of an InfiniBand NIC, in the target.

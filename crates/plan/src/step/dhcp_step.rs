@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use ipnetwork::IpNetwork;
 
 use crate::NetnsSide;
-use crate::shell_command::{ip_address_add_flags, join_lines};
+use crate::step::shell_command::{ip_address_add_flags, join_lines};
 use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
 use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, Mac};
 

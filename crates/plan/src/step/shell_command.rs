@@ -113,7 +113,7 @@ impl Step {
 }
 
 /// Commands, or what is written as one, each on a line of its own.
-pub(super) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> String {
+pub(crate) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> String {
     let lines: Vec<_> = commands.into_iter().map(|one| one.to_string()).collect();
     lines.join("\n")
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::shell_command::ip_family_flag;
+use crate::step::shell_command::ip_family_flag;
 use netpipe_spec::join_with_commas;
-use netpipe_sys::policy_routing::NonMainTableRoute;
-use netpipe_sys::tenant_exit_rule::TenantExitRule;
+use netpipe_sys::route::policy_routing::NonMainTableRoute;
+use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TenantExitRoutingStep {

@@ -1,5 +1,9 @@
 //! `netpipe fabric`
 
+pub(super) mod credentials;
+mod deploy;
+mod status;
+
 use std::io::Read as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -9,7 +13,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{fabric_credentials, fabric_deploy, fabric_status, setup};
+use super::setup;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
 use netpipe_console::{GlobalOptions, logging, seconds_parser};
@@ -51,7 +55,7 @@ Examples:
   netpipe fabric add root@192.0.2.2 root@192.0.2.3
   netpipe fabric add --transport wireguard root@203.0.113.2
   netpipe fabric add pi@raspberrypi --from netpipe-0.5.0-linux-arm64.tar.gz")]
-    Add(fabric_deploy::FabricAddArgs),
+    Add(deploy::FabricAddArgs),
     /// Upgrade all hosts to this program's version through SSH, one at a time
     ///
     /// Unpack the new release, and run its program. The command checks all hosts, and then upgrades each one and waits
@@ -62,7 +66,7 @@ Examples:
   netpipe fabric upgrade
   netpipe fabric upgrade --user admin --ssh h3=root@203.0.113.3
   netpipe fabric upgrade --from netpipe-0.5.0-linux-arm64.tar.gz")]
-    Upgrade(fabric_deploy::FabricUpgradeArgs),
+    Upgrade(deploy::FabricUpgradeArgs),
     /// Create a fabric with this host as its first manager, and print the join command
     ///
     /// Creates the certificates and a shared store with this host's records, and sets the host up
@@ -97,7 +101,7 @@ Examples:
   netpipe fabric token
   netpipe fabric token --uses 1 --ttl 10m | ssh h4 netpipe fabric join -
   netpipe fabric token list")]
-    Token(fabric_credentials::JoinTokenCommand),
+    Token(credentials::JoinTokenCommand),
     /// Join this host to a fabric, together with its networks and containers
     ///
     /// netpipe verifies the fabric's certificate authority (CA) before sending the token's secret,
@@ -264,7 +268,7 @@ impl FabricCommand {
                 )
             }
             Self::Token(tokens) => tokens.run(global, out),
-            Self::RotateCa => fabric_credentials::rotate_ca(global, out),
+            Self::RotateCa => credentials::rotate_ca(global, out),
             Self::Join { token, own, port } => {
                 let (token, own) = (
                     read_join_token(&token)?,
@@ -300,7 +304,7 @@ impl FabricCommand {
             }
             Self::Backup { file } => save_backup(global, out, &file),
             Self::Restore { file, own } => restore_from_backup(global, out, &file, own.into()),
-            Self::Status => fabric_status::print_status(global, out),
+            Self::Status => status::print_status(global, out),
             Self::Controller => {
                 netpipe_sys::heap::tune_malloc_for_low_memory();
                 match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {

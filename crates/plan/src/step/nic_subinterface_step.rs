@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::new_link::format_type_and_mode_args;
-use crate::shell_command::nsenter_prefix;
+use crate::step::new_link::format_type_and_mode_args;
+use crate::step::shell_command::nsenter_prefix;
 use crate::{NetnsSide, teardown};
 use netpipe_registry::nic_link::HostShim;
 use netpipe_spec::{IfName, Mac, NicMode, VlanId, VlanProtocol};

@@ -1,5 +1,7 @@
 //! A server from its start to its end.
 
+mod fallback_endpoints;
+
 use std::fs::Permissions;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -22,7 +24,7 @@ use super::connection_threads::ConnectionThreads;
 use super::node::NodeStopReason;
 use super::service::{CLUSTER_VERSION, EtcdServices};
 use super::tls::{self, ConnectionListener, PeerConnector, ReloadingTls, TlsListenerKind};
-use super::{RaftNode, fallback_endpoints, fd_limit, sd_notify};
+use super::{RaftNode, fd_limit, sd_notify};
 use netpipe_base::{Error, Result, ResultExt as _, since_epoch};
 use netpipe_store::local_member::{host_store_socket_path, separate_store_socket_path};
 

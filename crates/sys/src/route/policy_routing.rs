@@ -6,9 +6,9 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteMessage;
 
 use crate::netlink::{KernelResult, NetlinkSocket};
+use crate::route::routing_rule::RoutingRule;
+use crate::route::tenant_exit_rule;
 use crate::route::{self, MAIN_TABLE, Route};
-use crate::routing_rule::RoutingRule;
-use crate::tenant_exit_rule;
 
 /// The table of the host's own addresses, which the kernel fills (linux/rtnetlink.h).
 const LOCAL_TABLE: u32 = 255;

@@ -1,5 +1,13 @@
 //! Routes of the main table (rtnetlink(7), ip-route(8)).
 
+pub mod fwmark_route;
+pub mod policy_routing;
+pub mod route_get;
+pub mod route_prefsrc;
+pub mod routing_rule;
+pub mod static_route;
+pub mod tenant_exit_rule;
+
 use std::fmt;
 use std::net::IpAddr;
 

@@ -1,7 +1,7 @@
 //! Changes to a veth pair between two targets.
 
-use crate::shell_command::netns_path_from_nsenter;
 use crate::step::Step;
+use crate::step::shell_command::netns_path_from_nsenter;
 use netpipe_spec::{IfName, Mac};
 
 /// A veth pair with an end in each of two targets.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::shell_command::{
+use crate::step::shell_command::{
     format_announce_commands, format_iptables_deletes, ip_family_flag, join_lines,
 };
 use netpipe_spec::{IfName, Mac};

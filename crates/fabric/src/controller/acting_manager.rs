@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::admin::FabricAdminClient;
-use crate::manager_candidates::UnreachableCandidates;
+use crate::controller::manager_candidates::UnreachableCandidates;
+use crate::controller::member_startup::{MemberStartupLateness, MemberStartupTimers};
+use crate::controller::role_planner::{self, HostRoleState, RaftMemberStatus, RoleStep};
 use crate::member_process::peer_url;
-use crate::member_startup::{MemberStartupLateness, MemberStartupTimers};
 use crate::protocol::{self, ControlChannel, ControlRequest};
-use crate::role_planner::{self, HostRoleState, RaftMemberStatus, RoleStep};
 use netpipe_base::Result;
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
 use netpipe_registry::keys;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::shell_command::ip_family_flag;
+use crate::step::shell_command::ip_family_flag;
 use netpipe_spec::{EncapParams, IfName, Mac, TunnelKind};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
