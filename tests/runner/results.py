@@ -33,7 +33,7 @@ class Result:
 
 
 def judge(name: str, seconds: float, succeeded: bool, lacks: str) -> Result:
-    """`lacks` has the lines that the test has written with `checkout::report_lack`."""
+    """`lacks` has the lines that the test has written with `checkout::record_skip_reason`."""
     pairs = [line.split(" ", 1) for line in lacks.splitlines()]
     variables = sorted({what for subject, what in pairs if subject == "variable"})
     if variables:

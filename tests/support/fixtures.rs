@@ -15,7 +15,8 @@ pub fn add_docker_firewall(host: &Host) {
     }
 }
 
-/// Adds Docker's rules for its bridge to [`add_docker_firewall`], with UDP port 9 published. They turn connection tracking on.
+/// Adds Docker's rules for its bridge to [`add_docker_firewall`], with UDP port 9 published. They turn connection
+/// tracking on.
 pub fn add_docker_firewall_and_nat(host: &Host) {
     add_docker_firewall(host);
     for (program, subnet, container) in [

@@ -29,7 +29,7 @@ pub enum ServerProgram {
     Netpipe,
     /// netpipe, called by the name `etcd`.
     NetpipeAsEtcd,
-    /// Any program with etcd's options. [`Server::prefix`] names it.
+    /// Any program with etcd's options. [`TestKvServer::prefix`] names it.
     Other,
 }
 

@@ -99,7 +99,7 @@ impl RankedWorkKey for WorkKey {
     }
 }
 
-/// What [`Key::Endpoints`] may assume of its container, to save questions to the engine.
+/// What [`WorkKey::Endpoints`] may assume of its container, to save questions to the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ContainerStateHint {
     /// It runs, and has left no network.

@@ -307,8 +307,8 @@ pub(super) fn lock_and_check_ports(
     Ok(Some(lock))
 }
 
-/// Refuses in a dry run the ports that `lock_and_check_ports` would refuse. Those of the target itself, and of targets that are
-/// gone, will be free by then.
+/// Refuses in a dry run the ports that `lock_and_check_ports` would refuse. Those of the target itself, and of targets
+/// that are gone, will be free by then.
 pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest) -> Result<()> {
     let mut ports = request.publish.clone();
     if ports.is_empty() {

@@ -154,7 +154,7 @@ impl std::error::Error for Error {
 
 /// Adds the message of a failed operation to any error.
 pub trait ResultExt<T>: Sized {
-    /// Turns an error into a [`Kind::Failed`] that says what could not be done.
+    /// Turns an error into a [`ErrorKind::Failed`] that says what could not be done.
     fn or_fail_with(self, message: impl FnOnce() -> String) -> Result<T>;
 
     /// The same for an operation on a file: "cannot VERB `PATH`".

@@ -45,7 +45,7 @@ const WATCHED_ACTIONS: [&str; 13] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineEvent {
     /// The engine answers, perhaps again. Earlier events are unknown; no later one is missed until
-    /// [`Event::Gone`].
+    /// [`EngineEvent::Gone`].
     Connected,
     /// A container with the label `netpipe.discovery`, or of a Compose project and service, was created. The labels may
     /// be its image's.

@@ -51,7 +51,8 @@ pub struct DnsAttachment {
     replaces_docker: bool,
 }
 
-/// How long a list of [foreign subnets](DnsContainer::read_foreign_docker_subnets) is used. Reading it takes longer than an answer.
+/// How long a list of [foreign subnets](DnsContainer::read_foreign_docker_subnets) is used. Reading it takes longer
+/// than an answer.
 const FOREIGN_SUBNET_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The last such list of the link's container, and when it was read. It is no part of the link's identity.
@@ -317,8 +318,8 @@ impl DnsContainer {
             .find(NetnsUpstreamServers::uses_docker_dns)
     }
 
-    /// Its resolv.conf, if netpipe lists its server there. [`Self::docker_upstream_to_replace`] depends on that file, which is written
-    /// after the record.
+    /// Its resolv.conf, if netpipe lists its server there. [`Self::docker_upstream_to_replace`] depends on that file,
+    /// which is written after the record.
     pub fn managed_resolv_conf(&self) -> Option<&ManagedResolvConf> {
         self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::Listed(started)) => Some(started),

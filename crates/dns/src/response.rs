@@ -297,7 +297,7 @@ pub fn is_netpipe_probe_query(question: &[u8]) -> bool {
 #[derive(Default)]
 struct FoundRecords {
     all: Vec<TypeAndRdata>,
-    /// See [`crate::view::NameMatch::is_far`].
+    /// See [`crate::view::MatchingNameRecords::is_far`].
     is_far: bool,
     /// See [`ClientNameView::competing_docker_subnets`].
     rivals: Vec<IpNetwork>,

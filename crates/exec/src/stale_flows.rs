@@ -1,8 +1,8 @@
 //! Deletes the tracked connections that a change of a table or a route has made stale.
 //!
 //! The kernel translates a flow by its first packet, and UDP has no end, so a client would keep a backend or an exit
-//! that has gone. Only the step that makes the change knows which flows those are. [`ConntrackCleanup`] carries that knowledge,
-//! so that another process can finish the work if this one is killed.
+//! that has gone. Only the step that makes the change knows which flows those are. [`ConntrackCleanup`] carries that
+//! knowledge, so that another process can finish the work if this one is killed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -62,7 +62,7 @@ pub(super) enum StaleFlowFilter {
     Services(StaleServiceFlows),
     /// The outbound UDP flows to a subnet that the tenant has just got.
     Rerouted(IpNetwork),
-    /// As [`ExitStep::Forget`].
+    /// As [`TenantExitRoutingStep::Forget`].
     Outbound(Vec<(IpAddr, Option<IpAddr>)>),
 }
 

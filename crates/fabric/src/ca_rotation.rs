@@ -1,5 +1,5 @@
 //! Replaces the fabric's CA. A command only marks the CA as due. The acting manager makes the new one between two
-//! changes of the voters, and the other hosts fetch it (see `standing`).
+//! changes of the voters, and the other hosts fetch it (see `membership_check`).
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -60,7 +60,8 @@ impl FabricAdminClient {
         ]
         .map(Op::delete);
         self.kv.txn(&Txn::unconditional(ops))?;
-        // The host may have had its user made again meanwhile, by repeating its join. See `FabricAdminClient::grant_host_access`.
+        // The host may have had its user made again meanwhile, by repeating its join. See
+        // `FabricAdminClient::grant_host_access`.
         node.iter()
             .try_for_each(|node| self.revoke_host_access(node.key))?;
         Ok(node.is_some())

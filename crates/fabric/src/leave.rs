@@ -215,7 +215,7 @@ fn wait_for_connection_drain(
     Ok(())
 }
 
-/// The contents of [`File::Leaving`].
+/// The contents of [`FabricFile::Leaving`].
 #[derive(Serialize, Deserialize)]
 struct PendingLeave {
     version: u32,

@@ -61,7 +61,8 @@ pub fn query_removal_via_cert_renewal(state_dir: &Path, own: &FabricMembership) 
         .filter(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Like [`query_removal_via_cert_renewal`], but the managers answer without the store, so an outage causes no long wait.
+/// Like [`query_removal_via_cert_renewal`], but the managers answer without the store, so an outage causes no long
+/// wait.
 pub fn refresh_removal_status(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
     if !removed_hosts::is_this_host_removed(state_dir) {
         membership_check::sync_ca_and_removal_from_managers(

@@ -31,9 +31,10 @@ pub struct VlanBridge {
     pub has_trunk: bool,
     /// The families in which the host's firewall needs the tracking, so that it stays.
     pub tracked: Vec<IpFamily>,
-    /// The ports of GRE over IPv6, where [`Term::ToOwnMac`] matches every frame (`__ip6_tnl_rcv` in net/ipv6/ip6_tunnel.c).
+    /// The ports of GRE over IPv6, where [`NftExpr::ToOwnMac`] matches every frame (`__ip6_tnl_rcv` in
+    /// net/ipv6/ip6_tunnel.c).
     pub gre6_ports: BTreeSet<String>,
-    /// The host's MACs on the bridge that [`Term::ToOwnMac`] does not cover.
+    /// The host's MACs on the bridge that [`NftExpr::ToOwnMac`] does not cover.
     pub host_macs: BTreeSet<Mac>,
 }
 

@@ -114,8 +114,8 @@ impl AddressRecord {
 }
 
 impl AttachmentRecord {
-    /// The start of a record for [`Registry::adopt_attachment`], from the interface in the target. All optional fields have
-    /// their defaults, as in a record of an earlier release.
+    /// The start of a record for [`Registry::adopt_attachment`], from the interface in the target. All optional fields
+    /// have their defaults, as in a record of an earlier release.
     pub fn from_existing_link(
         owner: &AttachmentId,
         kind: LinkKind,

@@ -361,7 +361,8 @@ pub fn parse_address(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
     Some((network.parse().ok()?, ip.parse().ok()?))
 }
 
-/// The prefix of each [`freed_address_key`]. It lies among the addresses for the same reasons as [`service_data_prefix`].
+/// The prefix of each [`freed_address_key`]. It lies among the addresses for the same reasons as
+/// [`service_data_prefix`].
 pub fn freed_addresses_prefix() -> Vec<u8> {
     build_key(["addresses", "~freed", ""])
 }

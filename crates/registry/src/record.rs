@@ -200,7 +200,7 @@ pub struct NetworkRecord {
     /// Those of its gateways and excluded addresses that are there for networks of engines.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept_off: Vec<EngineExcludedAddress>,
-    /// What earlier releases read and write instead of [`Sharing::inherited`].
+    /// What earlier releases read and write instead of [`NetworkObjectCoOwners::inherited`].
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -97,8 +97,8 @@ impl UsedTenantNumbers {
         self.mark_used(free.iter().copied().take(count.min(free.len() / 2)));
     }
 
-    /// Frees the numbers of removed tenants, once half of all are spent. That takes two calls, [`REUSE_DELAY_SECS`] apart,
-    /// and at the second one every host must follow the store.
+    /// Frees the numbers of removed tenants, once half of all are spent. That takes two calls, [`REUSE_DELAY_SECS`]
+    /// apart, and at the second one every host must follow the store.
     pub fn free_removed_tenant_numbers(
         &mut self,
         used: &BTreeSet<u16>,

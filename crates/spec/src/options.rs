@@ -1,5 +1,6 @@
 //! Options that the command line, engines and topology files share. `define_options!` defines each one
-//! once: clap reads it from words, and [`SettableOptions::set_option`] from any other [`OptionValueSource`], by the same grammar.
+//! once: clap reads it from words, and [`SettableOptions::set_option`] from any other [`OptionValueSource`], by the
+//! same grammar.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -42,7 +42,7 @@ pub struct UserCredentials {
 
 impl fmt::Debug for UserCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("User")
+        f.debug_struct("UserCredentials")
             .field("name", &self.name)
             .finish_non_exhaustive()
     }

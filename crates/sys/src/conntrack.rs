@@ -181,8 +181,8 @@ fn build_family_filter(family: IpFamily) -> AttributeWriter {
     AttributeWriter::with_header(&[family as u8, 0, 0, 0])
 }
 
-/// Like [`delete_matching_tcp_udp_flows`], for the UDP flows of one family. Since Linux 5.8 the kernel lists no others, so the many connections of
-/// TCP cost little.
+/// Like [`delete_matching_tcp_udp_flows`], for the UDP flows of one family. Since Linux 5.8 the kernel lists no others,
+/// so the many connections of TCP cost little.
 pub fn delete_matching_udp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
@@ -204,8 +204,9 @@ pub fn delete_matching_udp_flows(
     })
 }
 
-/// Like [`delete_matching_tcp_udp_flows`], for the unanswered TCP connections of servers that have an overdue one. Those of other servers
-/// stay, because their answers may be on the way. Since Linux 5.15 the kernel lists no answered connections.
+/// Like [`delete_matching_tcp_udp_flows`], for the unanswered TCP connections of servers that have an overdue one.
+/// Those of other servers stay, because their answers may be on the way. Since Linux 5.15 the kernel lists no answered
+/// connections.
 pub fn delete_unreplied_tcp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,

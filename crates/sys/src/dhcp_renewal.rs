@@ -220,7 +220,8 @@ struct RenewalSchedule {
     /// The question that is open: its number, and when it is asked again.
     open: Option<(u32, Duration)>,
     /// The pause after the next request for a lease that was overdue from the start. It doubles up to
-    /// [`MIN_RETRANSMIT_INTERVAL`], since a server that has lost its leases should hear of this one soon after its return.
+    /// [`MIN_RETRANSMIT_INTERVAL`], since a server that has lost its leases should hear of this one soon after its
+    /// return.
     overdue: Option<Duration>,
     /// Open until there is an answer, or the kernel would tell the server that nobody listens.
     socket: Option<UdpSocket>,

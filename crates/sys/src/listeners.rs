@@ -61,7 +61,8 @@ fn open_bound_socket(
     }
     let set_link =
         |link| crate::socket::set_option(&fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &link);
-    // For a single IPv6 address, `bind` needs a link that exists. [`ListeningSocket::parse_proc_net_udp_line`] could not recognise such a socket.
+    // For a single IPv6 address, `bind` needs a link that exists. [`ListeningSocket::parse_proc_net_udp_line`] could
+    // not recognise such a socket.
     let is_late = transport == L4Protocol::Tcp && at.is_ipv6() && !at.ip().is_unspecified();
     set_link(if is_late { 0 } else { link })?;
     socket::setsockopt(&fd, sockopt::IpFreebind, &true)?;
@@ -114,7 +115,8 @@ impl ListeningSocket {
         })
     }
 
-    /// A line of /proc/net/udp or udp6. It lacks the link, so two attempts to bind tell whether that is [`NONEXISTENT_IFINDEX`].
+    /// A line of /proc/net/udp or udp6. It lacks the link, so two attempts to bind tell whether that is
+    /// [`NONEXISTENT_IFINDEX`].
     fn parse_proc_net_udp_line(line: &str, matters: &dyn Fn(u16) -> bool) -> Option<Self> {
         let fields = Vec::from_iter(line.split_whitespace());
         let inode = fields.get(9).filter(|_| fields[3] == "07")?.parse().ok()?;

@@ -33,8 +33,8 @@ pub const DIRECTORY_CHANGE_MASK: AddWatchFlags = AddWatchFlags::IN_DELETE
     .union(AddWatchFlags::IN_CLOSE_WRITE)
     .union(AddWatchFlags::IN_ATTRIB);
 
-/// A descriptor that becomes readable when a name in a directory is removed, replaced or written. [`discard_inotify_events`]
-/// makes it wait for the next time.
+/// A descriptor that becomes readable when a name in a directory is removed, replaced or written.
+/// [`discard_inotify_events`] makes it wait for the next time.
 pub fn open_directory_watch(path: &Path) -> io::Result<Inotify> {
     let watch = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
     watch.add_watch(path, DIRECTORY_CHANGE_MASK)?;

@@ -1,5 +1,5 @@
-//! The limit on tenants' new TCP connections. A closed one is not [counted](crate::router::connection_limit), but stays in the
-//! host's table of tracked connections for two minutes.
+//! The limit on tenants' new TCP connections. A closed one is not [counted](crate::router::connection_limit), but stays
+//! in the host's table of tracked connections for two minutes.
 //!
 //! Each tenant has a rate of its own. Above it, all tenants share a part of the table, so a tenant is slowed down only
 //! when that part is full. A connection that repeats the ends of an earlier one takes that one's place in both.

@@ -135,7 +135,8 @@ pub fn plan_convergence_to_depth(
 /// Makes a scope match the records, after whatever has to be there first. Returns whether anything changed.
 ///
 /// To undo it, put the earlier records back and converge again. The caller may hold the locks of targets, but
-/// those of links only with [`Scope::NewAttachments`], [`Scope::Linked`] and [`Scope::Attachments`].
+/// those of links only with [`ConvergeScope::NewAttachments`], [`ConvergeScope::Linked`] and
+/// [`ConvergeScope::Attachments`].
 pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     // This comes first, so that no freed address or port is used again while flows still lead there.
     let has_cleaned_up = flow_cleanup_journal::finish_abandoned_cleanups(ctx)?;

@@ -81,9 +81,9 @@ fn update_users(
     Err(concurrent_change_error(object))
 }
 
-/// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::is_removed_when_released_by) that user. Returns
-/// whether it did. The caller holds [`lock_object_users`], unless the object is a network, and has marked a service or Docker
-/// network as leaving.
+/// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::is_removed_when_released_by) that
+/// user. Returns whether it did. The caller holds [`lock_object_users`], unless the object is a network, and has marked
+/// a service or Docker network as leaving.
 ///
 /// # Errors
 /// A conflict if attachments, ports or addresses keep it from being removed.

@@ -126,7 +126,8 @@ impl SiteUnderLoad {
         RequestLog::parse(&h1.sh("rm /run/load/on; flock /run/load cat /run/load/log"))
     }
 
-    /// Prints the figures of some work under load. [`Self::assert_no_failures`] fails if a request is worse than `worst`.
+    /// Prints the figures of some work under load. [`Self::assert_no_failures`] fails if a request is worse than
+    /// `worst`.
     #[track_caller]
     pub fn run_and_grade_requests(
         &self,

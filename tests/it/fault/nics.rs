@@ -1,5 +1,5 @@
 //! The operations on NICs that are broken. For kinds that only other kernels have, see
-//! `links::broken`.
+//! `links::faults`.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};

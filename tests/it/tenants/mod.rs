@@ -1,6 +1,7 @@
 //! Tenants and NAT, shown with packets: who reaches whom, as whom, and who does not.
 //!
-//! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::dual_stack_ips`]), and each claim is made for both.
+//! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::dual_stack_ips`]), and each claim is made for
+//! both.
 
 mod advice;
 mod bound;

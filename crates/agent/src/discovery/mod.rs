@@ -1,7 +1,7 @@
 //! Discovery: the reading part of Docker's API for all hosts, inside each container that asks for it.
 //!
-//! The [health](crate::container_health) follower writes this host's listings into the records. This module reads those of all
-//! hosts into the [`ListingIndex`], from which [`api`] answers. docs/design/discovery.md has the reasons.
+//! The [health](crate::container_health) follower writes this host's listings into the records. This module reads those
+//! of all hosts into the [`ListingIndex`], from which [`api`] answers. docs/design/discovery.md has the reasons.
 
 mod api;
 mod index;

@@ -37,7 +37,8 @@ pub(super) fn retry_failed_cleanup(
     if work.cache.is_store_unavailable() {
         return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
     }
-    // A request would start a Docker that systemd has stopped. `handle_engine_connected` does the same work at its return.
+    // A request would start a Docker that systemd has stopped. `handle_engine_connected` does the same work at its
+    // return.
     if *cleanup == DockerCleanupTask::Addresses
         && mirrored_network::running_docker_sockets(&work.engines)
             .next()
@@ -126,7 +127,7 @@ pub(super) fn handle_engine_connected(work: &AgentContext, socket: &Path) -> Res
         && remaining_boot_address_grace(work).is_none()
     {
         let ctx = work.open_write_context(Some(socket))?;
-        // After a failure, `Key::Engine` does the same later, and reports.
+        // After a failure, `WorkKey::Engine` does the same later, and reports.
         let _ = work.flush_context(&ctx, address_owner::free_unused_addresses(&ctx, &[], true));
     }
     Ok(WorkOutcome::Done)

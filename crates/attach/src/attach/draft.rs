@@ -100,8 +100,8 @@ fn find_mtu_floor_for_bridge_ipv6(
     Ok(None)
 }
 
-/// On a bridge that [`find_mtu_floor_for_bridge_ipv6`] holds at 1280, a new IPv4 attachment inherits the MTU of the narrowest
-/// container, which would drop its larger frames.
+/// On a bridge that [`find_mtu_floor_for_bridge_ipv6`] holds at 1280, a new IPv4 attachment inherits the MTU of the
+/// narrowest container, which would drop its larger frames.
 fn inherit_lowest_neighbour_mtu(
     ctx: &Context,
     request: &AttachRequest,

@@ -93,7 +93,8 @@ pub fn fill_tenant_and_router_port(
     Ok(())
 }
 
-/// The checks of [`fill_tenant_and_router_port`] and [`fill_routes_and_check_ports`], for a request whose target and link may not exist yet.
+/// The checks of [`fill_tenant_and_router_port`] and [`fill_routes_and_check_ports`], for a request whose target and
+/// link may not exist yet.
 pub fn validate_request(request: &AttachRequest, network: NamedNetwork<'_>) -> Result<()> {
     let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
     let lease = request
@@ -220,7 +221,8 @@ pub(super) fn requires_port_security<'n>(
         })
 }
 
-/// A record without the routes that [`fill_routes_and_check_ports`] has added, and without the port security of any network.
+/// A record without the routes that [`fill_routes_and_check_ports`] has added, and without the port security of any
+/// network.
 pub fn copy_without_network_defaults<'n>(
     ctx: &Context,
     record: &AttachmentRecord,

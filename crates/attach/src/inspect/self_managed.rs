@@ -54,7 +54,7 @@ pub fn has_container_moved_default_route(
     Ok(was_given_one && has_other && is_target_self_managed(ctx, site, record)?)
 }
 
-/// Compares a record with the kernel, and sets [`Inside::is_self_managed`] if that decides the result. The
+/// Compares a record with the kernel, and sets [`NetnsSnapshot::is_self_managed`] if that decides the result. The
 /// container's capabilities are read only if something differs.
 pub fn find_drift_unless_self_managed(
     ctx: &Context,

@@ -130,7 +130,8 @@ pub fn list_engine_attachments_in_netns(
     Ok(links)
 }
 
-/// Adds its share of an offer to the request of a plugin. Returns the container's other links, for [`remove_duplicate_backends`].
+/// Adds its share of an offer to the request of a plugin. Returns the container's other links, for
+/// [`remove_duplicate_backends`].
 pub fn apply_to_request(
     ctx: &Context,
     offer: &ServicesAndPorts,

@@ -77,7 +77,7 @@ struct DnsServer {
     histories: DnsQueryHistories,
 }
 
-/// Serves until a request or a signal ends that. `identity` is the answer to [`DnsRequest::Identity`].
+/// Serves until a request or a signal ends that. `identity` is the answer to [`DnsControlRequest::Identity`].
 pub fn run(mut settings: HostSettings, identity: Vec<u8>, interrupt: &Interrupt) -> Result<()> {
     let cannot = || "cannot answer by DNS".to_owned();
     let state_dir = settings.state_dir.clone();

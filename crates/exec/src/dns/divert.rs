@@ -1,7 +1,7 @@
 //! Diverts a container's queries for Docker's DNS server to netpipe's sockets in that container's namespace.
 //!
-//! The packets are not tracked, so Docker's DNAT skips them. As in [`crate::dns::port_redirect`], the container's own firewall
-//! sees only port 53, and cannot flush the table.
+//! The packets are not tracked, so Docker's DNAT skips them. As in [`crate::dns::port_redirect`], the container's own
+//! firewall sees only port 53, and cannot flush the table.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;

@@ -33,7 +33,7 @@ pub(super) struct LocalMemberHealth {
     lags_since: Option<Instant>,
     /// Whether the member was stopped because it lags. Its clients then move to the other voters.
     is_held: bool,
-    /// Whether the member was restarted as the only one, because of [`File::Recover`].
+    /// Whether the member was restarted as the only one, because of [`FabricFile::Recover`].
     is_recovering: bool,
 }
 

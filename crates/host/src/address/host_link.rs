@@ -14,7 +14,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// [`super::reclaim_check_and_queue_probes`] for a link of this host. `ports` are the interfaces that are about to join it.
+/// [`super::reclaim_check_and_queue_probes`] for a link of this host. `ports` are the interfaces that are about to join
+/// it.
 pub fn reclaim_and_check_addresses(
     ctx: &Context,
     link: &HostLinkId,

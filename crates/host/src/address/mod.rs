@@ -1,5 +1,5 @@
-//! Who may have an address. Every way to one passes [`reclaim_check_and_queue_probes`], which asks the networks for their
-//! gateways, the registry, the host's kernel and the LAN.
+//! Who may have an address. Every way to one passes [`reclaim_check_and_queue_probes`], which asks the networks for
+//! their gateways, the registry, the host's kernel and the LAN.
 //!
 //! Admission takes nothing: the record of the new owner does. That of a container is written on the
 //! condition that the address is still free. A link of the host is recorded first and admitted once

@@ -52,7 +52,8 @@ pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     }
 }
 
-/// Raises the MTU of the attachments that a leaving tunnel has limited. Locks and failures are as for [`lower_attachment_mtus`].
+/// Raises the MTU of the attachments that a leaving tunnel has limited. Locks and failures are as for
+/// [`lower_attachment_mtus`].
 pub fn raise_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     for record in tunnel.current_and_replaced() {
         let Some(bridge) = &record.bridge else {

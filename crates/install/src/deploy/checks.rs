@@ -13,7 +13,7 @@ use netpipe_spec::{HexBytes32, escape_truncated};
 pub struct KnownFabricHosts {
     /// None if the fabric is yet to be created.
     pub id: Option<HexBytes32>,
-    /// This host's [`Facts::machine`].
+    /// This host's [`DeployHostFacts::machine`].
     pub machine: String,
     /// This host's name.
     pub name: String,

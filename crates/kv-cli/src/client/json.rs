@@ -12,7 +12,7 @@ pub enum OrderedJson {
     Null,
     Bool(bool),
     Int(i64),
-    /// A number that may be larger than any [`Json::Int`].
+    /// A number that may be larger than any [`OrderedJson::Int`].
     Uint(u64),
     Text(String),
     List(Vec<OrderedJson>),

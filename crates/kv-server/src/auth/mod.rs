@@ -13,12 +13,12 @@
 //!
 //!   | request | check |
 //!   |---|---|
-//!   | Range, read-only Txn | `check_range`, `check_txn`; after the read `check_current` |
-//!   | Watch (create) | `check_range` with [`Access::Read`]; refused in a cancelled answer |
-//!   | LeaseKeepAlive | `check_identified`, `check_lease_write` with the lease's keys |
-//!   | LeaseTimeToLive | `check_identified`; with keys `check_lease_read`, then `check_current` |
-//!   | LeaseLeases | `check_identified`, `check_lease_read` with the keys of all leases |
-//!   | Alarm get, MemberList | `check_identified` |
+//!   | Range, read-only Txn | `check_range`, `check_txn`; after the read `check_auth_revision` |
+//!   | Watch (create) | `check_range` with [`PermissionType::Read`]; refused in a cancelled answer |
+//!   | LeaseKeepAlive | `check_authenticated`, `check_lease_write` with the lease's keys |
+//!   | LeaseTimeToLive | `check_authenticated`; with keys `check_lease_read`, then `check_auth_revision` |
+//!   | LeaseLeases | `check_authenticated`, `check_lease_read` with the keys of all leases |
+//!   | Alarm get, MemberList | `check_authenticated` |
 //!   | the rest of Alarm, Maintenance; changes of members | `check_admin` |
 
 mod check;

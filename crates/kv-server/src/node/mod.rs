@@ -350,7 +350,7 @@ impl RaftNode {
 
 impl fmt::Debug for RaftNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Node({:x})", self.inner.id)
+        write!(f, "RaftNode({:x})", self.inner.id)
     }
 }
 

@@ -1,9 +1,9 @@
 //! TLS of the listeners and between members: rustls, from files that are read again when they
 //! change, so that a certificate is renewed without a restart.
 //!
-//! [`load_or_create_from_flags`] makes sense of the flags; [`ReloadingTls`] is a set of files and what was made of them.
-//! [`select_listener_tls`] decides what a listener uses, and [`ConnectionListener`] accepts clients or members, in
-//! the clear or with TLS; [`PeerConnector`] opens connections to members.
+//! [`load_or_create_from_flags`] makes sense of the flags; [`ReloadingTls`] is a set of files and what was made of
+//! them. [`select_listener_tls`] decides what a listener uses, and [`ConnectionListener`] accepts clients or members,
+//! in the clear or with TLS; [`PeerConnector`] opens connections to members.
 
 mod cert_names;
 mod connector;

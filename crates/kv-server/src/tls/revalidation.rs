@@ -42,7 +42,7 @@ pub struct ClientAllowedPredicate(
 
 impl fmt::Debug for ClientAllowedPredicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Welcome")
+        f.write_str("ClientAllowedPredicate")
     }
 }
 

@@ -144,7 +144,7 @@ fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
             .any(is_member)
 }
 
-/// By `Spot::key`.
+/// By `CounterSource::key`.
 pub(super) type CounterSources = HashMap<String, CounterSource>;
 
 /// The cgroups of all containers: key, path relative to the root, and full path.

@@ -30,7 +30,7 @@ struct SavedSample {
     at: Duration,
     ticks: Option<(u64, u64)>,
     host: Vec<SavedInterfaceCounters>,
-    /// By `Spot::key`.
+    /// By `CounterSource::key`.
     used: HashMap<String, SavedContainerUsage>,
 }
 

@@ -60,7 +60,7 @@ pub enum HostIpConfigStep {
         mtu: u32,
         before: u32,
     },
-    /// Gives a bridge its MTU back that [`LanStep::LimitMtu`] lowered, unless the kernel did.
+    /// Gives a bridge its MTU back that [`HostIpConfigStep::LimitMtu`] lowered, unless the kernel did.
     RestoreMtu {
         bridge: IfName,
         /// The port's MTU in bytes, which the bridge has if it was lowered.

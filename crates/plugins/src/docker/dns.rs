@@ -81,7 +81,8 @@ pub fn block_embedded_dns_if_needed(
 }
 
 /// Gives a container its names in Docker's last call before the first instruction. Docker keeps the container
-/// locked meanwhile, so it cannot be asked. If this finds no container, [`update_after_network_change`] comes a moment later.
+/// locked meanwhile, so it cannot be asked. If this finds no container, [`update_after_network_change`] comes a moment
+/// later.
 pub fn set_up_after_join(
     driver: &DockerDriver,
     ctx: &Context,

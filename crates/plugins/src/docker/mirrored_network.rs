@@ -219,7 +219,8 @@ pub fn lock_to_suspend_mirroring(ctx: &Context) -> Result<FileLock> {
 }
 
 /// Removes the kept networks that no container uses, before the agent is stopped. A later agent creates them again,
-/// but Docker cannot remove them without one. Returns the lock of [`lock_to_suspend_mirroring`] if the agent answers Docker.
+/// but Docker cannot remove them without one. Returns the lock of [`lock_to_suspend_mirroring`] if the agent answers
+/// Docker.
 pub fn suspend_and_remove_unused(ctx: &Context) -> Result<Option<FileLock>> {
     let Some(status) = agent::query_status(&ctx.state_dir)
         .ok()

@@ -428,7 +428,8 @@ fn release_object_claim(
                 None => bridge::is_in_use(ctx, name, &network.bridge_addresses)?,
             }
         }
-        // `docker_declared::remove_unused_networks` removes a tenant's network, once stopped containers have left it too.
+        // `docker_declared::remove_unused_networks` removes a tenant's network, once stopped containers have left it
+        // too.
         NetworkBridgeOrTunnel::Network(name) if network.declaration.is_some() => {
             let record = ctx.registry()?.network_record(name)?;
             record.is_none_or(|record| record.sharing.topologies.is_empty())

@@ -97,7 +97,8 @@ fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
         )
 }
 
-/// [`publish_and_record_gateways`] for an endpoint that cannot share ports, and may have them only until the next one joins.
+/// [`publish_and_record_gateways`] for an endpoint that cannot share ports, and may have them only until the next one
+/// joins.
 fn publish_or_warn_on_conflict(
     ctx: &Context,
     endpoint: &str,

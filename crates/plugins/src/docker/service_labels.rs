@@ -270,8 +270,9 @@ fn add_reply_and_service_routes(
     first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))
 }
 
-/// Removes a backend's routes to its services that lie in the subnets of a joining link, until [`restore_service_routes`]. Docker
-/// refuses to give a link an address whose subnet has a route (`checkRouteConflict` in libnetwork/osl).
+/// Removes a backend's routes to its services that lie in the subnets of a joining link, until
+/// [`restore_service_routes`]. Docker refuses to give a link an address whose subnet has a route (`checkRouteConflict`
+/// in libnetwork/osl).
 pub(super) fn remove_service_routes_during_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -305,7 +306,8 @@ pub(super) fn remove_service_routes_during_join(
     first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))
 }
 
-/// Restores the routes of [`remove_service_routes_during_join`], and adds those of the link itself. After a failed `Join`, a repair does that.
+/// Restores the routes of [`remove_service_routes_during_join`], and adds those of the link itself. After a failed
+/// `Join`, a repair does that.
 pub(super) fn restore_service_routes(
     driver: &DockerDriver,
     ctx: &Context,

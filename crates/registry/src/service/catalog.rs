@@ -95,7 +95,8 @@ impl ServiceCatalog {
         ))
     }
 
-    /// From the keys behind [`keys::service_data_prefix`] and [`keys::all_attachments_prefix`]. Unreadable records are left out.
+    /// From the keys behind [`keys::service_data_prefix`] and [`keys::all_attachments_prefix`]. Unreadable records are
+    /// left out.
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
         let (mut all, attachments) = (Self::default(), keys::all_attachments_prefix());
         for (key, value) in pairs {

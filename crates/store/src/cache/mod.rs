@@ -33,7 +33,7 @@ pub enum KvCacheEvent<'a> {
     Listed,
     /// The store has stopped answering. The contents stay.
     Lost,
-    /// The store answers again, and the changes since [`Change::Lost`] follow.
+    /// The store answers again, and the changes since [`KvCacheEvent::Lost`] follow.
     Resumed,
 }
 
@@ -129,7 +129,7 @@ impl KvCache {
     }
 
     /// Has `subscriber` called with each change, in order, for as long as the cache lives. A late
-    /// subscriber is first told [`Change::Listed`] and [`Change::Lost`], as far as they apply.
+    /// subscriber is first told [`KvCacheEvent::Listed`] and [`KvCacheEvent::Lost`], as far as they apply.
     ///
     /// The contents that it gets have the change, and maybe some later ones that it is told next.
     /// It holds up the cache, so it must be quick, and must not call or own the cache.

@@ -66,7 +66,7 @@ pub struct EventHistoryRequest {
     pub key: Vec<u8>,
     pub range_end: Vec<u8>,
     pub from: Revision,
-    /// Whether [`Event::prev_kv`] is wanted.
+    /// Whether [`KvEvent::prev_kv`] is wanted.
     pub prev_kv: bool,
     /// About how many changes are looked at, whether they match or not: so that no answer takes
     /// long. One that ended a long value counts as several. The events of one revision are never

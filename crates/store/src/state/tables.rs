@@ -229,7 +229,7 @@ impl MvccTables {
 
 impl std::fmt::Debug for MvccTables {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tables").finish_non_exhaustive()
+        f.debug_struct("MvccTables").finish_non_exhaustive()
     }
 }
 

@@ -71,7 +71,7 @@ pub struct ForwardFilterState {
 impl ForwardFilterState {
     /// Reads the state of the calling thread's network namespace. Fails if the kernel does
     /// not let this user list chains; a legacy table that cannot be read is no failure but
-    /// is noted in [`FamilyState::unread`].
+    /// is noted in [`IpFamilyFilterState::unread`].
     pub fn read() -> Result<Self> {
         let mut nft = NftBackend::open()?;
         let mut netlink =

@@ -180,8 +180,8 @@ pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRe
     Ok(unused)
 }
 
-/// Removes the [`find_unused_networks`] networks. Of two hosts that remove their Docker networks at once, at least one sees that
-/// both are gone, because each deletes its record first.
+/// Removes the [`find_unused_networks`] networks. Of two hosts that remove their Docker networks at once, at least one
+/// sees that both are gone, because each deletes its record first.
 pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     // Neither the local copy nor a store that was just restored has the records of all hosts.
     if ctx.records.up_to_date_registry()?.is_none()

@@ -17,7 +17,8 @@ use netpipe_sys::firewall::{
     IpFamily, NftChain, NftDataType, NftExpr, NftRule, NftSet, NftValue, SetElement, SetKeyField,
 };
 
-/// The contents of [`File::Blocked`], which outlast a boot without the store: for each address, the numbers of the hosts.
+/// The contents of [`FabricFile::Blocked`], which outlast a boot without the store: for each address, the numbers of
+/// the hosts.
 pub(crate) type BlockedHostsByReusedIp =
     BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, AddressReuseCause>>>;
 

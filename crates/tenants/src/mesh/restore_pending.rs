@@ -18,7 +18,7 @@ use netpipe_registry::record::encode;
 use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_store::Revision;
 
-/// The contents of [`File::Mesh`].
+/// The contents of [`FabricFile::Mesh`].
 #[derive(Default, Serialize, Deserialize)]
 pub struct SavedMesh {
     #[serde(flatten)]

@@ -58,7 +58,7 @@ pub struct RouterVlanLink {
     pub vlan: VlanId,
 }
 
-/// A router without the ports of containers, which `port_items` adds.
+/// A router without the ports of containers, which `desired_port_objects` adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredRouter {
     pub netns: String,
@@ -67,7 +67,8 @@ pub struct DesiredRouter {
     /// None if all its networks are internal.
     pub uplink: Option<RouterToHostVethPair>,
     pub legs: Vec<RouterVlanLink>,
-    /// Its links to the other hosts of a fabric. [`ManagedNetworks::build_remote_routing_objects`] has what leads through them.
+    /// Its links to the other hosts of a fabric. [`ManagedNetworks::build_remote_routing_objects`] has what leads
+    /// through them.
     pub tunnels: Vec<DesiredOverlayLink>,
     pub inside: BTreeSet<NetnsConfigObject>,
     /// The state of the uplink's end on the host.

@@ -135,7 +135,7 @@ pub enum SignalTarget {
     Store,
 }
 
-/// Only systemd replaces an agent that hangs, so that is [`Verb::Freeze`] here.
+/// Only systemd replaces an agent that hangs, so that is [`HostAction::Freeze`] here.
 pub const SIGNAL_ACTIONS: [(Signal, SignalTarget, &str); 8] = [
     (Signal::SIGTERM, SignalTarget::Agent, "restart-agent"),
     (Signal::SIGKILL, SignalTarget::Agent, "kill-agent"),

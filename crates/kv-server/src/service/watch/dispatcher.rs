@@ -114,7 +114,7 @@ impl WatchDispatcher {
 
 impl fmt::Debug for WatchDispatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hub").finish_non_exhaustive()
+        f.debug_struct("WatchDispatcher").finish_non_exhaustive()
     }
 }
 

@@ -29,7 +29,7 @@ pub enum ConntrackExpr {
     Untracked,
     /// The packet is sent by the client (`Source`) or by the server.
     SentBy(PacketSide),
-    /// That [peer](super::Field::Peer) is in the subnet.
+    /// That [peer](super::SetKeyField::Peer) is in the subnet.
     Within(PacketSide, IpNetwork),
     /// That peer is of the subnet's family, and not in it.
     Outside(PacketSide, IpNetwork),

@@ -62,7 +62,7 @@ pub enum SetKeyField {
     /// The address of the connection's client (`Source`) or server, behind any translation of the destination and
     /// before any of the source. The rule then matches only connections of that family.
     Peer(IpFamily, PacketSide),
-    /// That server's port. nft reads it back only behind [`Term::Protocol`].
+    /// That server's port. nft reads it back only behind [`NftExpr::Protocol`].
     ServerPort,
     /// The sender of its frame. The rule then matches only packets that came by Ethernet.
     SenderMac,
@@ -99,7 +99,7 @@ impl SetKeyField {
     }
 }
 
-/// How [`Term::TooMany`] divides connections into groups.
+/// How [`NftExpr::TooMany`] divides connections into groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnlimitGrouping {
     /// One group for each source address. The rule then matches only packets of that family.
@@ -138,10 +138,10 @@ pub enum NftExpr {
     Port(L4Protocol, PacketSide, u16),
     /// The named set has these fields as a key.
     In(String, Vec<SetKeyField>),
-    /// The named set lacks this key, which has no [`Field::Address`].
+    /// The named set lacks this key, which has no [`SetKeyField::Address`].
     NotIn(String, Vec<SetKeyField>),
-    /// Keeps this key in the named [set](super::NftSet::new_with_timeouts) for so many seconds from now, and counts its packets.
-    /// It matches unless the set is full.
+    /// Keeps this key in the named [set](super::NftSet::new_with_timeouts) for so many seconds from now, and counts its
+    /// packets. It matches unless the set is full.
     Note(String, Vec<SetKeyField>, u32),
     /// The same without counting.
     Renew(String, Vec<SetKeyField>, u32),
@@ -186,8 +186,8 @@ pub enum NftExpr {
     ArpSender(Ipv4Addr, u8),
     /// The kernel's priority of the packet is not this one.
     NotPriority(u32),
-    /// Counts its connection in a group of the named [dynamic set](super::NftSet::new_dynamic), and matches if the group
-    /// then has more open connections than this.
+    /// Counts its connection in a group of the named [dynamic set](super::NftSet::new_dynamic), and matches if the
+    /// group then has more open connections than this.
     TooMany(String, ConnlimitGrouping, u32),
     /// More packets come than so many in a minute, after a burst of this size.
     TooFast {

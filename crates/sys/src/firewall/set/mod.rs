@@ -31,8 +31,8 @@ pub enum NftDataType {
     Link,
     /// Four bytes in the host's order, which nft calls a mark.
     Number,
-    /// The same, as [`Field::Random`](super::Field::Random) draws them. The other parts of such a map have to be
-    /// protocols, addresses and ports.
+    /// The same, as [`SetKeyField::Random`](super::SetKeyField::Random) draws them. The other parts of such a map have
+    /// to be protocols, addresses and ports.
     Random,
     /// Only as the whole value of a map.
     Verdict,
@@ -152,7 +152,7 @@ impl NftSet {
     }
 
     /// A set of address ranges. Its elements are the first address of each range, and the address behind
-    /// its last one with [`Value::RangeEnd`].
+    /// its last one with [`NftValue::RangeEnd`].
     pub fn new_interval(name: impl Into<String>, family: IpFamily) -> Self {
         Self {
             has_ranges: true,

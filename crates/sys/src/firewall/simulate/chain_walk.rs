@@ -106,7 +106,7 @@ impl DropLocation {
 #[derive(Clone, Default)]
 struct ChainOutcome {
     may_pass: bool,
-    /// [`Met::behind`] of the first rule at which it may return.
+    /// [`MatchedRuleVerdict::behind`] of the first rule at which it may return.
     returns: Option<usize>,
     stop: Option<DropLocation>,
 }

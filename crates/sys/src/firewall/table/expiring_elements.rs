@@ -52,7 +52,8 @@ impl NftTableConnection {
             .get_set_element(&element.set, key, &parse_time_to_expiry)
     }
 
-    /// Whether an element has more time than [`Self::renew_and_delete_elements`] gives for `time`, because a rule has renewed it.
+    /// Whether an element has more time than [`Self::renew_and_delete_elements`] gives for `time`, because a rule has
+    /// renewed it.
     pub fn expires_later_than(
         &mut self,
         element: &SetElement,

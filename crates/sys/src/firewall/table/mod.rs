@@ -135,7 +135,8 @@ pub struct NftTable {
     /// The table's comment.
     pub owner: String,
     /// Whether the table is too large to be replaced at each change. Then this value is only its layout: the sets,
-    /// and the base chains, which have no rules but those of [`build_connmark_cache_rules`]. [`DesiredChainsAndElements`] have all rules.
+    /// and the base chains, which have no rules but those of [`build_connmark_cache_rules`].
+    /// [`DesiredChainsAndElements`] have all rules.
     pub is_patched: bool,
     pub chains: Vec<NftChain>,
     pub sets: Vec<NftSet>,

@@ -163,7 +163,8 @@ fn build_packet_accept_rule(why: &'static str, parts: &[&[NftExpr]]) -> NftRule 
     NftRule { why, terms }
 }
 
-/// Allows the whole connection: the base chain [remembers](netpipe_sys::firewall::build_connmark_cache_rules) those that return.
+/// Allows the whole connection: the base chain [remembers](netpipe_sys::firewall::build_connmark_cache_rules) those
+/// that return.
 fn build_connection_accept_rule(why: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(NftExpr::Verdict(NftVerdict::Return));
