@@ -25,7 +25,7 @@ fn main() -> Result<()> {
     let count: usize = count.parse().map_err(|_| Error::usage("N is a number"))?;
     let state_dir =
         std::env::var_os("NETPIPE_STATE_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    let settings = netpipe_context::HostSettings {
+    let settings = netpipe_context::ResolvedHostOptions {
         state_dir,
         ..Default::default()
     };

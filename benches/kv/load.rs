@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::task::LocalSet;
 use tonic::transport::Endpoint;
 
-use super::wire::Wire;
+use super::wire::RawGrpcConnection;
 use super::{VALUE, connections, summary};
 
 const PUT: &str = "etcdserverpb.KV/Put";
@@ -25,7 +25,7 @@ const AT_ONCE: usize = 256;
 
 /// A kind of request.
 #[derive(Debug, Clone, Copy)]
-pub enum Kind {
+pub enum KvRequestKind {
     /// A put that is durable when it is answered.
     Put,
     /// A get of one key.
@@ -48,8 +48,8 @@ fn put(key: Vec<u8>) -> pb::PutRequest {
     }
 }
 
-async fn once(wire: &Wire, kind: Kind, number: usize) -> Result<()> {
-    let Kind::Get { stale } = kind else {
+async fn once(wire: &RawGrpcConnection, kind: KvRequestKind, number: usize) -> Result<()> {
+    let KvRequestKind::Get { stale } = kind else {
         let request = put(key(number));
         return wire.call(PUT, &request).await.map(|_: pb::PutResponse| ());
     };
@@ -65,17 +65,17 @@ async fn once(wire: &Wire, kind: Kind, number: usize) -> Result<()> {
 }
 
 /// Connections to the servers, in turn.
-async fn wires(urls: &str, clients: usize) -> Result<Vec<Wire>> {
+async fn wires(urls: &str, clients: usize) -> Result<Vec<RawGrpcConnection>> {
     let urls: Vec<&str> = urls.split(',').collect();
     let mut wires = Vec::new();
     for url in urls.iter().cycle().take(connections(urls.len(), clients)) {
-        wires.push(Wire::open(url).await?);
+        wires.push(RawGrpcConnection::open(url).await?);
     }
     Ok(wires)
 }
 
 /// Runs many clients for a time. The first tenth of it warms up and does not count.
-pub async fn run(kind: Kind, urls: &str, clients: usize, time: Duration) -> Result<Value> {
+pub async fn run(kind: KvRequestKind, urls: &str, clients: usize, time: Duration) -> Result<Value> {
     let wires = wires(urls, clients).await?;
     let begin = Instant::now();
     let from = begin + time / 10;

@@ -35,14 +35,14 @@ fn main() -> Result<()> {
         .or_fail_with(|| "cannot start".into())?;
     let told = match words.as_slice() {
         ["put", urls, clients, seconds] => runtime.block_on(load::run(
-            load::Kind::Put,
+            load::KvRequestKind::Put,
             urls,
             number(clients)?,
             time(seconds)?,
         )),
         [get @ ("get" | "get-stale"), urls, clients, seconds] => {
             let stale = *get == "get-stale";
-            let kind = load::Kind::Get { stale };
+            let kind = load::KvRequestKind::Get { stale };
             runtime.block_on(load::run(kind, urls, number(clients)?, time(seconds)?))
         }
         ["fill", urls, count, keys] => {

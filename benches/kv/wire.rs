@@ -13,12 +13,12 @@ const PREFIX: usize = 5;
 
 /// A connection. Clones are of one.
 #[derive(Clone)]
-pub struct Wire {
+pub struct RawGrpcConnection {
     requests: SendRequest<Bytes>,
     url: String,
 }
 
-impl Wire {
+impl RawGrpcConnection {
     /// Connects to a server, by its URL.
     pub async fn open(url: &str) -> Result<Self> {
         let address = url.trim_start_matches("http://");

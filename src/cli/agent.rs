@@ -7,11 +7,11 @@ use clap::{Args, Subcommand, ValueEnum};
 use super::{RunCommand, metrics};
 use netpipe_agent::dns::{self, DnsLaunchConfig, DnsMode};
 use netpipe_base::{Error, Result, unix_now_secs};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging};
 use netpipe_context::agent::{AgentEvent, follow_events};
 use netpipe_context::pause::{self, AgentPause};
-use netpipe_context::{Context, HostSettings, StoreAccessMode};
+use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_host::dns::fallback::FallbackDnsBlocker;
 use netpipe_plugins::docker::server;
 use netpipe_reconcile::ObjectKind;
@@ -94,7 +94,7 @@ Example:
 }
 
 impl AgentCommand {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         match self.command {
             Some(AgentSubcommand::Status) => print_status(global, out),
             Some(AgentSubcommand::Pause { thing, seconds }) => {
@@ -111,11 +111,12 @@ impl AgentCommand {
                 let interrupt = Interrupt::install_handlers()?;
                 let state_dir = settings.state_dir.clone();
                 let (is_json, plugin) = (out.is_json(), self.docker_plugin.as_deref());
-                let log = move |event: &AgentEvent| print_event(event, "", &Output::new(is_json));
+                let log =
+                    move |event: &AgentEvent| print_event(event, "", &ConsolePrinter::new(is_json));
                 let mode = if self.no_dns {
                     DnsMode::Off
                 } else {
-                    DnsMode::On(is_json.then_some(Output::print_json_log_line as _))
+                    DnsMode::On(is_json.then_some(ConsolePrinter::print_json_log_line as _))
                 };
                 netpipe_agent::run_agent(global, settings, plugin, &interrupt, log, mode)?;
                 // It ends without a signal when the settings have changed.
@@ -138,8 +139,8 @@ impl AgentCommand {
     fn start_background_services(
         &self,
         global: &GlobalOptions,
-        out: &Output,
-    ) -> Result<HostSettings> {
+        out: &ConsolePrinter,
+    ) -> Result<ResolvedHostOptions> {
         let mut settings = global.load_settings()?;
         #[cfg(feature = "cluster")]
         if let Some(socket) = &self.kv_proxy {
@@ -158,14 +159,20 @@ impl AgentCommand {
     }
 }
 
-fn init_logging_and_tune_malloc(format: Option<LogFormat>, global: &GlobalOptions) -> Output {
+fn init_logging_and_tune_malloc(
+    format: Option<LogFormat>,
+    global: &GlobalOptions,
+) -> ConsolePrinter {
     netpipe_sys::heap::tune_malloc_for_low_memory();
-    let is_read = format.map_or_else(|| !Output::is_terminal(), |it| it == LogFormat::Json);
-    let out = Output::new(global.json || is_read);
+    let is_read = format.map_or_else(
+        || !ConsolePrinter::is_terminal(),
+        |it| it == LogFormat::Json,
+    );
+    let out = ConsolePrinter::new(global.json || is_read);
     if out.is_json() {
-        logging::init_json_log("warn", Output::print_json_log_line);
+        logging::init_json_log("warn", ConsolePrinter::print_json_log_line);
     } else {
-        logging::init_server_log("warn", Output::print_json_log_line);
+        logging::init_server_log("warn", ConsolePrinter::print_json_log_line);
     }
     out
 }
@@ -197,7 +204,7 @@ impl DnsServerCommand {
     }
 }
 
-fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
+fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let status = netpipe_context::agent::query_status(
         &global.with_settings_file_defaults()?.state_dir_or_default(),
     )?;
@@ -282,7 +289,7 @@ fn open_read_only_context(global: &GlobalOptions) -> Result<Context> {
 
 fn pause_repairs(
     global: &GlobalOptions,
-    out: &Output,
+    out: &ConsolePrinter,
     thing: Option<&str>,
     seconds: u64,
 ) -> Result<()> {
@@ -303,7 +310,7 @@ fn pause_repairs(
     Ok(())
 }
 
-fn resume_repairs(global: &GlobalOptions, out: &Output, thing: Option<&str>) -> Result<()> {
+fn resume_repairs(global: &GlobalOptions, out: &ConsolePrinter, thing: Option<&str>) -> Result<()> {
     let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
     let is_paused = |thing: &str| {
         let all = pause::list_active(&state_dir).unwrap_or_default();
@@ -348,7 +355,7 @@ fn format_duration(seconds: u64) -> String {
     }
 }
 
-fn print_event(event: &AgentEvent, before: &str, out: &Output) {
+fn print_event(event: &AgentEvent, before: &str, out: &ConsolePrinter) {
     let parts = [
         &event.host,
         &event.engine,
@@ -375,7 +382,7 @@ pub struct FollowEventsCommand {}
 impl RunCommand for FollowEventsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         follow_events(&ctx.state_dir, &|event| {
             let time = clock::format_local_time(event.time).unwrap_or_default();
             print_event(event, &format!("{time}  "), out);

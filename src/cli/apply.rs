@@ -7,7 +7,7 @@ use super::topology_file::TopologyApplyArgs;
 use super::{RunCommand, attach, plan};
 use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, StatusColour};
+use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_topology::apply::{
@@ -53,7 +53,7 @@ Examples:
   netpipe apply -f topology.yaml
   netpipe apply -f topology.yaml --prune --wait
   netpipe export | netpipe apply -f -")]
-pub struct ApplyCommand {
+pub struct ApplyTopologyCommand {
     #[command(flatten)]
     file: TopologyApplyArgs,
     /// Print the changes, as `netpipe plan` does, without applying them
@@ -61,12 +61,12 @@ pub struct ApplyCommand {
     dry_run: bool,
 }
 
-impl RunCommand for ApplyCommand {
+impl RunCommand for ApplyTopologyCommand {
     fn store_access(&self) -> StoreAccessMode {
         StoreAccessMode::from_read_only_flag(self.dry_run)
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let topology = self.file.load_topology(ctx, out)?;
         let options = self.file.to_apply_options();
         if self.dry_run {
@@ -99,7 +99,7 @@ impl RunCommand for ApplyCommand {
     }
 }
 
-fn print_apply_report(report: &ApplyReport, out: &Output) {
+fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
     let views: Vec<_> = report.changes.iter().map(change_to_json).collect();
     let count = |action: ChangeAction| {
         let done = |(change, fate): &&(ResourceChange, ChangeResult)| {

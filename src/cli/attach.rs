@@ -11,15 +11,15 @@ use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome};
 use netpipe_attach::check;
 use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::{Context, RequestOrigin, StoreAccessMode};
-use netpipe_registry::compose_hooks::{AttachHook, HookRequest, HookTarget};
+use netpipe_registry::compose_hooks::{AttachHook, HookCommand, HookTarget};
 use netpipe_registry::lease::LeaseKind;
 use netpipe_spec::{
     AttachLinkArgs, AttachRequest, LinkKind, ServiceName, Target, TargetArg, comma_list_or_dash,
 };
-use netpipe_topology::apply::ExactRequest;
+use netpipe_topology::apply::ExactObjectRequest;
 use netpipe_topology::hooks::AttachOrShapeOutcome;
 
 /// How long `--wait` waits without a number, in seconds.
@@ -137,7 +137,7 @@ impl RunCommand for AttachCommand {
         StoreAccessMode::from_read_only_flag(self.dry_run)
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let wait = self.wait.map(Duration::from_secs);
         let dry_run = self.dry_run;
         let hold = self.hold;
@@ -147,7 +147,7 @@ impl RunCommand for AttachCommand {
         let ctx = &ctx.for_origin(RequestOrigin::Typed(attach_argv::scan_own_command_line));
 
         if dry_run && is_exact {
-            let object = ExactRequest::for_attachment(ctx, request, wait)?;
+            let object = ExactObjectRequest::for_attachment(ctx, request, wait)?;
             return exact_output::print_dry_run(ctx, &object, out);
         }
         if dry_run {
@@ -158,7 +158,11 @@ impl RunCommand for AttachCommand {
         }
 
         let outcome = if is_exact {
-            apply_exact_attachment(ctx, ExactRequest::for_attachment(ctx, request, wait)?, out)?
+            apply_exact_attachment(
+                ctx,
+                ExactObjectRequest::for_attachment(ctx, request, wait)?,
+                out,
+            )?
         } else {
             let outcome = attach::attach_target(ctx, &request, wait)?;
             out.print_json(&AttachOutcomeView::from(&outcome));
@@ -191,7 +195,7 @@ impl AttachCommand {
         ctx: &Context,
         words: Vec<String>,
         resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
-    ) -> Result<HookRequest> {
+    ) -> Result<HookCommand> {
         self.validate_hold_option()?;
         if let Some(seconds) = self.wait {
             let target = self.target.clone().into_target_as_container();
@@ -203,7 +207,7 @@ impl AttachCommand {
             }
         }
 
-        Ok(HookRequest::Attach(AttachHook {
+        Ok(HookCommand::Attach(AttachHook {
             target: resolve_target(&self.target)?,
             words,
             exact: self.exact,
@@ -215,7 +219,7 @@ impl AttachCommand {
         &self,
         ctx: &Context,
         effects: &[AttachOrShapeOutcome],
-        out: &Output,
+        out: &ConsolePrinter,
     ) -> Result<()> {
         for effect in effects {
             if let AttachOrShapeOutcome::Attached(outcome) = effect {
@@ -260,7 +264,7 @@ fn start_dhcp_renewer_if_asked(
     ctx: &Context,
     outcome: &AttachOutcome,
     hold: Option<dhcp::RenewerProcessMode>,
-    out: &Output,
+    out: &ConsolePrinter,
 ) -> Result<()> {
     match hold {
         Some(manner) => {
@@ -281,8 +285,8 @@ fn start_dhcp_renewer_if_asked(
 
 fn apply_exact_attachment(
     ctx: &Context,
-    object: ExactRequest,
-    out: &Output,
+    object: ExactObjectRequest,
+    out: &ConsolePrinter,
 ) -> Result<AttachOutcome> {
     let result = object.apply(ctx)?;
     let mut outcome = result.attachment.ok_or_else(|| {
@@ -303,7 +307,7 @@ fn apply_exact_attachment(
     Ok(outcome)
 }
 
-pub fn print_outcome(outcome: &AttachOutcome, out: &Output) {
+pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     let record = &outcome.record;
     let far = record.peer.as_ref().map(|peer| {
         let addresses = comma_list_or_dash(&peer.addresses);

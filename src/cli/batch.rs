@@ -9,7 +9,7 @@ use super::{Cli, Command, RunCommand, topology_file};
 use netpipe_attach::attach::batch;
 use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result, ResultExt as _, non_comment_lines};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 
 /// The most bytes a file may have.
@@ -27,7 +27,7 @@ pub struct BatchAttachCommand {
 }
 
 impl RunCommand for BatchAttachCommand {
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let lines = parse_batch_file(&self.read_file()?)?;
         let mut requests = Vec::with_capacity(lines.len());
         for (number, attach) in &lines {

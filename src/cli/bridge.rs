@@ -9,19 +9,19 @@ use super::output_view::define_json_view;
 use super::port::BridgePortCommand;
 use super::{RunCommand, exact_output};
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::bridge::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
-use netpipe_host::bridge::{self, BridgeAddOutcome, BridgeRequest, LinuxBridge, ovs_bridge};
+use netpipe_host::bridge::{self, BridgeAddOutcome, DesiredBridgeConfig, LinuxBridge, ovs_bridge};
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{
     BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, comma_list_or_dash,
     escape_truncated,
 };
 use netpipe_sys::ovsdb;
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, claim_objects};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_objects};
 use netpipe_tenants::sync_nat_with_host_routing;
-use netpipe_topology::apply::ExactRequest;
+use netpipe_topology::apply::ExactObjectRequest;
 use netpipe_topology::hooks::HostObjectRequest;
 
 /// Create, remove and show Linux and Open vSwitch bridges
@@ -150,7 +150,7 @@ impl RunCommand for BridgeCommand {
         }
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(BridgeNameArg { name }) => {
@@ -183,13 +183,13 @@ impl BridgeAddArgs {
         Ok(item)
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let item = self.to_topology_item(ctx)?;
-        let wanted = BridgeRequest::from(&item);
+        let wanted = DesiredBridgeConfig::from(&item);
 
         if self.exact {
             let name = &wanted.name;
-            let object = ExactRequest::for_bridge(ctx, item)?;
+            let object = ExactObjectRequest::for_bridge(ctx, item)?;
             if self.dry_run {
                 return exact_output::print_dry_run(ctx, &object, out);
             }
@@ -209,7 +209,10 @@ impl BridgeAddArgs {
         let BridgeAddOutcome { made, changes } = bridge::add(ctx, &wanted)?;
         sync_nat_with_host_routing(ctx);
         bridge::change::warn_of_kept_options(ctx, &wanted)?;
-        claim_objects(ctx, &[NetworkBridgeOrTunnel::Bridge(wanted.name.clone())])?;
+        claim_objects(
+            ctx,
+            &[NetworkBridgeOrTunnelName::Bridge(wanted.name.clone())],
+        )?;
         let name = &wanted.name;
         if changes.is_empty() {
             out.print_named_change("made", made, "bridge", name.as_str());
@@ -248,7 +251,7 @@ fn not_found_error(name: &IfName) -> Error {
     Error::not_found(format!("there is no bridge `{name}`")).with_hint("see `netpipe bridge list`")
 }
 
-fn print_linux_bridge(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
+fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
     let found = bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
     let view = BridgeView::from(&found);
     out.print_json(&view);
@@ -309,7 +312,7 @@ fn build_ovs_port_view<'a>(
     }
 }
 
-fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
+fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
     let found = ovs_bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
     let view = BridgeView::from(&found);
     out.print_json(&view);

@@ -10,10 +10,10 @@ use super::RunCommand;
 use super::output_view::AttachmentView;
 use netpipe_attach::{access, check};
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, StatusColour};
+use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, RequestOrigin, StoreAccessMode};
 use netpipe_observe::health::HealthReport;
-use netpipe_reconcile::{DriftRemedy, ObjectKind, ReconcileResult, ReconcileScope};
+use netpipe_reconcile::{DriftRemedy, ObjectKind, ObjectReconcileOutcome, ReconcileScope};
 use netpipe_spec::TargetArg;
 use netpipe_tenants::exit::diagnose;
 
@@ -62,7 +62,7 @@ impl RunCommand for CheckDriftCommand {
         }
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let here = |arg| ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?);
         let target = self.target.as_ref().map(here).transpose()?;
         let scope = match &target {
@@ -78,10 +78,10 @@ impl RunCommand for CheckDriftCommand {
         let checking = ctx.for_origin(RequestOrigin::Check);
         let look = || netpipe_reconcile::check_or_repair(&checking, scope, self.repair, progress);
         // Containers get time to start or stop, unless another look would hide a repair.
-        let is_repaired = |one: &ReconcileResult| matches!(one.repair, Some(Ok(())));
+        let is_repaired = |one: &ObjectReconcileOutcome| matches!(one.repair, Some(Ok(())));
         let waits = |all: &[_]| {
             all.iter()
-                .any(ReconcileResult::is_docker_starting_or_stopping)
+                .any(ObjectReconcileOutcome::is_docker_starting_or_stopping)
                 && !all.iter().any(is_repaired)
         };
         let mut found = look();
@@ -142,7 +142,7 @@ impl RunCommand for CheckDriftCommand {
 }
 
 /// Does the agent's work for the containers that have started since their project's hooks ran.
-fn rerun_recorded_compose_hooks(ctx: &Context, out: &Output) -> Result<()> {
+fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     let report = netpipe_topology::hooks::sync_projects(ctx)?;
     for change in &report.changes {
         out.print_line(change);
@@ -154,11 +154,11 @@ fn rerun_recorded_compose_hooks(ctx: &Context, out: &Output) -> Result<()> {
     }
 }
 
-fn is_record_unreadable(one: &ReconcileResult) -> bool {
+fn is_record_unreadable(one: &ObjectReconcileOutcome) -> bool {
     one.diff.remedy == Some(DriftRemedy::Unreadable)
 }
 
-fn print_object_drift(one: &ReconcileResult, out: &Output) {
+fn print_object_drift(one: &ObjectReconcileOutcome, out: &ConsolePrinter) {
     let (tone, word) = match (&one.repair, one.diff.lines.is_empty()) {
         _ if is_record_unreadable(one) && one.kind == ObjectKind::Attachment => {
             (StatusColour::Bad, "unreadable")
@@ -181,7 +181,7 @@ fn print_object_drift(one: &ReconcileResult, out: &Output) {
 }
 
 /// The kinds of things that were compared, in words.
-fn format_checked_object_kinds(found: &[ReconcileResult]) -> String {
+fn format_checked_object_kinds(found: &[ObjectReconcileOutcome]) -> String {
     let has = |kinds: &[ObjectKind]| found.iter().any(|one| kinds.contains(&one.kind));
     let kinds = [
         (true, "attachments"),
@@ -205,8 +205,13 @@ fn format_checked_object_kinds(found: &[ReconcileResult]) -> String {
 }
 
 impl CheckDriftCommand {
-    fn warn_of_net_admin_targets(&self, ctx: &Context, found: &[ReconcileResult], out: &Output) {
-        let is_due = |one: &&ReconcileResult| {
+    fn warn_of_net_admin_targets(
+        &self,
+        ctx: &Context,
+        found: &[ObjectReconcileOutcome],
+        out: &ConsolePrinter,
+    ) {
+        let is_due = |one: &&ObjectReconcileOutcome| {
             one.diff.remedy == Some(DriftRemedy::Repair) && !one.diff.restarted
         };
         let records = found
@@ -226,7 +231,7 @@ impl CheckDriftCommand {
         }
     }
 
-    fn object_drift_to_json(&self, ctx: &Context, one: &ReconcileResult) -> Value {
+    fn object_drift_to_json(&self, ctx: &Context, one: &ObjectReconcileOutcome) -> Value {
         let fields = match one.object.attachment_record() {
             Some(record) => json!(AttachmentView::from(record)),
             None => one.object.json_id_fields(),
@@ -241,8 +246,8 @@ impl CheckDriftCommand {
         row
     }
 
-    fn require_no_drift(&self, found: &[ReconcileResult]) -> Result<()> {
-        let is_wrong = |one: &&ReconcileResult| {
+    fn require_no_drift(&self, found: &[ObjectReconcileOutcome]) -> Result<()> {
+        let is_wrong = |one: &&ObjectReconcileOutcome| {
             !one.diff.lines.is_empty() && !matches!(one.repair, Some(Ok(())))
         };
         let wrong = || found.iter().filter(is_wrong);

@@ -10,7 +10,7 @@ use clap_complete::env::{CompleteEnv, Shells};
 
 use super::{fast_parse, help_overview};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::hints::completion;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_dns::NameTablesByTenant;
@@ -51,7 +51,7 @@ pub struct CompletionsCommand {
 }
 
 impl CompletionsCommand {
-    pub fn run(self, out: &Output) -> Result<()> {
+    pub fn run(self, out: &ConsolePrinter) -> Result<()> {
         out.write_raw(generate_script(&self.shell)?.as_bytes());
         Ok(())
     }

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_plugins::compose::options::{self, ProviderOptions};
 use netpipe_plugins::compose::{self as provider, ProviderMessage, metadata};
@@ -121,7 +121,7 @@ pub fn strip_empty_provider_options(mut words: Vec<OsString>) -> (Vec<OsString>,
 }
 
 /// Reports a refused command line as a message, because Compose hides stderr.
-pub fn print_usage_error_for_compose(out: &Output, error: &clap::Error) {
+pub fn print_usage_error_for_compose(out: &ConsolePrinter, error: &clap::Error) {
     let text = error.to_string();
     let mut told = text
         .lines()
@@ -134,7 +134,7 @@ pub fn print_usage_error_for_compose(out: &Output, error: &clap::Error) {
     print_provider_message(out, &ProviderMessage::error(first, &hints));
 }
 
-fn print_provider_message(out: &Output, message: &ProviderMessage) {
+fn print_provider_message(out: &ConsolePrinter, message: &ProviderMessage) {
     let (kind, text) = message.type_and_text();
     out.print_compose_message(kind, text);
 }
@@ -148,7 +148,7 @@ impl RunCommand for ComposeProviderCommand {
         })
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let project = self.project_name;
         let send = |all: Vec<ProviderMessage>| {
             all.iter()
@@ -216,7 +216,7 @@ fn dry_run_down(
 fn print_provider_service_table(
     ctx: &Context,
     project: Option<&ComposeName>,
-    out: &Output,
+    out: &ConsolePrinter,
 ) -> Result<()> {
     let mut all = compose::list_service_records(ctx)?;
     all.retain(|record| project.is_none_or(|project| *project == record.project));

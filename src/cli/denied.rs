@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use super::RunCommand;
 use netpipe_base::Result;
-use netpipe_console::output::{Output, StatusColour};
+use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_observe::access::denied_rows::DeniedRow;
+use netpipe_observe::access::denied_rows::DeniedTrafficRow;
 use netpipe_observe::access::suggest::AccessListSuggestion;
-use netpipe_observe::access::{AccessVerdict, DeniedTraffic};
+use netpipe_observe::access::{AccessVerdict, CollectedDenyLogs};
 use netpipe_spec::options::parse_for_clap;
 use netpipe_spec::{Target, TargetArg, join_with_commas};
 use netpipe_tenants::access::desired::DENY_LOG_TIMEOUT;
@@ -54,9 +54,12 @@ const MASQUERADED_CLIENT_WARNING: &str = "the host has masqueraded a client of a
 impl RunCommand for DeniedTrafficCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Report;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let target = self.target.map(TargetArg::into_target_as_container);
-        let (survey, target) = (DeniedTraffic::collect_from_all_hosts(ctx)?, target.as_ref());
+        let (survey, target) = (
+            CollectedDenyLogs::collect_from_all_hosts(ctx)?,
+            target.as_ref(),
+        );
         let rows = survey.build_denied_rows(target);
         // Without the store, the containers of other hosts are not known.
         if let Some(target) = target.filter(|_| rows.is_empty() && !ctx.records.is_offline()) {
@@ -86,7 +89,7 @@ impl RunCommand for DeniedTrafficCommand {
     }
 }
 
-fn format_nothing_denied(survey: &DeniedTraffic, target: Option<&Target>) -> String {
+fn format_nothing_denied(survey: &CollectedDenyLogs, target: Option<&Target>) -> String {
     let of = target.map(|target| format!(" from or to {target}"));
     let (of, hours) = (of.unwrap_or_default(), DENY_LOG_TIMEOUT.as_secs() / 3600);
     if !survey.gaps.is_empty() {
@@ -101,13 +104,13 @@ fn format_nothing_denied(survey: &DeniedTraffic, target: Option<&Target>) -> Str
     }
 }
 
-fn print_table(rows: &[DeniedRow], has_hosts: bool, out: &Output) {
+fn print_table(rows: &[DeniedTrafficRow], has_hosts: bool, out: &ConsolePrinter) {
     let has_tenants = rows.iter().any(|row| row.tenant != rows[0].tenant);
     let mut head = vec!["FROM", "TO", "PORT", "PACKETS", "STATE"];
     head.extend(has_tenants.then_some("TENANT"));
     head.extend(has_hosts.then_some("HOST"));
     head.extend(["LIST", "ALLOW WITH"]);
-    let cells = |row: &DeniedRow| {
+    let cells = |row: &DeniedTrafficRow| {
         let is_denied = row.state == AccessVerdict::Denied;
         let tone = if is_denied {
             StatusColour::Bad

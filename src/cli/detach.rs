@@ -6,7 +6,7 @@ use super::RunCommand;
 use super::output_view::AttachmentView;
 use netpipe_attach::detach::{self, DetachOutcome, InterfaceSelector, dry_run, select};
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::hints::spelling;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_spec::{AttachmentLookupName, Target, TargetArg, TargetOrName, comma_list_or_dash};
@@ -99,7 +99,7 @@ impl RunCommand for DetachCommand {
         StoreAccessMode::from_read_only_flag(self.dry_run)
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let containers = match &self.target {
             TargetOrName::Target(TargetArg::Exact(target)) => {
                 ctx.compose_service_containers(target)
@@ -118,7 +118,12 @@ impl RunCommand for DetachCommand {
 }
 
 impl DetachCommand {
-    fn detach_target(&self, ctx: &Context, target: &TargetOrName, out: &Output) -> Result<()> {
+    fn detach_target(
+        &self,
+        ctx: &Context,
+        target: &TargetOrName,
+        out: &ConsolePrinter,
+    ) -> Result<()> {
         let (target, outcome) = match self.select_attachments(ctx, target)? {
             DetachScope::Interfaces(target, which) if self.dry_run => {
                 return out

@@ -9,7 +9,7 @@ use super::output_view::AttachmentView;
 use netpipe_attach::dhcp::renewer::RenewerExitReason;
 use netpipe_attach::dhcp::{self, renewer_process};
 use netpipe_base::{Result, unix_now_secs};
-use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
@@ -90,7 +90,7 @@ impl RunCommand for DhcpCommand {
         }
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::List { target } => print_leases(ctx, out, target.as_ref()),
             Self::Hold { which, background } => {
@@ -127,7 +127,7 @@ impl DhcpAttachmentArgs {
 fn print_renew_or_release_result(
     record: Result<AttachmentRecord>,
     verb: &str,
-    out: &Output,
+    out: &ConsolePrinter,
 ) -> Result<()> {
     let record = record?;
     let (target, ifname) = (&record.owner.target, &record.owner.ifname);
@@ -139,7 +139,7 @@ fn print_renew_or_release_result(
 
 pub fn run_or_spawn_lease_renewer(
     ctx: &Context,
-    out: &Output,
+    out: &ConsolePrinter,
     owner: &AttachmentId,
     manner: RenewerProcessMode,
 ) -> Result<()> {
@@ -164,7 +164,7 @@ pub fn run_or_spawn_lease_renewer(
 
 const TABLE_HEADER: &str = "TARGET IFNAME KIND ADDRESS SERVER LEFT HOLDER";
 
-fn format_time_left(seconds: u32, out: &Output) -> String {
+fn format_time_left(seconds: u32, out: &ConsolePrinter) -> String {
     match seconds {
         INFINITE_LEASE_SECS => "forever".to_owned(),
         0 => out.colourize(StatusColour::Bad, "over"),
@@ -172,7 +172,7 @@ fn format_time_left(seconds: u32, out: &Output) -> String {
     }
 }
 
-fn print_leases(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
+fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) -> Result<()> {
     let records = dhcp::list_leased_attachments(ctx, target)?;
     let at = unix_now_secs();
     let (mut rows, mut lines) = (Vec::new(), Vec::new());

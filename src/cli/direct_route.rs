@@ -9,7 +9,7 @@ use serde_json::json;
 use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::direct_route::{self, DirectRouteRequest};
 use netpipe_registry::port::DirectRouteRecord;
@@ -140,7 +140,7 @@ impl RunCommand for DirectRouteCommand {
         Some(HostObjectRequest::DirectRoute(add.to_request()))
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del { subnet, dry_run } => {
@@ -176,7 +176,7 @@ impl DirectRouteAddArgs {
         }
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         if self.subnet.is_ipv4() != self.host.is_ipv4() {
             return Err(Error::usage(format!(
                 "{} and `{}` belong to different address families",

@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::RunCommand;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode, agent};
 use netpipe_dns::{
     NameRecord, NameTable, NameTablesByTenant, is_netpipe_dns_at, list_listen_addresses,
@@ -42,7 +42,7 @@ pub struct DnsRecordsCommand {
 impl RunCommand for DnsRecordsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let all = NameTablesByTenant::read(ctx)?;
         let is_asked =
             |names: &&NameTable| self.tenant.is_none() || names.tenant() == self.tenant.as_ref();
@@ -118,7 +118,7 @@ impl DnsRecordsCommand {
 
 fn probe_and_print_listen_addresses(
     ctx: &Context,
-    out: &Output,
+    out: &ConsolePrinter,
     answers_tenants: bool,
 ) -> Result<()> {
     let all: Vec<_> = list_listen_addresses(ctx)?

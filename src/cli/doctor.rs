@@ -6,7 +6,7 @@ use clap::Args;
 
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_observe::doctor;
 use netpipe_observe::finding::{Finding, FindingStatus};
 use netpipe_sys::signal::Interrupt;
@@ -34,7 +34,7 @@ pub struct DoctorCommand {
 }
 
 impl DoctorCommand {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let all = doctor::run_all_checks(global, &self.root, Interrupt::install_handlers()?)?;
         out.print_json(&all);
         let shown = all.iter().filter(|check| self.all || check.matters);
@@ -76,7 +76,7 @@ fn format_overall_verdict(bad: usize, warnings: usize) -> (StatusColour, String)
     }
 }
 
-fn format_table_row(check: &Finding, out: &Output) -> Vec<String> {
+fn format_table_row(check: &Finding, out: &ConsolePrinter) -> Vec<String> {
     let status = match check.status {
         FindingStatus::Ok => out.colourize(StatusColour::Good, "ok"),
         FindingStatus::Warn => out.colourize(StatusColour::Warn, "warn"),

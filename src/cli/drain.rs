@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::json;
 
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::Context;
 use netpipe_observe::host_list;
@@ -15,7 +15,7 @@ use netpipe_registry::Registry;
 use netpipe_spec::{escape_truncated, find_similar_name};
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_tenants::drain::{
-    DEFAULT_DRAIN_TIMEOUT, DrainImpact, DrainWaiter, PROXY_GRACE_PERIOD, RemainingConnections,
+    DEFAULT_DRAIN_TIMEOUT, DrainImpact, DrainWaitOptions, PROXY_GRACE_PERIOD, RemainingConnections,
     close_remaining_connections,
 };
 use netpipe_tenants::{drain, mesh};
@@ -44,7 +44,7 @@ pub struct DrainArgs {
 }
 
 impl DrainArgs {
-    pub fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    pub fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let host = self.name.as_deref().unwrap_or(&ctx.host);
         let (name, undo) = (
             escape_truncated(host),
@@ -53,10 +53,10 @@ impl DrainArgs {
         let timeout = self
             .timeout
             .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
-        let wait = DrainWaiter {
+        let wait = DrainWaitOptions {
             // A proxy that has not noticed the drain would only connect again.
             timeout: timeout.max(PROXY_GRACE_PERIOD * u32::from(self.close)),
-            progress: &Output::print_notice,
+            progress: &ConsolePrinter::print_notice,
         };
         if self.shutdown {
             return drain_for_shutdown(ctx, out, wait);
@@ -97,7 +97,7 @@ impl DrainArgs {
             let done = close_remaining_connections(ctx, host, &impact.awaited);
             (closed, left) = done.map_err(|error| error.with_hint(&stays))?;
             let plural = if closed == 1 { "" } else { "s" };
-            Output::print_notice(&format!("closed: {closed} connection{plural}"));
+            ConsolePrinter::print_notice(&format!("closed: {closed} connection{plural}"));
         }
         let mut view = drain_result_to_json(host, changed, &impact, &left);
         view["closed"] = closed.into();
@@ -170,7 +170,11 @@ fn require_still_drained(ctx: &Context, host: &str) -> Result<()> {
 }
 
 /// Holds up a shutdown only for backends whose work another host can take over.
-fn drain_for_shutdown(ctx: &Context, out: &Output, wait: DrainWaiter<'_>) -> Result<()> {
+fn drain_for_shutdown(
+    ctx: &Context,
+    out: &ConsolePrinter,
+    wait: DrainWaitOptions<'_>,
+) -> Result<()> {
     let unchanged = |why: &str| {
         let view = json!({ "host": ctx.host, "changed": false });
         out.print_json_or_line(&view, &format!("unchanged: {why}"));

@@ -3,12 +3,16 @@
 use serde_json::{Value, json};
 
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
-use netpipe_topology::apply::{ChangeAction, ExactApplyOutcome, ExactRequest};
+use netpipe_topology::apply::{ChangeAction, ExactApplyOutcome, ExactObjectRequest};
 
 /// Prints the differences as comments, so that the output is still a shell script.
-pub fn print_dry_run(ctx: &Context, object: &ExactRequest, out: &Output) -> Result<()> {
+pub fn print_dry_run(
+    ctx: &Context,
+    object: &ExactObjectRequest,
+    out: &ConsolePrinter,
+) -> Result<()> {
     let preview = object.dry_run(ctx)?;
     if !preview.differences.is_empty() {
         out.print_line("# would correct these differences:");
@@ -24,7 +28,7 @@ pub fn print_bridge_or_tunnel_outcome(
     result: &ExactApplyOutcome,
     mut view: Value,
     object: &str,
-    out: &Output,
+    out: &ConsolePrinter,
 ) {
     let word = match result.action {
         Some(ChangeAction::Add) => "created",
@@ -38,7 +42,7 @@ pub fn print_bridge_or_tunnel_outcome(
     print_corrected_differences(&result.differences, out);
 }
 
-pub fn print_corrected_differences(differences: &[String], out: &Output) {
+pub fn print_corrected_differences(differences: &[String], out: &ConsolePrinter) {
     if !differences.is_empty() {
         out.print_line("  these differences are now corrected:");
     }

@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::RunCommand;
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 use netpipe_context::targets::netns_exec;
 use netpipe_spec::Target;
@@ -31,7 +31,7 @@ pub struct ExecCommand {
 }
 
 impl RunCommand for ExecCommand {
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         exec_in_target_netns(ctx, out, &self.target, &self.command)
     }
 }
@@ -39,7 +39,7 @@ impl RunCommand for ExecCommand {
 /// Becomes a program in the target's network namespace; returns only if that fails.
 pub fn exec_in_target_netns(
     ctx: &Context,
-    out: &Output,
+    out: &ConsolePrinter,
     target: &Target,
     command: &[OsString],
 ) -> Result<()> {

@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::RunCommand;
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_spec::TopologyName;
 use netpipe_topology::export;
@@ -28,7 +28,7 @@ pub struct ExportTopologyCommand {
 impl RunCommand for ExportTopologyCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let file = export::export(ctx, self.name.as_ref())?;
         out.print_json(&file);
         if !out.is_json() {

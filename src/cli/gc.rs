@@ -6,7 +6,7 @@ use serde_json::json;
 use super::RunCommand;
 use netpipe_attach::detach;
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_exec::dry_run;
 use netpipe_plugins::docker::address_owner;
@@ -32,7 +32,7 @@ impl RunCommand for GcCommand {
         StoreAccessMode::from_read_only_flag(self.dry_run)
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         if self.dry_run {
             dry_run::enable();
         }

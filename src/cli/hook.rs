@@ -9,7 +9,7 @@ use clap::Args;
 use super::attach;
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_plugins::oci_hook;
 use netpipe_plugins::oci_hook::dns::ResolvConfEdit;
 use netpipe_spec::NetworkName;
@@ -63,7 +63,7 @@ pub fn log_if_ignorable_and_get_exit_code(
 }
 
 impl OciHookCommand {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         if let Some(json) = &self.listing {
             return oci_hook::run_deferred_resolv_conf_edit(json);
         }

@@ -7,7 +7,7 @@ use super::RunCommand;
 use super::agent::format_time_ago;
 use super::drain::DrainArgs;
 use netpipe_base::{Error, Result, unix_now_secs};
-use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::tunnel::{self, PeerRemovalCommand};
 use netpipe_observe::host_list;
@@ -95,7 +95,7 @@ impl RunCommand for HostCommand {
         ))
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::List => print_hosts(ctx, out),
             Self::Drain(command) => command.run(ctx, out),
@@ -108,7 +108,13 @@ impl RunCommand for HostCommand {
     }
 }
 
-fn delete_host(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> Result<()> {
+fn delete_host(
+    ctx: &Context,
+    out: &ConsolePrinter,
+    host: &str,
+    dry_run: bool,
+    force: bool,
+) -> Result<()> {
     let registry = ctx.registry()?;
     let (mut node, mut removed) = (None, RemovedHosts::default());
     if ctx.membership.is_some() {
@@ -182,7 +188,7 @@ fn delete_host(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bo
 #[cfg(feature = "cluster")]
 fn rotate_exposed_ca_if_forced(
     ctx: &Context,
-    out: &Output,
+    out: &ConsolePrinter,
     admin: &netpipe_fabric::FabricAdminClient,
     host: &str,
     force: bool,
@@ -210,7 +216,7 @@ fn rotate_exposed_ca_if_forced(
 
 /// Prints what was removed, and returns it as JSON.
 fn print_removal_report(
-    out: &Output,
+    out: &ConsolePrinter,
     host: &str,
     estate: &HostRecordsToRemove,
     is_there: bool,
@@ -244,7 +250,7 @@ fn print_removal_report(
 }
 
 /// Prints the commands that remove the host from tunnels, and returns them as JSON.
-fn print_tunnel_peer_del_commands(out: &Output, removals: &[PeerRemovalCommand]) -> Value {
+fn print_tunnel_peer_del_commands(out: &ConsolePrinter, removals: &[PeerRemovalCommand]) -> Value {
     out.print_line(
         "tunnels still send to its address, and trust that address's next owner; to stop that:",
     );
@@ -255,7 +261,7 @@ fn print_tunnel_peer_del_commands(out: &Output, removals: &[PeerRemovalCommand])
     removals.iter().map(report_one).collect()
 }
 
-fn print_hosts(ctx: &Context, out: &Output) -> Result<()> {
+fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     let all = host_list::list_with_agents(ctx)?;
     let (drained, unreachable) = (
         drain::list_drained_hosts(ctx)?,
@@ -308,7 +314,7 @@ fn print_hosts(ctx: &Context, out: &Output) -> Result<()> {
     out.print_table(&head, rows);
     let mut others = all.iter().filter(|(host, _)| **host != ctx.host);
     if others.any(|(_, agent)| agent.is_none()) && !out.is_json() {
-        Output::print_notice(
+        ConsolePrinter::print_notice(
             "hint: if a host is permanently lost, remove it and free its addresses: netpipe host \
              del HOST",
         );

@@ -9,7 +9,7 @@ use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, split_column_names};
+use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::host_address::HostLinkId;
 use netpipe_registry::record::{AddressRecord, AttachmentId};
@@ -20,7 +20,7 @@ use netpipe_tenants::ipam::network;
 
 /// Reserve, release and list IP addresses
 #[derive(Debug, Subcommand)]
-pub enum IpCommand {
+pub enum IpReservationCommand {
     /// Reserve an IP address, for later use with `attach --reserved`
     Reserve {
         #[command(flatten)]
@@ -61,7 +61,7 @@ fn parse_reservation_note(text: &str) -> std::result::Result<String, String> {
 }
 
 define_json_view! {
-    pub(super) AddressView of taken: (NetworkName, IpAddr, AddressRecord) {
+    pub(super) RegisteredAddressView of taken: (NetworkName, IpAddr, AddressRecord) {
         network: &'a NetworkName = &taken.0,
         address: IpAddr = taken.1,
         owner: Option<&'a AttachmentId> = taken.2.owner.as_ref(),
@@ -76,12 +76,12 @@ define_json_view! {
     }
 }
 
-impl RunCommand for IpCommand {
+impl RunCommand for IpReservationCommand {
     fn store_access(&self) -> StoreAccessMode {
         StoreAccessMode::from_read_only_flag(matches!(self, Self::List { .. }))
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Reserve {
                 address: NetworkAndIpArgs { network, ip },
@@ -104,7 +104,7 @@ impl RunCommand for IpCommand {
             }
             Self::List { network } => {
                 let taken = list_allocated_addresses(ctx, network.as_ref())?;
-                let all: Vec<_> = taken.iter().map(AddressView::from).collect();
+                let all: Vec<_> = taken.iter().map(RegisteredAddressView::from).collect();
                 out.print_json(&all);
                 print_address_table(&all, out);
             }
@@ -145,7 +145,7 @@ pub(super) fn find_address_owner(
     {
         return Ok(Some((
             found.0.clone(),
-            format_owner(&AddressView::from(found)),
+            format_owner(&RegisteredAddressView::from(found)),
         )));
     }
     let mut networks = ctx.registry()?.readable_networks()?.into_iter();
@@ -153,7 +153,7 @@ pub(super) fn find_address_owner(
     Ok(found.map(|(name, _)| (name, "the network's gateway".to_owned())))
 }
 
-pub(super) fn print_address_table(all: &[AddressView<'_>], out: &Output) {
+pub(super) fn print_address_table(all: &[RegisteredAddressView<'_>], out: &ConsolePrinter) {
     // OWNER names Docker's containers and services too.
     let is_spare = |note: &str| {
         matches!(
@@ -170,7 +170,7 @@ pub(super) fn print_address_table(all: &[AddressView<'_>], out: &Output) {
 }
 
 /// An engine's address is a reservation in the registry, but for its user it is simply a container's.
-fn format_owner(view: &AddressView<'_>) -> String {
+fn format_owner(view: &RegisteredAddressView<'_>) -> String {
     let note = view.note.map(ReservationNote::from);
     match (view.holder, view.owner, note) {
         (Some(link), ..) => format!(
@@ -196,7 +196,7 @@ fn format_owner(view: &AddressView<'_>) -> String {
     }
 }
 
-fn format_table_row(view: &AddressView<'_>) -> Vec<String> {
+fn format_table_row(view: &RegisteredAddressView<'_>) -> Vec<String> {
     let (network, ip) = (view.network.to_string(), view.address.to_string());
     let note = match view.note.map(ReservationNote::from) {
         Some(ReservationNote::Docker(_, holder)) if holder.name.is_empty() => {

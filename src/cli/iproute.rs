@@ -7,7 +7,7 @@ use clap::Args;
 use super::RunCommand;
 use super::exec::exec_in_target_netns;
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 use netpipe_spec::Target;
 
@@ -30,7 +30,7 @@ macro_rules! define_passthrough_command {
         }
 
         impl RunCommand for $name {
-            fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+            fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
                 let mut command: Vec<OsString> = $words.split(' ').map(Into::into).collect();
                 command.extend(self.arguments);
                 exec_in_target_netns(ctx, out, &self.target, &command)
@@ -40,7 +40,7 @@ macro_rules! define_passthrough_command {
 }
 
 define_passthrough_command!(
-    Route,
+    IpRouteCommand,
     "ip route",
     "Run `ip route` in a container's network namespace",
     "\
@@ -49,7 +49,7 @@ Examples:
   netpipe route web add 10.9.0.0/24 via 10.0.0.1"
 );
 define_passthrough_command!(
-    Rule,
+    IpRuleCommand,
     "ip rule",
     "Run `ip rule` in a container's network namespace",
     "\
@@ -58,7 +58,7 @@ Examples:
   netpipe rule web add from 10.0.0.5 table 77"
 );
 define_passthrough_command!(
-    Tc,
+    TcCommand,
     "tc",
     "Run `tc` in a container's network namespace",
     "\

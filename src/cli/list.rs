@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::RunCommand;
 use super::output_view::DefaultAccessListsAndServices;
 use netpipe_base::{ErrorKind, Result, unix_now_secs};
-use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::list::{self, KernelLinkState, ListedAttachment};
 use netpipe_registry::record::AttachmentRecord;
@@ -32,7 +32,7 @@ use netpipe_tenants::ipam::tenant;
 Examples:
   netpipe ls
   netpipe ls --all-hosts --tenant acme")]
-pub struct ListCommand {
+pub struct ListAttachmentsCommand {
     /// List only the attachments of this target
     target: Option<TargetArg>,
     /// List only the attachments to the networks of this tenant
@@ -72,7 +72,7 @@ const OPTIONAL_COLUMNS: [ColumnSpec; 4] = [
 /// A line of the table: one end of an attachment.
 type AttachmentRow<'a> = (&'a AttachmentRecord, KernelLinkState);
 
-impl ListCommand {
+impl ListAttachmentsCommand {
     fn find_attachments(&self, ctx: &Context) -> Result<Vec<ListedAttachment>> {
         if let Some(name) = &self.tenant {
             tenant::find(ctx, name)?;
@@ -119,10 +119,10 @@ impl ListCommand {
     }
 }
 
-impl RunCommand for ListCommand {
+impl RunCommand for ListAttachmentsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let all = self.find_attachments(ctx)?;
         let around = DefaultAccessListsAndServices::read(ctx, all.iter().map(|one| &one.record))?;
         out.print_json(&Vec::from_iter(
@@ -187,7 +187,7 @@ fn hideable_columns(lines: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str
 fn format_table_row(
     record: &AttachmentRecord,
     kernel: Option<KernelLinkState>,
-    out: &Output,
+    out: &ConsolePrinter,
 ) -> Vec<String> {
     let tone = match record.is_unfinished() {
         true => StatusColour::Warn,

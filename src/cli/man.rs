@@ -10,7 +10,7 @@ use clap_mangen::Man as Page;
 
 use super::help;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_host::setup::man_pages::MAN_PAGE_TITLE;
 use netpipe_spec::escape_truncated;
 
@@ -37,7 +37,7 @@ pub struct ManCommand {
 }
 
 impl ManCommand {
-    pub fn run(self, out: &Output) -> Result<()> {
+    pub fn run(self, out: &ConsolePrinter) -> Result<()> {
         if let Some(dir) = &self.dir {
             fs::create_dir_all(dir)
                 .or_fail_with(|| format!("cannot create `{}`", dir.display()))?;
@@ -63,7 +63,7 @@ impl ManCommand {
             })?;
         }
         let page = render_page(command, &parents)?;
-        if !Output::is_terminal() {
+        if !ConsolePrinter::is_terminal() {
             out.write_raw(page.as_bytes());
         } else if !try_display_with_man(&page) {
             let help = command.clone().render_long_help();

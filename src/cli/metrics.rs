@@ -9,8 +9,8 @@ use clap::Args;
 use super::RunCommand;
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
-use netpipe_context::{Context, HostSettings, StoreAccessMode};
+use netpipe_console::output::ConsolePrinter;
+use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_host::setup::SetupPaths;
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::metrics;
@@ -37,7 +37,7 @@ pub struct MetricsCommand {
 impl RunCommand for MetricsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Report;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let mut text = metrics::render_all(ctx, &Arc::default(), self.cadvisor)?;
         let health =
             HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::OwnView);
@@ -80,7 +80,7 @@ pub struct MetricsServerArgs {
 
 impl MetricsServerArgs {
     /// Begins to serve, if that was asked for.
-    pub fn start_server_if_requested(&self, settings: &HostSettings) -> Result<()> {
+    pub fn start_server_if_requested(&self, settings: &ResolvedHostOptions) -> Result<()> {
         let Some(address) = self.metrics else {
             return Ok(());
         };

@@ -63,7 +63,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging, run_and_print_warnings};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::setup::runc_wrapper;
@@ -142,7 +142,7 @@ trait RunCommand: Sized {
         None
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()>;
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()>;
 }
 
 /// Makes the subcommands: first those that are [`RunCommand`], then the others.
@@ -170,7 +170,7 @@ macro_rules! define_subcommands {
                 }
             }
 
-            fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+            fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
                 match self {
                     $(Self::$name(command) => command.run(ctx, out),)*
                     _ => Ok(()),
@@ -183,30 +183,30 @@ macro_rules! define_subcommands {
 define_subcommands! {
     Attach(Box<attach::AttachCommand>),
     Batch(batch::BatchAttachCommand),
-    Apply(apply::ApplyCommand),
-    Plan(plan::PlanCommand),
+    Apply(apply::ApplyTopologyCommand),
+    Plan(plan::PlanTopologyCommand),
     Export(export::ExportTopologyCommand),
     #[command(visible_alias = "rm")]
     Detach(detach::DetachCommand),
     #[command(subcommand)]
     Dhcp(dhcp::DhcpCommand),
     #[command(visible_aliases = ["ls", "ps"])]
-    List(list::ListCommand),
+    List(list::ListAttachmentsCommand),
     #[command(visible_alias = "inspect")]
-    Show(show::ShowCommand),
-    Stats(stats::StatsCommand),
+    Show(show::ShowAttachmentsCommand),
+    Stats(stats::ContainerStatsCommand),
     Top(top::TopCommand),
     Metrics(metrics::MetricsCommand),
-    Trace(trace::TraceCommand),
+    Trace(trace::TracePathCommand),
     Denied(denied::DeniedTrafficCommand),
     Dns(dns::DnsRecordsCommand),
     Check(check::CheckDriftCommand),
     Gc(gc::GcCommand),
     Graph(graph::GraphCommand),
     Exec(exec::ExecCommand),
-    Route(iproute::Route),
-    Rule(iproute::Rule),
-    Tc(iproute::Tc),
+    Route(iproute::IpRouteCommand),
+    Rule(iproute::IpRuleCommand),
+    Tc(iproute::TcCommand),
     Shape(Box<shape::ShapeCommand>),
     #[command(subcommand)]
     Bridge(bridge::BridgeCommand),
@@ -227,7 +227,7 @@ define_subcommands! {
     Compose(compose::ComposeProviderCommand),
     Events(agent::FollowEventsCommand),
     #[command(subcommand)]
-    Ip(ip::IpCommand),
+    Ip(ip::IpReservationCommand),
     ;
     #[cfg(feature = "cluster")]
     #[command(subcommand)]
@@ -235,7 +235,7 @@ define_subcommands! {
     Status(status::StatusCommand),
     Doctor(doctor::DoctorCommand),
     Setup(setup::SetupCommand),
-    Wait(wait::WaitCommand),
+    Wait(wait::WaitForInterfaceCommand),
     Hook(hook::OciHookCommand),
     Agent(agent::AgentCommand),
     DnsServer(agent::DnsServerCommand),
@@ -249,7 +249,7 @@ define_subcommands! {
 }
 
 impl Command {
-    fn dispatch(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    fn dispatch(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let interrupt = match self {
             Self::Wait(_) if sidecar::is_sidecar_entrypoint() => {
                 return sidecar::wait_for_hooks_then_prune(global, out);
@@ -342,7 +342,7 @@ pub fn main() -> ExitCode {
     if words.first().and_then(|it| Path::new(it).file_name()) == Some(RUNC_WRAPPER_NAME.as_ref()) {
         // It returns only if it fails.
         let error = runc_wrapper::add_hook_and_exec_runc(&words[1..]);
-        Output::new(false).print_error(&error);
+        ConsolePrinter::new(false).print_error(&error);
         return ExitCode::FAILURE;
     }
     run_if_cni_or_netavark_call(&words).unwrap_or_else(|| {
@@ -355,9 +355,10 @@ pub fn main() -> ExitCode {
 
 /// Prints the answer of the plugin for CNI or netavark; none if the call is not an engine's.
 fn run_if_cni_or_netavark_call(words: &[OsString]) -> Option<ExitCode> {
-    let reply =
-        netpipe_plugins::handle_plugin_call(words, &|text| Output::new(false).print_warning(text))?;
-    let out = Output::new(false);
+    let reply = netpipe_plugins::handle_plugin_call(words, &|text| {
+        ConsolePrinter::new(false).print_warning(text);
+    })?;
+    let out = ConsolePrinter::new(false);
     if let Some(text) = reply.text {
         out.write_raw(format!("{text}\n").as_bytes());
     }
@@ -386,13 +387,13 @@ pub fn kv_server_main() -> ExitCode {
 
 fn parse_args_and_run(
     words: Vec<OsString>,
-    command: impl FnOnce(Cli, &Output) -> Result<()>,
+    command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
 ) -> ExitCode {
     #[cfg(feature = "cluster")]
     let words = netpipe_kv_cli::member::normalize_etcd_args(words);
     let (words, for_compose) = compose::strip_empty_provider_options(words);
     if let Some(text) = help_overview::format_version_or_help_topic(&words) {
-        Output::new(false).write_raw(text.as_bytes());
+        ConsolePrinter::new(false).write_raw(text.as_bytes());
         return ExitCode::SUCCESS;
     }
     let cli =
@@ -404,7 +405,7 @@ fn parse_args_and_run(
                     sanitize_clap_error(help::rerender_help_or_usage_error(&words, error)),
                 );
                 if for_compose && error.use_stderr() {
-                    compose::print_usage_error_for_compose(&Output::new(false), &error);
+                    compose::print_usage_error_for_compose(&ConsolePrinter::new(false), &error);
                 }
                 // Help and version go to stdout with status 0, errors to stderr with 2.
                 let _ = error.print();
@@ -416,8 +417,8 @@ fn parse_args_and_run(
             }
         };
     logging::init_cli_log(cli.global.verbose);
-    wait_notice::set_printer(Output::print_notice);
-    let out = Output::new(cli.global.json);
+    wait_notice::set_printer(ConsolePrinter::print_notice);
+    let out = ConsolePrinter::new(cli.global.json);
     let outcome = command(cli, &out);
     match outcome.and_then(|()| out.take_write_error()) {
         Ok(()) => ExitCode::from(out.exit_status()),

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 use netpipe_host::netns::{self, NamedNetns};
 use netpipe_spec::options::parse_for_clap;
@@ -52,7 +52,7 @@ fn parse_netns_name(text: &str) -> std::result::Result<String, String> {
 }
 
 impl RunCommand for NetnsCommand {
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(NetnsNameArg { name }) => {
                 netns::add(ctx, &name)?;

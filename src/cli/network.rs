@@ -8,7 +8,7 @@ use super::{RunCommand, exact_output, ip};
 use netpipe_attach::network_change;
 use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, split_column_names};
+use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_spec::{
@@ -17,8 +17,8 @@ use netpipe_spec::{
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{network, network_defaults};
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, claim_objects};
-use netpipe_topology::apply::{ChangeAction, ExactRequest};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_objects};
+use netpipe_topology::apply::{ChangeAction, ExactObjectRequest};
 use netpipe_topology::hooks::HostObjectRequest;
 
 /// Create, list, show and remove networks
@@ -126,7 +126,7 @@ impl RunCommand for NetworkCommand {
         ))
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(NetworkNameArg { name }) => {
@@ -154,7 +154,7 @@ impl RunCommand for NetworkCommand {
                         .with_hint("see `netpipe network list`")
                 })?;
                 let taken = ip::list_allocated_addresses(ctx, Some(&name))?;
-                let addresses: Vec<_> = taken.iter().map(ip::AddressView::from).collect();
+                let addresses: Vec<_> = taken.iter().map(ip::RegisteredAddressView::from).collect();
                 let network = (name, spec);
                 let view = NetworkView::from(&network);
                 let mut all = json!(view);
@@ -246,7 +246,7 @@ impl NetworkAddArgs {
         &self,
         ctx: &Context,
         mut request: NetworkRequest,
-        out: &Output,
+        out: &ConsolePrinter,
     ) -> Result<bool> {
         request.spec.tenant = self.effective_tenant()?;
         if let Some(tenant) = request.spec.tenant.as_ref().filter(|_| self.no_exit) {
@@ -256,7 +256,10 @@ impl NetworkAddArgs {
         let subnets = comma_list_or_dash(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;
         if !is_new {
-            claim_objects(ctx, &[NetworkBridgeOrTunnel::Network(self.name.clone())])?;
+            claim_objects(
+                ctx,
+                &[NetworkBridgeOrTunnelName::Network(self.name.clone())],
+            )?;
         }
         // Attachments to a link use the network of its name.
         let name = self.name.as_str();
@@ -271,7 +274,7 @@ impl NetworkAddArgs {
         Ok(is_new)
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let mut request = self.options.clone().into_request()?;
         let auto_vlan = request.auto_vlan;
         let asked = request.spec.clone();
@@ -281,7 +284,7 @@ impl NetworkAddArgs {
             if self.no_exit {
                 network_defaults::reject_removing_shared_exit(ctx, &self.name, &request.spec)?;
             }
-            let object = ExactRequest::for_network(ctx, self.name.clone(), request)?;
+            let object = ExactObjectRequest::for_network(ctx, self.name.clone(), request)?;
             if self.dry_run {
                 return exact_output::print_dry_run(ctx, &object, out);
             }

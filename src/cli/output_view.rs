@@ -7,12 +7,12 @@ use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
 use netpipe_base::Result;
-use netpipe_console::output::{Output, StatusColour};
+use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::Context;
 use netpipe_observe::list::attach_point_name;
-use netpipe_observe::service::ServiceOverview;
+use netpipe_observe::service::AllServicesStatus;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
-use netpipe_registry::link_ends::{OriginalNicState, PeerEnd};
+use netpipe_registry::link_ends::{OriginalNicState, VethPeerRecord};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::BackendState;
 use netpipe_spec::{
@@ -110,7 +110,7 @@ define_json_view! {
 }
 
 define_json_view! {
-    VethPeerView of peer: PeerEnd {
+    VethPeerView of peer: VethPeerRecord {
         target: String = peer.target.to_string(),
         ifname: &'a str = peer.ifname.as_str(),
         mac: String = peer.mac.to_string(),
@@ -125,7 +125,7 @@ define_json_view! {
 pub struct DefaultAccessListsAndServices {
     /// The networks that have default access lists.
     networks: BTreeMap<NetworkName, NetworkSpec>,
-    pub services: ServiceOverview,
+    pub services: AllServicesStatus,
 }
 
 impl DefaultAccessListsAndServices {
@@ -140,8 +140,8 @@ impl DefaultAccessListsAndServices {
         };
         all.retain(|(_, spec)| spec.has_access_lists());
         let services = match records.any(|record| record.backend.is_some()) {
-            true => ServiceOverview::read(ctx)?,
-            false => ServiceOverview::default(),
+            true => AllServicesStatus::read(ctx)?,
+            false => AllServicesStatus::default(),
         };
         let networks = all.into_iter().collect();
         Ok(Self { networks, services })
@@ -193,7 +193,7 @@ pub fn host_shim_name(record: &AttachmentRecord) -> Option<String> {
     shim.map(|shim| shim.name.to_string())
 }
 
-pub fn format_backend_state(state: BackendState, out: &Output) -> String {
+pub fn format_backend_state(state: BackendState, out: &ConsolePrinter) -> String {
     let tone = match state {
         BackendState::Healthy => StatusColour::Good,
         BackendState::Unhealthy | BackendState::Unreachable => StatusColour::Bad,

@@ -8,7 +8,7 @@ use super::attach::AttachOutcomeView;
 use netpipe_attach::attach::{self, AttachOutcome, pipework};
 use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
 use netpipe_context::targets::{interface_wait, netns_exec};
 use netpipe_context::{Context, StoreAccessMode};
@@ -69,12 +69,12 @@ pub struct PipeworkCompatCommand {
 
 impl PipeworkCompatCommand {
     /// Runs the command line. Every failure has the script's exit status.
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         self.parse_and_run(global, out)
             .map_err(|error| add_conflict_hint(error).into_generic_failure())
     }
 
-    fn parse_and_run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    fn parse_and_run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let parsed = parse(self.words)?;
         parsed
             .warnings
@@ -121,7 +121,11 @@ fn add_conflict_hint(error: Error) -> Error {
     )
 }
 
-fn exec_in_guest_netns(ctx: &Context, out: &Output, run: &GuestIprouteCommand) -> Result<()> {
+fn exec_in_guest_netns(
+    ctx: &Context,
+    out: &ConsolePrinter,
+    run: &GuestIprouteCommand,
+) -> Result<()> {
     let warnings = pipework::with_container_or_cgroup(ctx, &run.guest, |guest, _| {
         netns_exec::enter_target_netns(ctx, guest)
     })?;
@@ -133,7 +137,7 @@ fn exec_in_guest_netns(ctx: &Context, out: &Output, run: &GuestIprouteCommand) -
 
 fn attach_guest(
     ctx: &Context,
-    out: &Output,
+    out: &ConsolePrinter,
     plug: PipeworkAttachArgs,
     dry_run: bool,
 ) -> Result<()> {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::RunCommand;
 use super::topology_file::TopologyApplyArgs;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, StatusColour};
+use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_topology::apply::{self, ChangeAction, ResourceChange};
 
@@ -24,7 +24,7 @@ pub const EXIT_CODE_HAS_CHANGES: u8 = 5;
 Examples:
   netpipe plan -f topology.yaml
   netpipe plan -f topology.yaml --prune --exit-code || echo differs")]
-pub struct PlanCommand {
+pub struct PlanTopologyCommand {
     #[command(flatten)]
     file: TopologyApplyArgs,
     /// Exit with status 5 if there are changes
@@ -32,10 +32,10 @@ pub struct PlanCommand {
     exit_code: bool,
 }
 
-impl RunCommand for PlanCommand {
+impl RunCommand for PlanTopologyCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let topology = self.file.load_topology(ctx, out)?;
         let plan = apply::plan(ctx, &topology, &self.file.to_apply_options())?;
         let differs = print_plan(&plan, out)?;
@@ -46,7 +46,11 @@ impl RunCommand for PlanCommand {
     }
 }
 
-fn print_planned_change(change: &ResourceChange, commands: &Result<Vec<String>>, out: &Output) {
+fn print_planned_change(
+    change: &ResourceChange,
+    commands: &Result<Vec<String>>,
+    out: &ConsolePrinter,
+) {
     let tone = match change.action {
         ChangeAction::Add => StatusColour::Good,
         ChangeAction::Change => StatusColour::Warn,
@@ -67,7 +71,7 @@ fn print_planned_change(change: &ResourceChange, commands: &Result<Vec<String>>,
     }
 }
 
-pub fn print_plan(plan: &apply::ApplyPlan, out: &Output) -> Result<bool> {
+pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool> {
     let views: Vec<_> = plan.changes.iter().map(change_to_json).collect();
     let [add, change, remove] = [
         ChangeAction::Add,

@@ -6,11 +6,11 @@ use serde_json::json;
 
 use super::output_view::define_json_view;
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::Context;
-use netpipe_host::bridge::port::{self, BridgePortRequest};
-use netpipe_registry::compose_hooks::HookHostObject;
+use netpipe_host::bridge::port::{self, NicPortAddRequest};
+use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_registry::port::MovedNicConfig;
 use netpipe_spec::{IfName, Mac, comma_list_or_dash};
 use netpipe_sys::link::BR_STATE_FORWARDING;
@@ -110,16 +110,16 @@ impl BridgePortCommand {
         }
     }
 
-    pub fn requested_port(&self, ctx: &Context) -> Option<HookHostObject> {
+    pub fn requested_port(&self, ctx: &Context) -> Option<HookHostObjectId> {
         let Self::Add(BridgePortAddArgs { place, .. }) = self else {
             return None;
         };
         let (bridge, nic) =
             port::resolve_bridge_and_nic_names(ctx, &place.bridge, &place.nic).ok()?;
-        Some(HookHostObject::Port { bridge, nic })
+        Some(HookHostObjectId::Port { bridge, nic })
     }
 
-    pub fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    pub fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del {
@@ -154,10 +154,10 @@ impl BridgePortCommand {
 }
 
 impl BridgePortAddArgs {
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let (bridge, nic) =
             port::resolve_bridge_and_nic_names(ctx, &self.place.bridge, &self.place.nic)?;
-        let request = BridgePortRequest {
+        let request = NicPortAddRequest {
             bridge,
             nic,
             take: self.take_address,
@@ -169,7 +169,7 @@ impl BridgePortAddArgs {
         }
         let added = port::add(ctx, &request)?;
         netpipe_tenants::sync_nat_with_host_routing(ctx);
-        let BridgePortRequest { bridge, nic, .. } = &request;
+        let NicPortAddRequest { bridge, nic, .. } = &request;
         let taken = addresses_moved_to_bridge(added.moved.as_ref());
         let routes = added.moved.iter().flat_map(|moved| &moved.routes);
         let routes: Vec<_> = routes.map(ToString::to_string).collect();

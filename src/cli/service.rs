@@ -3,10 +3,10 @@
 
 use super::output_view::format_backend_state;
 use netpipe_base::Result;
-use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::Context;
 use netpipe_kv_cli::{TenantServiceListOutput, TenantServiceLister};
-use netpipe_observe::service::{BackendView, ServiceOverview, ServiceView};
+use netpipe_observe::service::{AllServicesStatus, BackendView, ServiceView};
 use netpipe_spec::{TenantName, comma_list_or_dash, escape_truncated};
 use netpipe_tenants::ipam::tenant;
 
@@ -22,7 +22,7 @@ impl TenantServiceLister for TenantServicePrinter {
         if let Some(tenant) = tenant {
             tenant::find(ctx, tenant)?;
         }
-        let mut services = ServiceOverview::read(ctx)?;
+        let mut services = AllServicesStatus::read(ctx)?;
         services.all.retain(|one| {
             name.is_none_or(|it| one.matches_name(it)) && tenant.is_none_or(|it| *it == one.tenant)
         });
@@ -38,9 +38,9 @@ impl TenantServiceLister for TenantServicePrinter {
         ctx: &Context,
         name: &str,
         tenant: Option<&TenantName>,
-        out: &Output,
+        out: &ConsolePrinter,
     ) -> Result<()> {
-        let mut services = ServiceOverview::read(ctx)?;
+        let mut services = AllServicesStatus::read(ctx)?;
         if let Err(error) = services.retain_named_service(name, tenant) {
             let is_unknown = services.all.is_empty();
             return Err(ctx
@@ -80,7 +80,7 @@ impl TenantServiceLister for TenantServicePrinter {
 
 fn fetch_connection_counts_and_ports(
     ctx: &Context,
-    mut services: ServiceOverview,
+    mut services: AllServicesStatus,
 ) -> Result<Vec<ServiceView>> {
     if ctx.records.is_offline() {
         ctx.warn(
@@ -95,7 +95,7 @@ fn fetch_connection_counts_and_ports(
 const TABLE_HEADER: &str = "SERVICE ADDRESS TENANT BACKEND HOST STATE CONNECTIONS PORTS";
 
 /// A row for each backend, and one for a service without any.
-fn format_table_rows(all: &[ServiceView], out: &Output) -> Vec<Vec<String>> {
+fn format_table_rows(all: &[ServiceView], out: &ConsolePrinter) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for service in all {
         let (name, tenant) = (service.name.to_string(), service.tenant.to_string());
@@ -114,7 +114,7 @@ fn format_table_rows(all: &[ServiceView], out: &Output) -> Vec<Vec<String>> {
     rows
 }
 
-fn format_backend_cells(backend: &BackendView, out: &Output) -> [String; 5] {
+fn format_backend_cells(backend: &BackendView, out: &ConsolePrinter) -> [String; 5] {
     let connections = backend.connections.map(|count| count.to_string());
     [
         backend.target.clone(),
@@ -125,7 +125,7 @@ fn format_backend_cells(backend: &BackendView, out: &Output) -> [String; 5] {
     ]
 }
 
-fn print_table(all: &[ServiceView], out: &Output) {
+fn print_table(all: &[ServiceView], out: &ConsolePrinter) {
     let mut spare = vec!["PORTS"];
     spare.extend(
         all.windows(2)

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::records::RecordStore;
 use netpipe_context::settings_file::KvServeSettings;
 use netpipe_context::{Context, StoreAccessMode};
@@ -93,7 +93,7 @@ pub struct SetupCommand {
 }
 
 impl SetupCommand {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         if self.all {
             return self.uninstall(global, out);
         }
@@ -183,7 +183,7 @@ impl SetupCommand {
         Ok(())
     }
 
-    fn converge_if_store_moved(&self, plan: &SetupPlan, out: &Output) {
+    fn converge_if_store_moved(&self, plan: &SetupPlan, out: &ConsolePrinter) {
         let Some(count) = plan.count_moving_records() else {
             return;
         };
@@ -212,7 +212,7 @@ impl SetupCommand {
     }
 
     /// `--undo --all`
-    fn uninstall(&self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    fn uninstall(&self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let (places, warn) = (SetupPaths::under_root(&self.root), |text: &str| {
             out.print_warning(text);
         });
@@ -234,7 +234,7 @@ impl SetupCommand {
             return Err(Error::usage(why)
                 .with_hint("to remove all of it: netpipe setup --undo --all --yes"));
         }
-        if !self.yes && !Output::prompt_yes_no("This cannot be undone. Remove all of it?") {
+        if !self.yes && !ConsolePrinter::prompt_yes_no("This cannot be undone. Remove all of it?") {
             return Err(Error::failed("nothing was removed"));
         }
         let steps = uninstall.run(&Interrupt::install_handlers()?, &warn)?;
@@ -250,7 +250,7 @@ impl SetupCommand {
         Ok(())
     }
 
-    fn print_file_change(&self, out: &Output, step: &SetupFileStep) {
+    fn print_file_change(&self, out: &ConsolePrinter, step: &SetupFileStep) {
         let word = match (step.change, self.dry_run) {
             (SetupFileChangeKind::Written, true) => "to write",
             (SetupFileChangeKind::Written, false) => "written",
@@ -295,7 +295,7 @@ pub(super) fn sync_man_and_completions(
     wanted: Result<ManPagesAndCompletions>,
     places: &SetupPaths,
     dry_run: bool,
-    out: &Output,
+    out: &ConsolePrinter,
 ) -> Vec<SetupFileStep> {
     let done = wanted.and_then(|wanted| wanted.install(places, dry_run));
     done.unwrap_or_else(|error| {
@@ -339,7 +339,7 @@ fn require_runc_wrapper() -> Result<()> {
 }
 
 /// The support of this host's container engine for the devices, if there is an engine.
-fn print_engine_cdi_support(ctx: &Context, out: &Output) {
+fn print_engine_cdi_support(ctx: &Context, out: &ConsolePrinter) {
     let engine = ctx.connect_engine();
     let Ok(engine) = engine.and_then(|mut engine| engine.query_info(&ctx.interrupt)) else {
         return;
@@ -352,7 +352,7 @@ fn print_engine_cdi_support(ctx: &Context, out: &Output) {
 }
 
 /// The remaining steps by hand.
-fn print_next_steps(out: &Output, steps: &[SetupFileStep]) {
+fn print_next_steps(out: &ConsolePrinter, steps: &[SetupFileStep]) {
     let change = |end: &str| {
         let step = steps.iter().find(|step| step.path.ends_with(end));
         step.map(|step| step.change)

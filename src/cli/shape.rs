@@ -6,9 +6,9 @@ use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, StatusColour};
+use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_registry::compose_hooks::{HookRequest, HookTarget, ShapeHook};
+use netpipe_registry::compose_hooks::{HookCommand, HookTarget, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target, TargetArg, TrafficShape, comma_list_or_dash};
 use netpipe_topology::hooks::AttachOrShapeOutcome;
@@ -76,7 +76,7 @@ impl RunCommand for ShapeCommand {
         StoreAccessMode::from_read_only_flag(self.dry_run || !self.clear && self.shape.is_empty())
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let wanted = self.shape;
         let changes = self.clear || !wanted.is_empty();
         let here = |arg| ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?);
@@ -103,11 +103,11 @@ impl ShapeCommand {
     pub fn build_hook_request(
         &self,
         resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
-    ) -> Result<Option<HookRequest>> {
+    ) -> Result<Option<HookCommand>> {
         let Some(target) = &self.target else {
             return Ok(None);
         };
-        Ok(Some(HookRequest::Shape(ShapeHook {
+        Ok(Some(HookCommand::Shape(ShapeHook {
             target: resolve_target(target)?,
             ifname: self.ifname.clone(),
             shape: (!self.clear).then(|| self.shape.validated()).transpose()?,
@@ -117,7 +117,7 @@ impl ShapeCommand {
     fn apply_shaping(
         &self,
         ctx: &Context,
-        out: &Output,
+        out: &ConsolePrinter,
         target: &Target,
         ifname: &IfName,
         shape: Option<TrafficShape>,
@@ -133,7 +133,7 @@ impl ShapeCommand {
     }
 }
 
-fn print_outcome(done: &shape::ShapingOutcome, out: &Output) {
+fn print_outcome(done: &shape::ShapingOutcome, out: &ConsolePrinter) {
     let view = ShapingView::from(&done.record);
     let verb = match (done.changed, view.shape) {
         (false, _) => "unchanged",
@@ -152,7 +152,7 @@ fn print_outcome(done: &shape::ShapingOutcome, out: &Output) {
     out.print_json(&shown);
 }
 
-pub fn print_compose_hook_outcomes(effects: &[AttachOrShapeOutcome], out: &Output) {
+pub fn print_compose_hook_outcomes(effects: &[AttachOrShapeOutcome], out: &ConsolePrinter) {
     for effect in effects {
         if let AttachOrShapeOutcome::Shaped(outcome) = effect {
             print_outcome(outcome, out);
@@ -162,7 +162,7 @@ pub fn print_compose_hook_outcomes(effects: &[AttachOrShapeOutcome], out: &Outpu
 
 fn print_interface_shaping(
     ctx: &Context,
-    out: &Output,
+    out: &ConsolePrinter,
     target: &Target,
     ifname: &IfName,
 ) -> Result<()> {
@@ -179,7 +179,7 @@ fn print_interface_shaping(
     Ok(())
 }
 
-fn print_shaping_table(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
+fn print_shaping_table(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) -> Result<()> {
     let all = shape::list_shaped_interfaces(ctx, target)?;
     let row = |view: &ShapingView<'_>| {
         let shape = comma_list_or_dash(view.shape);

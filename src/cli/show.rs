@@ -6,7 +6,7 @@ use super::output_view::{DefaultAccessListsAndServices, format_backend_state, ho
 use super::{RunCommand, ip};
 use netpipe_attach::check::{self, AttachmentDrift, DriftChecker};
 use netpipe_base::{Error, Result, unix_now_secs};
-use netpipe_console::output::{Output, StatusColour};
+use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::targets::listed_names::retain_records_matching_name;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::list::attach_point_name;
@@ -26,7 +26,7 @@ use netpipe_spec::{
 /// all hosts. A link or the host's end of a veth pair shows those of this host. Only the containers
 /// of this host are compared with the records.
 #[derive(Debug, Args)]
-pub struct ShowCommand {
+pub struct ShowAttachmentsCommand {
     /// The container or other target, as in `netpipe attach`, or another name that `netpipe ls` prints
     target: TargetOrName,
     /// Show only this interface, or those with this link, network or address
@@ -43,10 +43,10 @@ fn attachment_to_json(
     view
 }
 
-impl RunCommand for ShowCommand {
+impl RunCommand for ShowAttachmentsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let all = match &self.target {
             TargetOrName::Target(arg) => self.find_by_target(ctx, &ctx.resolve_target_arg(arg)?)?,
             TargetOrName::Name(name) => {
@@ -64,7 +64,7 @@ impl RunCommand for ShowCommand {
     }
 }
 
-impl ShowCommand {
+impl ShowAttachmentsCommand {
     fn find_by_target(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
         let mut called = ctx.find_attachments_by_alias(target)?;
         if !called.is_empty() && ctx.resolve_target(target, None).is_ok() {
@@ -211,7 +211,7 @@ fn print_attachment(
     one: &AttachmentDrift,
     around: &DefaultAccessListsAndServices,
     host: &str,
-    out: &Output,
+    out: &ConsolePrinter,
 ) {
     let record = &one.record;
     out.print_line(&format!("{} {}", record.owner.target, record.owner.ifname));

@@ -9,11 +9,11 @@ use clap::{ArgMatches, Args as _, CommandFactory as _};
 
 use super::{Cli, Command, RunCommand as _, args_with_implied_subcommand};
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
 use netpipe_containers::engine_socket;
 use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
-use netpipe_registry::compose_hooks::{HookRequest, HookTarget};
+use netpipe_registry::compose_hooks::{HookCommand, HookTarget};
 use netpipe_spec::{AttachLinkArgs, OvsdbRemote, TargetArg};
 use netpipe_sys::host_mount_namespace;
 use netpipe_sys::signal::Interrupt;
@@ -92,7 +92,7 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
 }
 
 /// The sidecar's own command: waits for the last hook, and then removes what no hook has requested.
-pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &Output) -> Result<()> {
+pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let ctx = global.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let Some(session) = HookSession::find_for_own_container(&ctx)? else {
         return Ok(());
@@ -146,7 +146,7 @@ pub fn run_compose_hook(
     command: Command,
     global: &GlobalOptions,
     interrupt: Interrupt,
-    out: &Output,
+    out: &ConsolePrinter,
 ) -> Result<()> {
     let ctx = global.build_context(command.store_access(), interrupt.clone())?;
     let Some(session) = HookSession::find_for_own_container(&ctx)? else {
@@ -223,7 +223,7 @@ fn build_hook_request(
     objects: Option<&HostObjectRequest>,
     session: &HookSession,
     ctx: &Context,
-) -> Result<Option<HookRequest>> {
+) -> Result<Option<HookCommand>> {
     let resolve_target = |arg: &TargetArg| {
         let target = arg.clone().into_target_as_container();
         if ctx.compose_service_containers(&target).is_some() {
@@ -248,7 +248,7 @@ fn build_hook_request(
         (Command::Shape(shape), _) => shape.build_hook_request(resolve_target),
         (_, Some(objects)) => {
             let (grammar, matches) = parse_innermost_subcommand(args_with_implied_subcommand())?;
-            Ok(Some(HookRequest::Host {
+            Ok(Some(HookCommand::Host {
                 words: matches_to_canonical_args(&grammar, &matches),
                 objects: objects.list_objects(),
             }))

@@ -8,7 +8,7 @@ use indicatif::HumanBytes;
 
 use super::RunCommand;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, StatusColour};
+use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_console::seconds_parser;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::stats::{
@@ -29,7 +29,7 @@ Examples:
   netpipe stats
   netpipe stats web db --watch
   netpipe stats --json | jq '.containers[] | {target, cpu_percent}'")]
-pub struct StatsCommand {
+pub struct ContainerStatsCommand {
     /// Show only these containers and namespaces
     #[arg(value_name = "TARGET")]
     targets: Vec<Target>,
@@ -40,10 +40,10 @@ pub struct StatsCommand {
     watch: Option<u32>,
 }
 
-impl RunCommand for StatsCommand {
+impl RunCommand for ContainerStatsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         // clap does not tell which word stood behind the option.
         let mut words = std::env::args_os().skip_while(|word| word != "--watch");
         let next = words.nth(1).and_then(|word| word.into_string().ok());
@@ -83,7 +83,7 @@ impl RunCommand for StatsCommand {
     }
 }
 
-fn print_stats(stats: &stats::StatsReport, is_single: bool, out: &Output) {
+fn print_stats(stats: &stats::StatsReport, is_single: bool, out: &ConsolePrinter) {
     if let Some(host) = &stats.host {
         print_host_stats(host, out);
         let rows = stats.images.iter().map(|image| {
@@ -124,7 +124,7 @@ const HIDEABLE_COLUMNS: &str = "ERRORS LINK VLAN DROPPED";
 
 /// A table with an empty line before it; nothing if it has no rows.
 fn print_table_if_nonempty(
-    out: &Output,
+    out: &ConsolePrinter,
     head: &str,
     spare: &str,
     rows: impl Iterator<Item = Vec<String>>,
@@ -136,7 +136,7 @@ fn print_table_if_nonempty(
     }
 }
 
-fn print_host_stats(host: &HostStats, out: &Output) {
+fn print_host_stats(host: &HostStats, out: &ConsolePrinter) {
     let memory = &host.memory;
     let used = memory.total_bytes.saturating_sub(memory.available_bytes);
     let [one, five, fifteen] = host.load;
@@ -183,12 +183,12 @@ fn format_interface_header<'a>(mut all: impl Iterator<Item = &'a InterfaceStats>
     format!("INTERFACE LINK VLAN NETWORK RECEIVES SENDS DROPPED ERRORS{tenant}")
 }
 
-fn format_container_row(one: &ContainerStats, out: &Output) -> Vec<String> {
+fn format_container_row(one: &ContainerStats, out: &ConsolePrinter) -> Vec<String> {
     let tone = match one.state.as_str() {
         "running" => StatusColour::Good,
         _ => StatusColour::Warn,
     };
-    let of = |value: fn(&stats::ContainerLoad) -> String| {
+    let of = |value: fn(&stats::ContainerResourceUsage) -> String| {
         one.usage.as_ref().map(value).unwrap_or_default()
     };
     vec![
@@ -221,7 +221,7 @@ fn truncate_command(command: &str) -> String {
     }
 }
 
-fn format_interface_row(target: &str, one: &InterfaceStats, out: &Output) -> Vec<String> {
+fn format_interface_row(target: &str, one: &InterfaceStats, out: &ConsolePrinter) -> Vec<String> {
     let flow =
         |traffic: &TrafficStats| format!("{}/s", format_bytes(traffic.bytes_per_second as u64));
     let count = |of: fn(&TrafficStats) -> u64| match of(&one.received) + of(&one.sent) {

@@ -6,7 +6,7 @@ use clap::Args;
 
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::StoreAccessMode;
 use netpipe_host::setup::SetupPaths;
 use netpipe_observe::fabric;
@@ -45,7 +45,7 @@ Examples:
 pub struct StatusCommand {}
 
 impl StatusCommand {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         capability::require_root()?;
         netpipe_registry::attachment_list::enable_decode_cache();
         let mut settings = global.load_settings()?;
@@ -55,7 +55,7 @@ impl StatusCommand {
             HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())?;
         // Cron would mail this line.
         if std::io::stderr().is_terminal() && health.findings.iter().any(Finding::is_problem) {
-            Output::print_notice("checking whether the problems last");
+            ConsolePrinter::print_notice("checking whether the problems last");
         }
         let health = health.recheck_until_confirmed(&mut ctx, HealthCheckScope::Full)?;
         let summary = StatusSummary::read(&ctx, &health);
@@ -101,7 +101,11 @@ pub(super) fn format_count_with_noun(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-fn format_host_row(host: &HostSummary, summary: &StatusSummary, out: &Output) -> Vec<String> {
+fn format_host_row(
+    host: &HostSummary,
+    summary: &StatusSummary,
+    out: &ConsolePrinter,
+) -> Vec<String> {
     // Without the store, only this host is examined, and only its containers are known.
     let is_known = summary.store.answers || host.reachable.is_none();
     let state = match host.problems {
@@ -188,7 +192,7 @@ fn format_time_ago(at: Option<u64>) -> String {
     }
 }
 
-fn print_findings(all: &[Finding], word: &str, out: &Output) {
+fn print_findings(all: &[Finding], word: &str, out: &ConsolePrinter) {
     for one in all {
         let host = String::from_iter(one.host.iter().map(|it| escape_truncated(it) + ": "));
         out.print_line(&format!("{word}: {host}{}", one.detail));

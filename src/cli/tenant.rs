@@ -9,12 +9,14 @@ use super::output_view::{AttachmentView, define_json_view};
 use super::{RunCommand, network};
 use netpipe_attach::stray_links;
 use netpipe_base::Result;
-use netpipe_console::output::{Output, split_column_names};
+use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::remote_attachments::{self, RemoteHostAttachments};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, NetworkName, PortMapping, TenantExit, TenantName, comma_list_or_dash};
+use netpipe_spec::{
+    IfName, NetworkName, PortMapping, TenantExitSelector, TenantName, comma_list_or_dash,
+};
 use netpipe_tenants::ipam::tenant;
 
 /// Manage tenants: isolated groups of networks, created by `network add`
@@ -60,18 +62,18 @@ pub struct TenantSetArgs {
     max_connections: Option<ConnectionLimitArg>,
     /// The source address or interface for the tenant's outbound traffic; repeatable for addresses
     #[arg(long, value_name = "ADDRESS|LINK", group = "change")]
-    exit: Vec<TenantExit>,
+    exit: Vec<TenantExitSelector>,
     /// Remove the tenant's exit
     #[arg(long, group = "change")]
     no_exit: bool,
 }
 
 impl TenantSetArgs {
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let name = &self.tenant;
         match self.max_connections {
             Some(ConnectionLimitArg(most)) => tenant::set_connection_limit(ctx, name, most)?,
-            None => tenant::set_exit(ctx, name, TenantExit::merge_all(self.exit)?)?,
+            None => tenant::set_exit(ctx, name, TenantExitSelector::merge_all(self.exit)?)?,
         }
         let tenant = tenant::find(ctx, name)?;
         let most = tenant.max_connections;
@@ -106,13 +108,13 @@ fn parse_connection_limit(text: &str) -> Result<ConnectionLimitArg, String> {
 
 /// A tenant, with its attachments on other hosts.
 struct TenantAcrossHosts {
-    here: tenant::TenantInfo,
+    here: tenant::LocalTenantOverview,
     others: Vec<RemoteHostAttachments>,
 }
 
 impl TenantAcrossHosts {
-    fn read(ctx: &Context, tenants: Vec<tenant::TenantInfo>) -> Result<Vec<Self>> {
-        let whole = |here: tenant::TenantInfo| {
+    fn read(ctx: &Context, tenants: Vec<tenant::LocalTenantOverview>) -> Result<Vec<Self>> {
+        let whole = |here: tenant::LocalTenantOverview| {
             let others = Vec::new();
             (here.name.clone(), Self { here, others })
         };
@@ -148,17 +150,17 @@ define_json_view! {
         uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
         max_connections: u32 = tenant.max_connections,
         #[serde(skip_serializing_if = "Option::is_none")]
-        exit: Option<&'a TenantExit> = tenant.exit.as_ref(),
+        exit: Option<&'a TenantExitSelector> = tenant.exit.as_ref(),
         networks: Vec<network::NetworkView<'a>> = tenant.networks.iter().map(network::NetworkView::from).collect(),
         attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
         ports: Vec<&'a PortMapping> = tenant.attachments.iter().flat_map(|one| &one.publish).collect(),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        other_hosts: Vec<RemoteHostView<'a>> = whole.others.iter().map(RemoteHostView::from).collect(),
+        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = whole.others.iter().map(RemoteHostAttachmentsView::from).collect(),
     }
 }
 
 define_json_view! {
-    RemoteHostView of other: RemoteHostAttachments {
+    RemoteHostAttachmentsView of other: RemoteHostAttachments {
         host: &'a str = &other.name,
         agent: bool = other.has_agent,
         attachments: Vec<AttachmentView<'a>> = other.attachments.iter().map(AttachmentView::from).collect(),
@@ -166,7 +168,7 @@ define_json_view! {
     }
 }
 
-fn router_state_label(tenant: &tenant::TenantInfo) -> &'static str {
+fn router_state_label(tenant: &tenant::LocalTenantOverview) -> &'static str {
     match (tenant.is_up, tenant.is_needed) {
         (true, _) => "up",
         (false, true) => "missing",
@@ -196,7 +198,7 @@ fn format_table_row(whole: &TenantAcrossHosts) -> Vec<String> {
 }
 
 /// A line for each tenant. EXIT is shown if a tenant has one, and HOSTS if another host has an attachment.
-fn print_tenant_table(all: &[TenantAcrossHosts], out: &Output) {
+fn print_tenant_table(all: &[TenantAcrossHosts], out: &ConsolePrinter) {
     let mut head = split_column_names("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
     let has_others = all.iter().any(|one| !one.others.is_empty());
     let has_exits = all.iter().any(|one| one.here.exit.is_some());
@@ -217,7 +219,7 @@ impl RunCommand for TenantCommand {
         StoreAccessMode::from_read_only_flag(!matches!(self, Self::Set(_) | Self::Del(_)))
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::List => {
                 let all = TenantAcrossHosts::read(ctx, tenant::list(ctx)?)?;
@@ -255,7 +257,7 @@ impl RunCommand for TenantCommand {
     }
 }
 
-fn print_tenant_details(whole: &TenantAcrossHosts, out: &Output) {
+fn print_tenant_details(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
     out.print_json(&TenantView::from(whole));
     print_tenant_table(std::slice::from_ref(whole), out);
     out.print_line("");
@@ -282,7 +284,7 @@ fn print_tenant_details(whole: &TenantAcrossHosts, out: &Output) {
 }
 
 /// A row for each list of a network or a container. The list comes last, because it has spaces.
-fn print_access_lists(whole: &TenantAcrossHosts, out: &Output) {
+fn print_access_lists(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
     let networks = whole.here.networks.iter();
     let defaults = networks.map(|(name, spec)| {
         (
@@ -311,7 +313,7 @@ fn print_access_lists(whole: &TenantAcrossHosts, out: &Output) {
     }
 }
 
-fn print_containers(whole: &TenantAcrossHosts, out: &Output) {
+fn print_containers(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
     out.print_line("");
     let has_others = !whole.others.is_empty();
     let rows = whole.attachments().map(|one| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 use netpipe_base::{Error, Result, file};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::Context;
 use netpipe_spec::topology::FileProblems;
@@ -67,7 +67,7 @@ impl TopologyApplyArgs {
     }
 
     /// The contents of the file, for this host. The error lists all of its mistakes.
-    pub fn load_topology(&self, ctx: &Context, out: &Output) -> Result<ResolvedTopology> {
+    pub fn load_topology(&self, ctx: &Context, out: &ConsolePrinter) -> Result<ResolvedTopology> {
         let read = Topology::parse(&self.read_file_text()?);
         let mut topology = read.map_err(|problems| self.report_problems(problems, out))?;
         if let Some(name) = &self.name {
@@ -77,7 +77,7 @@ impl TopologyApplyArgs {
             .map_err(|problems| self.report_problems(problems, out))
     }
 
-    fn report_problems(&self, problems: FileProblems, out: &Output) -> Error {
+    fn report_problems(&self, problems: FileProblems, out: &ConsolePrinter) -> Error {
         let (shown, count) = (self.file_display_name(), problems.count());
         let mut errors = problems
             .into_sorted()

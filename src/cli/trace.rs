@@ -9,7 +9,7 @@ use clap::Args;
 use super::RunCommand;
 use super::output_view::format_backend_state;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::trace::{self, TraceEndpointArg};
 use netpipe_spec::escape_truncated;
@@ -35,7 +35,7 @@ Examples:
   netpipe trace host web
   netpipe trace web host:8080
   netpipe trace web example.org:443")]
-pub struct TraceCommand {
+pub struct TracePathCommand {
     /// The source: a container, another target, `host`, or the address of one of these
     #[arg(value_parser = parse_for_clap::<TraceEndpointArg>)]
     from: TraceEndpointArg,
@@ -92,10 +92,10 @@ impl DestinationArg {
     }
 }
 
-impl RunCommand for TraceCommand {
+impl RunCommand for TracePathCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let exists = |spot: &TraceEndpointArg| matches!(spot, TraceEndpointArg::Target(it) if ctx.resolve_target(it, None).is_ok());
         let chosen = self.to.into_endpoint_and_port(exists);
         let (to, own) = chosen.ok_or_else(|| Error::usage("no destination is given"))?;
@@ -152,7 +152,7 @@ fn print_trace_result(
     found: &trace::TraceResult,
     ends: &str,
     is_one_of_several: bool,
-    out: &Output,
+    out: &ConsolePrinter,
 ) {
     let Some(stop) = &found.stop else {
         return out.print_line(&format!(

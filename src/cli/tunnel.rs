@@ -9,17 +9,17 @@ use serde_json::json;
 use super::output_view::define_json_view;
 use super::{RunCommand, exact_output};
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::tunnel::{self, TunnelListEntry};
-use netpipe_registry::compose_hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_spec::options::clap_parser_from;
 use netpipe_spec::{
-    EncapParams, IfName, Mac, Trunk, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKind,
-    TunnelSpec, VlanId, comma_list_or_dash,
+    IfName, Mac, Trunk, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelEncapParams,
+    TunnelKind, TunnelSpec, VlanId, comma_list_or_dash,
 };
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, claim_objects};
-use netpipe_topology::apply::ExactRequest;
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_objects};
+use netpipe_topology::apply::ExactObjectRequest;
 use netpipe_topology::hooks::HostObjectRequest;
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
@@ -73,7 +73,7 @@ impl RunCommand for TunnelCommand {
         match self {
             Self::Add(add) => Some(HostObjectRequest::Tunnel(Box::new(add.to_spec()))),
             Self::Peer(TunnelPeerCommand::Add(peer)) => {
-                Some(HostObjectRequest::Part(HookHostObject::Peer {
+                Some(HostObjectRequest::Part(HookHostObjectId::Peer {
                     tunnel: peer.name.clone(),
                     address: peer.host,
                 }))
@@ -82,7 +82,7 @@ impl RunCommand for TunnelCommand {
         }
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del { name, dry_run } => {
@@ -167,12 +167,12 @@ impl TunnelAddArgs {
             .merge_into_spec(self.ends.clone().into_spec(self.kind, self.name.clone()))
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let dry_run = self.dry_run;
         let spec = self.to_spec();
         if self.exact {
             let name = spec.name.clone();
-            let object = ExactRequest::for_tunnel(ctx, spec)?;
+            let object = ExactObjectRequest::for_tunnel(ctx, spec)?;
             if dry_run {
                 return exact_output::print_dry_run(ctx, &object, out);
             }
@@ -194,7 +194,7 @@ impl TunnelAddArgs {
         if existed {
             tunnel::exact::warn_of_kept_options(ctx, &added.record, &spec)?;
         }
-        claim_objects(ctx, &[NetworkBridgeOrTunnel::Tunnel(spec.name.clone())])?;
+        claim_objects(ctx, &[NetworkBridgeOrTunnelName::Tunnel(spec.name.clone())])?;
         let listed = TunnelListEntry {
             record: Some(added.record),
             found: None,
@@ -241,7 +241,7 @@ pub struct TunnelPeerArgs {
 }
 
 impl TunnelPeerCommand {
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(TunnelPeerArgs { name, host }) => {
                 let added = netpipe_tenants::tunnel::add_peer(ctx, &name, host)?;
@@ -326,7 +326,7 @@ define_json_view! {
     }
 }
 
-fn listed_tunnel_encapsulation(listed: &TunnelListEntry) -> &EncapParams {
+fn listed_tunnel_encapsulation(listed: &TunnelListEntry) -> &TunnelEncapParams {
     match (&listed.record, &listed.found, &listed.port) {
         (.., Some(port)) => &port.encap,
         (Some(record), ..) => &record.encap,
@@ -335,10 +335,10 @@ fn listed_tunnel_encapsulation(listed: &TunnelListEntry) -> &EncapParams {
     }
 }
 
-const PLACEHOLDER_ENCAP: EncapParams = netpipe_sys::tunnel::empty_encap(TunnelKind::Gre);
+const PLACEHOLDER_ENCAP: TunnelEncapParams = netpipe_sys::tunnel::empty_encap(TunnelKind::Gre);
 
 impl TunnelView<'_> {
-    fn print_details(&self, out: &Output) {
+    fn print_details(&self, out: &ConsolePrinter) {
         let inherited = |number: u8, inherit: u8| match number == inherit {
             true => "inherit".to_owned(),
             false => number.to_string(),

@@ -6,10 +6,10 @@ use serde_json::json;
 use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::vlan::{self, VlanChangeRequest, VlanListEntry, VlanOp};
-use netpipe_registry::compose_hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_spec::{IfName, VlanId, VlanSet, comma_list_or_dash};
 use netpipe_topology::hooks::HostObjectRequest;
 
@@ -110,14 +110,14 @@ impl RunCommand for VlanCommand {
         let Self::Add(VlanAddArgs { port, .. }) = self else {
             return None;
         };
-        Some(HostObjectRequest::Part(HookHostObject::Vlans {
+        Some(HostObjectRequest::Part(HookHostObjectId::Vlans {
             bridge: ctx.canonical_link_name(&port.bridge).ok()?,
             port: ctx.canonical_link_name(&port.port).ok()?,
             ids: port.vlans.clone(),
         }))
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => {
                 if add.pvid && add.port.vlans.ids().nth(1).is_some() {
@@ -142,7 +142,7 @@ impl RunCommand for VlanCommand {
 
 fn change_port_vlans(
     ctx: &Context,
-    out: &Output,
+    out: &ConsolePrinter,
     way: VlanOp,
     port: PortAndVlanIdsArgs,
     pvid: bool,

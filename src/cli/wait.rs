@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::targets::interface_wait;
 use netpipe_spec::IfName;
@@ -19,7 +19,7 @@ use netpipe_sys::signal::Interrupt;
 #[command(after_long_help = "\
 Examples:
   sh -c 'netpipe wait --timeout 30 && exec my-server'")]
-pub struct WaitCommand {
+pub struct WaitForInterfaceCommand {
     /// The interface to wait for [default: np0 or eth1, the first names that `netpipe attach`
     /// assigns]
     #[arg(short = 'i', long, value_name = "NAME")]
@@ -29,9 +29,9 @@ pub struct WaitCommand {
     timeout: Option<u64>,
 }
 
-impl WaitCommand {
+impl WaitForInterfaceCommand {
     /// Waits; says nothing to people, for the output is the container's.
-    pub fn run(self, out: &Output) -> Result<()> {
+    pub fn run(self, out: &ConsolePrinter) -> Result<()> {
         let interrupt = Interrupt::install_handlers()?;
         let timeout = self.timeout.map(Duration::from_secs);
         let names = match self.ifname {

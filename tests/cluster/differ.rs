@@ -7,8 +7,8 @@ use futures_util::stream;
 use netpipe_kv_server::openraft::alias::EntryOf;
 use netpipe_kv_server::openraft::entry::RaftEntry as _;
 use netpipe_kv_server::openraft::storage::RaftStateMachine as _;
-use netpipe_kv_server::state_machine::{StateMachine, StateMachineOptions};
-use netpipe_kv_server::{RaftCommand, StateChange, TypeConfig};
+use netpipe_kv_server::state_machine::{QuotaAndAuthConfig, StateMachine};
+use netpipe_kv_server::{RaftCommand, StateMachineOperation, TypeConfig};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{Op, PutRequest, Txn};
 
@@ -16,7 +16,7 @@ use crate::support::{Cluster, until};
 
 /// Has the state in a directory of a member that is not running say what no other does.
 async fn tamper(data: &Path) {
-    let machine = StateMachine::open(data, &StateMachineOptions::default()).unwrap();
+    let machine = StateMachine::open(data, &QuotaAndAuthConfig::default()).unwrap();
     // In the place of what the others have there.
     let mut next = machine.applied_position().applied.unwrap();
     next.index += 1;
@@ -24,7 +24,8 @@ async fn tamper(data: &Path) {
         key: "nobody else's".into(),
         ..PutRequest::default()
     });
-    let command = RaftCommand::with_internal_identity(StateChange::Txn(Txn::unconditional([put])));
+    let command =
+        RaftCommand::with_internal_identity(StateMachineOperation::Txn(Txn::unconditional([put])));
     let entry = EntryOf::<TypeConfig>::new_normal(next, command);
     let entries = stream::iter([Ok((entry, None))]);
     machine.clone().apply(entries).await.unwrap();

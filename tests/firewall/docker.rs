@@ -3,7 +3,7 @@
 use std::slice::from_ref;
 
 use netpipe_sys::firewall::{
-    FirewallBackend, IpFamily, IptablesChain, list_own_bridge_accept_rules,
+    FirewallBackend, IpFamily, IptablesChainName, list_own_bridge_accept_rules,
 };
 
 use crate::host::{
@@ -18,7 +18,7 @@ fn the_rule_goes_to_the_end_of_forward_in_both_families() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
         let wanted = IpFamily::ALL
-            .map(|f| bridge_rule(f, FirewallBackend::Nft, IptablesChain::Forward, "br0"));
+            .map(|f| bridge_rule(f, FirewallBackend::Nft, IptablesChainName::Forward, "br0"));
         assert_eq!(needed_rules("br0").unwrap(), wanted);
         for rule in &wanted {
             assert!(!is_rule_present(rule).unwrap());
@@ -43,7 +43,7 @@ fn iptables_and_nft_go_on_working_on_the_table() {
         let ours = bridge_rule(
             IpFamily::V4,
             FirewallBackend::Nft,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         );
         add_rule(&ours).unwrap();
@@ -73,7 +73,7 @@ fn a_saved_and_restored_table_keeps_the_mark() {
         let ours = bridge_rule(
             IpFamily::V4,
             FirewallBackend::Nft,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         );
         add_rule(&ours).unwrap();
@@ -101,7 +101,7 @@ fn only_a_policy_of_drop_is_answered() {
         let wanted = bridge_rule(
             IpFamily::V4,
             FirewallBackend::Nft,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         );
         assert_eq!(needed_rules("br0").unwrap(), from_ref(&wanted));
@@ -136,7 +136,7 @@ fn without_br_netfilter_or_chains_nothing_is_needed() {
         let wanted = bridge_rule(
             IpFamily::V6,
             FirewallBackend::Nft,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         );
         assert_eq!(needed_rules("br0").unwrap(), [wanted]);
@@ -158,7 +158,7 @@ fn names_at_the_edge_of_what_the_kernel_takes() {
             let ours = bridge_rule(
                 IpFamily::V6,
                 FirewallBackend::Nft,
-                IptablesChain::Forward,
+                IptablesChainName::Forward,
                 name,
             );
             add_rule(&ours).unwrap();

@@ -8,7 +8,8 @@ use std::thread;
 
 use netpipe_base::Result;
 use netpipe_sys::firewall::{
-    self, BridgeAcceptRule, FirewallBackend, IpFamily, IptablesChain, IptablesTable, RuleBridgeName,
+    self, BridgeAcceptRule, FirewallBackend, IpFamily, IptablesChainName, IptablesTableName,
+    RuleBridgeName,
 };
 use netpipe_sys::link::BridgeNfCallFlags;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -222,14 +223,14 @@ pub fn dump_rules() -> String {
 pub fn bridge_rule(
     family: IpFamily,
     backend: FirewallBackend,
-    chain: IptablesChain,
+    chain: IptablesChainName,
     bridge: &str,
 ) -> BridgeAcceptRule {
     let bridge = RuleBridgeName::new(bridge).unwrap();
     BridgeAcceptRule {
         family,
         backend,
-        table: IptablesTable::Filter,
+        table: IptablesTableName::Filter,
         chain,
         bridge,
     }

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use netpipe_plan::router::{DnatPortMap, PortForward};
+use netpipe_plan::router::{DnatPortMapKind, PortForward};
 use netpipe_sys::conntrack::{self, ConntrackFlow};
 use netpipe_sys::firewall::{
     IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftRule, NftSet,
@@ -37,7 +37,7 @@ fn chain(name: &'static str, hook: Option<(NfHook, i32)>, rules: Vec<Vec<NftExpr
 fn table() -> NftTable {
     use NftExpr::{Accept, Drop, Jump, Link, NotLink, Within};
     use PacketSide::{Destination, Source};
-    let publish = |family, by_address| vec![DnatPortMap { family, by_address }.dnat_expr()];
+    let publish = |family, by_address| vec![DnatPortMapKind { family, by_address }.dnat_expr()];
     let ports = IpFamily::ALL.map(|family| [publish(family, true), publish(family, false)]);
     let within = |end, subnet: &str| Within(end, subnet.parse().unwrap());
     let hide = |subnet| {
@@ -67,7 +67,7 @@ fn table() -> NftTable {
     NftTable {
         layer: NftFamily::Inet,
         is_patched: false,
-        sets: DnatPortMap::build_all_nft_maps(),
+        sets: DnatPortMapKind::build_all_nft_maps(),
         elements: some_forwards()
             .iter()
             .map(PortForward::nft_map_element)

@@ -4,7 +4,7 @@ use std::fs;
 use std::slice::from_ref;
 
 use netpipe_sys::firewall::{
-    FirewallBackend, ForwardFilterState, IpFamily, IptablesChain, list_own_bridge_accept_rules,
+    FirewallBackend, ForwardFilterState, IpFamily, IptablesChainName, list_own_bridge_accept_rules,
 };
 
 use crate::host::{
@@ -21,8 +21,14 @@ fn adds_once_at_the_end_and_removes_exactly_that() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Legacy);
         let before = saved();
-        let wanted = IpFamily::ALL
-            .map(|f| bridge_rule(f, FirewallBackend::Legacy, IptablesChain::Forward, "br0"));
+        let wanted = IpFamily::ALL.map(|f| {
+            bridge_rule(
+                f,
+                FirewallBackend::Legacy,
+                IptablesChainName::Forward,
+                "br0",
+            )
+        });
         assert_eq!(needed_rules("br0").unwrap(), wanted);
         for rule in wanted.iter().chain(&wanted) {
             add_rule(rule).unwrap();
@@ -50,7 +56,7 @@ fn names_that_the_listing_quotes() {
             let ours = bridge_rule(
                 IpFamily::V4,
                 FirewallBackend::Legacy,
-                IptablesChain::Forward,
+                IptablesChainName::Forward,
                 name,
             );
             add_rule(&ours).unwrap();
@@ -75,7 +81,7 @@ fn only_a_policy_of_drop_is_answered() {
         let wanted = bridge_rule(
             IpFamily::V6,
             FirewallBackend::Legacy,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         );
         assert_eq!(needed_rules("br0").unwrap(), from_ref(&wanted));
@@ -104,7 +110,7 @@ fn looking_does_not_create_the_tables() {
         remove_rule(&bridge_rule(
             IpFamily::V4,
             FirewallBackend::Legacy,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         ))
         .unwrap();

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use netpipe_sys::firewall::{
-    FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_accept_rules,
+    FirewallBackend, IpFamily, IptablesChainName, add_accept_rules, list_own_bridge_accept_rules,
     remove_accept_rules,
 };
 
@@ -42,7 +42,7 @@ fn adding_twice_makes_one_rule() {
         let ours = bridge_rule(
             IpFamily::V4,
             FirewallBackend::Nft,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         );
         add_rule(&ours).unwrap();
@@ -59,7 +59,7 @@ fn eight_that_add_at_one_time_make_one_rule() {
         let ours = bridge_rule(
             IpFamily::V4,
             FirewallBackend::Nft,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         );
         let (host, busy) = (open_current_netns(), AtomicBool::new(true));
@@ -95,7 +95,7 @@ fn rules_that_only_look_like_netpipes_stay() {
         for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
             add_docker_chains(backend);
             let [program, _] = iptables_programs(backend);
-            let ours = bridge_rule(IpFamily::V4, backend, IptablesChain::Forward, "br0");
+            let ours = bridge_rule(IpFamily::V4, backend, IptablesChainName::Forward, "br0");
             for foreign in [
                 "-i br0 -o br0 -j ACCEPT",
                 "-i br0 -o br0 -m comment --comment mine -j ACCEPT",
@@ -132,7 +132,7 @@ fn removing_what_is_not_there_is_no_error() {
     run_in_new_netns(|| {
         let everywhere = |check: &dyn Fn(&netpipe_sys::firewall::BridgeAcceptRule)| {
             for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
-                for (family, chain) in IpFamily::ALL.into_iter().zip(IptablesChain::ALL) {
+                for (family, chain) in IpFamily::ALL.into_iter().zip(IptablesChainName::ALL) {
                     check(&bridge_rule(family, backend, chain, "br0"));
                 }
             }
@@ -154,7 +154,7 @@ fn adding_to_a_chain_that_is_gone_says_so() {
         let ours = bridge_rule(
             IpFamily::V4,
             FirewallBackend::Nft,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
             "br0",
         );
         let error = add_rule(&ours).unwrap_err();

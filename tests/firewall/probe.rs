@@ -1,13 +1,13 @@
 //! The probe's verdicts equal what the kernel does to packets, and its advice works.
 
 use netpipe_sys::firewall::{
-    FirewallBlocker, FirewallSimulator, FlowProtocol, IpFamily, SimulatedFlow,
+    FirewallBlockerAdvice, FirewallSimulator, FlowProtocol, IpFamily, SimulatedFlow,
 };
 use netpipe_sys::link::BridgeNfCallFlags;
 
 use crate::host::{Container, run_in_new_netns, run_shell_script, set_bridge_netfilter, sh};
 
-fn obstacles(flow: &SimulatedFlow) -> Vec<FirewallBlocker> {
+fn obstacles(flow: &SimulatedFlow) -> Vec<FirewallBlockerAdvice> {
     let mut probe = FirewallSimulator::open().unwrap();
     probe
         .find_blockers(flow, BridgeNfCallFlags::default())

@@ -1,7 +1,7 @@
 //! What `netpipe doctor` is told.
 
 use netpipe_sys::firewall::{
-    ChainPolicy, FilterTableState, FirewallBackend, ForwardFilterState, IpFamily,
+    ChainPolicy, FilterTableForwardPolicy, FirewallBackend, ForwardFilterState, IpFamily,
 };
 
 use crate::host::{add_docker_chains, run_in_new_netns, set_bridge_netfilter, sh};
@@ -27,12 +27,12 @@ fn dockers_chains_are_told_per_backend() {
         add_docker_chains(FirewallBackend::Nft);
         sh("iptables-legacy -w 10 -P FORWARD ACCEPT");
         let state = ForwardFilterState::read().unwrap();
-        let nft = FilterTableState {
+        let nft = FilterTableForwardPolicy {
             backend: FirewallBackend::Nft,
             forward_policy: Some(ChainPolicy::Drop),
             docker_user: true,
         };
-        let legacy = FilterTableState {
+        let legacy = FilterTableForwardPolicy {
             backend: FirewallBackend::Legacy,
             forward_policy: Some(ChainPolicy::Accept),
             docker_user: false,

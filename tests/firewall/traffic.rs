@@ -1,7 +1,7 @@
 //! Two containers on one bridge, real packets.
 
 use netpipe_sys::firewall::{
-    FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_accept_rules,
+    FirewallBackend, IpFamily, IptablesChainName, add_accept_rules, list_own_bridge_accept_rules,
     remove_accept_rules,
 };
 
@@ -126,7 +126,7 @@ fn a_rule_of_an_earlier_netpipe_gives_way_to_a_drop() {
         assert!(
             rules
                 .iter()
-                .all(|rule| rule.chain == IptablesChain::Forward)
+                .all(|rule| rule.chain == IptablesChainName::Forward)
         );
         remove_accept_rules(&rules).unwrap();
         assert!(list_own_bridge_accept_rules(None).unwrap().is_empty());

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::work::SettingsFingerprint;
 use netpipe_context::agent::{self, DnsControlRequest};
-use netpipe_context::{HostGlobalOptions, HostSettings};
+use netpipe_context::{HostGlobalOptions, ResolvedHostOptions};
 use netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks;
 use netpipe_host::setup::{SetupPaths, systemd, units};
 use netpipe_sys::mounts::is_same_file;
@@ -40,7 +40,7 @@ pub struct DnsLaunchConfig {
 }
 
 impl DnsLaunchConfig {
-    pub fn new(options: &HostGlobalOptions, settings: &HostSettings) -> Self {
+    pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
         let word = |(key, value): (_, Option<serde_json::Value>)| {
             let value = value.filter(|_| !["engine", "ovs-db", "kv-user"].contains(&key))?;
             let all = value.as_array().cloned().unwrap_or_else(|| vec![value]);
@@ -61,7 +61,7 @@ impl DnsLaunchConfig {
             inode: std::fs::metadata("/proc/self/exe").map_or(0, |it| it.ino()),
             settings: SettingsFingerprint::new(
                 options,
-                &HostSettings {
+                &ResolvedHostOptions {
                     engine,
                     ovs_db,
                     ..settings.clone()
@@ -86,7 +86,7 @@ pub enum DnsMode {
 pub(crate) fn start_or_stop_server(
     mode: DnsMode,
     options: &HostGlobalOptions,
-    settings: &HostSettings,
+    settings: &ResolvedHostOptions,
     interrupt: Interrupt,
 ) -> mpsc::Receiver<()> {
     let (options, settings, (done, is_done)) = (options.clone(), settings.clone(), mpsc::channel());
@@ -111,7 +111,7 @@ pub fn stop_server_if_agent_in_container(state_dir: &Path) {
 /// Has a DNS server run with this agent's program and settings. One that has them already is not disturbed.
 fn ensure_server_running(
     options: &HostGlobalOptions,
-    settings: &HostSettings,
+    settings: &ResolvedHostOptions,
     json_log: JsonLogWriter,
     interrupt: Interrupt,
 ) {

@@ -33,18 +33,18 @@ use netpipe_base::{Error, Result};
 use netpipe_containers::engine_socket;
 use netpipe_context::agent::{self, AgentEvent};
 use netpipe_context::records::STORE_TIMEOUT_AT_BOOT;
-use netpipe_context::{HostGlobalOptions, HostSettings, StoreAccessMode};
+use netpipe_context::{HostGlobalOptions, ResolvedHostOptions, StoreAccessMode};
 use netpipe_plugins::docker::{DockerCleanupTask, server};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watchdog};
 use status::AgentReporter;
-use work::AgentContext;
+use work::AgentSharedResources;
 
 /// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
 /// `log` gets each event.
 pub fn run_agent(
     options: &HostGlobalOptions,
-    mut settings: HostSettings,
+    mut settings: ResolvedHostOptions,
     docker_plugin: Option<&Path>,
     interrupt: &Interrupt,
     log: impl Fn(&AgentEvent) + Send + Sync + 'static,
@@ -107,7 +107,7 @@ pub fn run_agent(
         to_reporter,
     );
     spawn_stop_on_signal(interrupt.clone(), inbox.clone());
-    let work = Arc::new(AgentContext {
+    let work = Arc::new(AgentSharedResources {
         started: Instant::now(),
         origin: work::SettingsFingerprint::new(options, &settings),
         settings,
@@ -120,7 +120,7 @@ pub fn run_agent(
         docker: docker.clone(),
         discovery,
         switches: Default::default(),
-        memory: work::AgentState::default(),
+        memory: work::CrossRunWorkMemory::default(),
     });
     // A failure is reported by the full pass, which tries again.
     let _ = work.resync_with_store(STORE_TIMEOUT_AT_BOOT);
@@ -143,7 +143,7 @@ pub fn run_agent(
     end
 }
 
-fn start_engine_watchers(work: &Arc<AgentContext>) -> Result<()> {
+fn start_engine_watchers(work: &Arc<AgentSharedResources>) -> Result<()> {
     let follower = container_health::start_tracker(work.clone())?;
     for socket in &work.engines {
         let (docker, follower) = (work.docker.clone(), follower.clone());
@@ -177,7 +177,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// Returns when the agent was told to stop, and its work waits for an unreachable store. That would hold up a
 /// shutdown or the change to another store, and the next start settles what is cut off.
-async fn wait_until_stop_blocks_on_store(work: &AgentContext) {
+async fn wait_until_stop_blocks_on_store(work: &AgentSharedResources) {
     work.inbox.stopped.notified().await;
     loop {
         tokio::time::sleep(SHUTDOWN_GRACE).await;

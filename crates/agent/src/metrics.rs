@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
 
 use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison};
-use netpipe_context::{HostSettings, StoreAccessMode};
+use netpipe_context::{ResolvedHostOptions, StoreAccessMode};
 use netpipe_dns::quota::PerClientQuota;
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::metrics;
@@ -34,7 +34,11 @@ static CACHED_FINDING_METRICS: Mutex<Option<(Instant, String)>> = Mutex::new(Non
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Begins to serve beside the agent's other work; with `cadvisor`, also cAdvisor's metrics.
-pub fn start_server(settings: &HostSettings, address: SocketAddr, cadvisor: bool) -> Result<()> {
+pub fn start_server(
+    settings: &ResolvedHostOptions,
+    address: SocketAddr,
+    cadvisor: bool,
+) -> Result<()> {
     let cannot = || format!("cannot serve metrics at {address}");
     let listener = TcpListener::bind(address).or_fail_with(cannot)?;
     listener.set_nonblocking(true).or_fail_with(cannot)?;
@@ -67,7 +71,7 @@ const CONNECTION_LIMITS: (usize, usize) = (16, 64);
 
 async fn serve(
     listener: TcpListener,
-    settings: HostSettings,
+    settings: ResolvedHostOptions,
     cadvisor: bool,
 ) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
@@ -100,7 +104,7 @@ async fn serve(
 
 async fn handle_http_request(
     request: Request<Incoming>,
-    settings: HostSettings,
+    settings: ResolvedHostOptions,
     files: Arc<OpenFileCache>,
     turns: Arc<Semaphore>,
     cadvisor: bool,

@@ -16,7 +16,7 @@ use netpipe_containers::engine_status;
 use netpipe_context::agent::{
     self, AgentEvent, AgentEventKind, AgentProblem, AgentStatus, DnsControlRequest,
 };
-use netpipe_context::{HostSettings, pause};
+use netpipe_context::{ResolvedHostOptions, pause};
 use netpipe_host::dns::fallback::FallbackDnsBlocker;
 use netpipe_registry::record::AttachmentId;
 
@@ -129,7 +129,7 @@ impl AgentReporter {
     /// Serves status and events until the value is dropped. The caller holds the agent's lock.
     pub fn serve_status_socket(
         self: &Arc<Self>,
-        settings: &HostSettings,
+        settings: &ResolvedHostOptions,
         engines: &[PathBuf],
         docker_plugin: bool,
     ) -> Result<StatusSocketGuard> {

@@ -16,7 +16,7 @@ use netpipe_spec::{NetworkName, Target};
 use netpipe_sys::netns::other_netns;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct DisconnectedTarget {
+pub struct TargetMissingItsNetwork {
     pub target: Target,
     pub network: NetworkName,
     pub reason: String,
@@ -25,7 +25,7 @@ pub struct DisconnectedTarget {
     engine: Option<String>,
 }
 
-impl DisconnectedTarget {
+impl TargetMissingItsNetwork {
     /// The command that connects the container again, if its engine does that.
     pub fn format_restart_command(&self) -> Option<String> {
         Some(format!("{} restart {}", self.engine.as_ref()?, self.target))
@@ -57,7 +57,7 @@ pub(crate) fn write_state_file(
         .at_start
         .as_ref()
         .map(|_| if is_podman { "podman" } else { "docker" });
-    let note = DisconnectedTarget {
+    let note = TargetMissingItsNetwork {
         target: record.owner.target.clone(),
         network,
         reason,
@@ -75,7 +75,7 @@ pub(crate) fn write_state_file(
     file::write_atomically(&path, &text, FileMode::Private, Durability::Unsynced)
 }
 
-fn read_state_files(ctx: &Context) -> Vec<(PathBuf, DisconnectedTarget)> {
+fn read_state_files(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {
     let entries = fs::read_dir(state_dir_path(ctx))
         .into_iter()
         .flatten()
@@ -88,7 +88,7 @@ fn read_state_files(ctx: &Context) -> Vec<(PathBuf, DisconnectedTarget)> {
 }
 
 /// The notes whose network namespace still exists, and has no link in that network.
-pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<DisconnectedTarget>> {
+pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetwork>> {
     let since = Instant::now();
     let mut all = Vec::new();
     for (_, note) in read_state_files(ctx) {

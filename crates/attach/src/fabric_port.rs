@@ -8,7 +8,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::{FabricPortClaims, ServiceId};
 use netpipe_spec::{PortMapping, PortProtocol};
 use netpipe_tenants::mesh::port_claims;
-use netpipe_tenants::{ConvergeComponent, ConvergeScope, converge, lookup, mesh};
+use netpipe_tenants::{ConvergeComponentId, ConvergeScope, converge, lookup, mesh};
 
 /// Whether two attachments may both have a port of the host: they are backends of one service, and publish it alike.
 pub fn may_share_host_port(
@@ -177,8 +177,8 @@ fn converge_affected_tenants(ctx: &Context, changed: &FabricPortClaims) -> Resul
     routers.retain(|tenant| changed.has_tenant(tenant));
     for part in routers
         .into_iter()
-        .map(ConvergeComponent::Router)
-        .chain([ConvergeComponent::Nat])
+        .map(ConvergeComponentId::Router)
+        .chain([ConvergeComponentId::Nat])
     {
         converge(ctx, ConvergeScope::Part(&part))?;
     }

@@ -137,7 +137,7 @@ fn gateway_displaces_default_route(
 
 /// How `auto` chooses a member's addresses in a new family.
 #[derive(Default)]
-pub(crate) struct AutoAddressOptions<'a> {
+pub(crate) struct AutoAddressRetryHints<'a> {
     /// The addresses that it had before a change that is being undone.
     pub former: &'a [IpNetwork],
     /// How often another process was faster.
@@ -151,7 +151,7 @@ pub(crate) struct AutoAddressOptions<'a> {
 pub(crate) fn merge_network_into_record(
     ctx: &Context,
     record: &mut AttachmentRecord,
-    choice: &AutoAddressOptions<'_>,
+    choice: &AutoAddressRetryHints<'_>,
 ) -> Result<()> {
     let Some(network) = read_network(ctx, record) else {
         return Ok(());
@@ -175,7 +175,7 @@ pub(crate) fn merge_network_for_link_rebuild(
     if ctx.records.is_offline() && read_network(ctx, record).is_some_and(needs_address) {
         return Ok(());
     }
-    merge_network_into_record(ctx, record, &AutoAddressOptions::default())
+    merge_network_into_record(ctx, record, &AutoAddressRetryHints::default())
 }
 
 /// A free address in each subnet of `network`.
@@ -183,7 +183,7 @@ fn choose_addresses(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkSpec,
-    choice: &AutoAddressOptions<'_>,
+    choice: &AutoAddressRetryHints<'_>,
 ) -> Result<Vec<IpNetwork>> {
     let Some(name) = record
         .network

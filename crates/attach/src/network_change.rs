@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 
 use crate::attach::host_target::check_subnet_overlaps;
 use crate::change::update::lock_and_update_attachment;
-use crate::inherited_settings::{self, AutoAddressOptions, describe_update, plan_record_update};
+use crate::inherited_settings::{self, AutoAddressRetryHints, describe_update, plan_record_update};
 use crate::inspect::self_managed::is_self_managed;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -19,7 +19,9 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
-use netpipe_spec::{AccessLists, NetworkName, TenantExit, escape_truncated, join_with_commas};
+use netpipe_spec::{
+    AccessLists, NetworkName, TenantExitSelector, escape_truncated, join_with_commas,
+};
 use netpipe_tenants::ipam::{member_settings, network_defaults, network_update};
 
 /// Replaces a network that is still as the caller saw it, and changes its members in place: all or nothing. The
@@ -57,7 +59,7 @@ pub fn set_access_lists_exit_and_ipv6(
     name: &NetworkName,
     before: &NetworkRecord,
     lists: AccessLists,
-    exit: Option<TenantExit>,
+    exit: Option<TenantExitSelector>,
     ipv6: bool,
 ) -> Result<bool> {
     let update = |ctx: &Context| {
@@ -152,7 +154,7 @@ fn update_member(
         return Ok(());
     }
 
-    let mut choice = AutoAddressOptions { former, lost: 0 };
+    let mut choice = AutoAddressRetryHints { former, lost: 0 };
     loop {
         let mut chosen = Vec::new();
         let edited = lock_and_update_attachment(ctx, &member.owner, |record| {

@@ -17,7 +17,7 @@ use netpipe_plan::shaping::{desired_qdiscs, find_qdisc_mismatch, set_qdiscs_step
 use netpipe_plan::step::veth_step;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, Target, TrafficShape};
-use netpipe_sys::qdisc::RootQdisc;
+use netpipe_sys::qdisc::RootQdiscOwnership;
 
 /// An attachment, seen from one of its ends.
 #[derive(Debug, Clone)]
@@ -175,7 +175,7 @@ fn plan_change<'p>(
     let link = link.filter(|link| is_same && inspect::is_attachment_link(&view, link));
     let link = link.ok_or_else(|| missing_link_error(&view.owner))?;
     let root = inside.root_qdisc(link.index);
-    if matches!(root, RootQdisc::Foreign(..)) && !wanted.is_empty() {
+    if matches!(root, RootQdiscOwnership::Foreign(..)) && !wanted.is_empty() {
         return Err(foreign_qdisc_error(dev, &root));
     }
     let mut steps = Vec::new();

@@ -12,7 +12,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_lookup::router::OpenRouter;
+use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::link_ends::OLD_NAME_SEPARATOR;
 use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
@@ -256,8 +256,8 @@ pub fn reject_strays_in_networks(
     Ok(())
 }
 
-fn open_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<Option<OpenRouter>> {
-    OpenRouter::open(&netpipe_plan::router::names::router_netns_name(
+fn open_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<Option<RouterNetnsHandle>> {
+    RouterNetnsHandle::open(&netpipe_plan::router::names::router_netns_name(
         tenant,
         ctx.store_id()?,
     ))

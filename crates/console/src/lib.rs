@@ -9,7 +9,7 @@ use std::ops::{Deref, RangeInclusive};
 
 use clap::{ArgAction, Args};
 
-use crate::output::Output;
+use crate::output::ConsolePrinter;
 use netpipe_base::Result;
 use netpipe_context::{Context, HostGlobalOptions};
 
@@ -38,7 +38,7 @@ impl Deref for GlobalOptions {
 /// Runs `work`, and prints the warnings that it has left in the context.
 pub fn run_and_print_warnings(
     ctx: Context,
-    out: &Output,
+    out: &ConsolePrinter,
     work: impl FnOnce(&Context) -> Result<()>,
 ) -> Result<()> {
     ctx.run_final_operation(&|warning| out.print_warning(warning), work)

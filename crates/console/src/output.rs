@@ -25,7 +25,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 const DEFAULT_TERMINAL_WIDTH: usize = 80;
 
 #[derive(Debug)]
-pub struct Output {
+pub struct ConsolePrinter {
     json: bool,
     colour: bool,
     failure: RefCell<Option<io::Error>>,
@@ -56,7 +56,7 @@ impl StatusColour {
 
 /// Text that cannot control a terminal. Names of links, kinds, and what an engine says are
 /// others' to choose: every control character is escaped, but for line breaks, and for whole
-/// words in a colour of [`Output::colourize`] where there are `colours`.
+/// words in a colour of [`ConsolePrinter::colourize`] where there are `colours`.
 fn escape_control_chars(text: &str, colours: bool) -> Cow<'_, str> {
     let control = |c: char| c.is_control() && c != '\n';
     if !text.contains(control) {
@@ -130,7 +130,7 @@ impl Peaker for WidestColumnPicker {
 fn terminal_width() -> Option<usize> {
     let set = std::env::var("COLUMNS").ok().and_then(|it| it.parse().ok());
     set.filter(|it| *it > 0).or_else(|| {
-        let own = Output::is_terminal().then(window_size)?;
+        let own = ConsolePrinter::is_terminal().then(window_size)?;
         let own = own.ok().map(|it| it.columns.into());
         Some(own.filter(|it| *it > 0).unwrap_or(DEFAULT_TERMINAL_WIDTH))
     })
@@ -158,7 +158,7 @@ fn build_escaped_table(
     builder.build()
 }
 
-impl Output {
+impl ConsolePrinter {
     pub fn new(json: bool) -> Self {
         let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let colour = !plain && !json && Self::is_terminal();
@@ -491,7 +491,7 @@ impl Output {
 
 #[cfg(test)]
 mod tests {
-    use super::{Output, StatusColour, escape_control_chars};
+    use super::{ConsolePrinter, StatusColour, escape_control_chars};
 
     #[test]
     fn control_characters_are_escaped_and_the_own_colours_are_not() {
@@ -504,7 +504,7 @@ mod tests {
             assert_eq!(escape_control_chars(text, false), shown);
             assert_eq!(escape_control_chars(text, true), shown);
         }
-        let out = Output {
+        let out = ConsolePrinter {
             json: false,
             colour: true,
             failure: None.into(),

@@ -61,7 +61,7 @@ pub struct ComposeSidecar {
 
 /// How a sidecar's list of hooks has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HooksOutcome {
+pub enum SidecarHooksOutcome {
     NoneRan,
     /// No more than `commands` hooks have run. Health checks count too, because a hook may look like one.
     Succeeded {
@@ -186,7 +186,7 @@ impl EngineClient {
         quiet: Duration,
         interrupt: &Interrupt,
         on_hook: &dyn Fn(),
-    ) -> Result<HooksOutcome> {
+    ) -> Result<SidecarHooksOutcome> {
         self.run_request(&sidecar.id, interrupt, async |api| {
             wait_for_hook_execs(api, sidecar, quiet, on_hook).await
         })
@@ -198,7 +198,7 @@ async fn wait_for_hook_execs(
     sidecar: &ComposeSidecar,
     quiet: Duration,
     on_hook: &dyn Fn(),
-) -> EngineApiResult<HooksOutcome> {
+) -> EngineApiResult<SidecarHooksOutcome> {
     let options = EventsOptions {
         since: Some(format_timestamp(Duration::from_nanos(sidecar.started))),
         until: None,
@@ -215,9 +215,9 @@ async fn wait_for_hook_execs(
         let Ok(message) = timeout_at(deadline, messages.next()).await else {
             if running.is_empty() {
                 return Ok(if has_hooks {
-                    HooksOutcome::Succeeded { commands }
+                    SidecarHooksOutcome::Succeeded { commands }
                 } else {
-                    HooksOutcome::NoneRan
+                    SidecarHooksOutcome::NoneRan
                 });
             }
             // A command that could not start has no `exec_die`.
@@ -226,7 +226,7 @@ async fn wait_for_hook_execs(
                 if exec.running == Some(true) {
                     running.insert(id, command);
                 } else if exec.exit_code != Some(0) {
-                    return Ok(HooksOutcome::Failed(command));
+                    return Ok(SidecarHooksOutcome::Failed(command));
                 }
             }
             deadline = Instant::now() + quiet;
@@ -263,7 +263,7 @@ async fn wait_for_hook_execs(
                 continue;
             };
             if attributes.get("exitCode").is_none_or(|code| code != "0") {
-                return Ok(HooksOutcome::Failed(command));
+                return Ok(SidecarHooksOutcome::Failed(command));
             }
         } else if !matches!(action.as_str(), "exec" | "exec_died") {
             // Those two are Podman's, which name no command and only prolong the wait.

@@ -29,7 +29,7 @@ pub struct AgentStatus {
     /// Seconds since 1970, as all times here.
     pub since: u64,
     pub version: String,
-    /// As [`crate::HostSettings::describe_store`] names it.
+    /// As [`crate::ResolvedHostOptions::describe_store`] names it.
     pub store: String,
     /// The sockets of the engines that it follows.
     pub engines: Vec<PathBuf>,

@@ -23,7 +23,7 @@ pub use options::{EMBEDDED_STORE_KEYWORD, HostGlobalOptions};
 pub use origin::{NetworkDriverCall, RequestOrigin};
 pub use records::StoreAccessMode;
 pub use records::shared_config::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
-pub use settings::HostSettings;
+pub use settings::ResolvedHostOptions;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -54,7 +54,7 @@ pub type WarningPrinter<'a> = &'a dyn Fn(&str);
 /// id; none if there is no such container.
 type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 
-/// One request's view of this host. [`HostSettings::build_context`] creates it, and nothing changes it later.
+/// One request's view of this host. [`ResolvedHostOptions::build_context`] creates it, and nothing changes it later.
 /// A clone shares the open records, locks and warnings.
 #[derive(Clone)]
 pub struct Context {
@@ -67,21 +67,21 @@ pub struct Context {
     /// The fabric that this host is in.
     pub membership: Option<Arc<FabricMembership>>,
     /// The settings that it was made from, by which another thread can make its own.
-    pub settings: Arc<HostSettings>,
+    pub settings: Arc<ResolvedHostOptions>,
     pub origin: RequestOrigin,
     pub records: Rc<RecordStore>,
     /// The signals that cancel and roll back the operation.
     pub interrupt: Interrupt,
     warnings: Rc<RefCell<Vec<String>>>,
     held: Rc<HeldTargetLocks>,
-    services: Rc<targets::compose_services::ServiceContainers>,
+    services: Rc<targets::compose_services::ContainerNamesByService>,
     first_scan: Rc<OnceCell<Instant>>,
     pub probes: Rc<ProbeResultsAndQueue>,
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
 }
 
 impl Context {
-    fn new(settings: &HostSettings, records: RecordStore, interrupt: Interrupt) -> Self {
+    fn new(settings: &ResolvedHostOptions, records: RecordStore, interrupt: Interrupt) -> Self {
         Self {
             state_dir: settings.state_dir.clone(),
             host: records.config().host.clone(),
@@ -115,12 +115,12 @@ impl Context {
     /// the origin, which the rollback of a driver's call needs to find its link.
     #[must_use]
     pub fn with_record_store(&self, records: RecordStore, interrupt: Interrupt) -> Self {
-        let settings = HostSettings {
+        let settings = ResolvedHostOptions {
             state_dir: self.state_dir.clone(),
             engine: self.engine.clone(),
             ovs_db: self.ovs_db.clone(),
             membership: self.membership.clone(),
-            ..HostSettings::clone(&self.settings)
+            ..ResolvedHostOptions::clone(&self.settings)
         };
         Self {
             origin: self.origin.clone(),

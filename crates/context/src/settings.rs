@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::records::managers::ManagerEndpointSource;
-use crate::records::membership::{FabricFile, FabricMembership};
+use crate::records::membership::{FabricFileName, FabricMembership};
 use crate::records::shared_config::SharedStoreConfig;
 use crate::records::{self, RecordStore, StoreAccessMode, StoreConfig};
 use crate::settings_file::{self, SettingsFile};
@@ -19,7 +19,7 @@ use netpipe_sys::{boot, netns};
 
 /// The global options, checked. Servers keep them, and make a context for each piece of work.
 #[derive(Debug, Clone, Default)]
-pub struct HostSettings {
+pub struct ResolvedHostOptions {
     pub state_dir: PathBuf,
     pub engine: Option<String>,
     pub ovs_db: Option<OvsdbRemote>,
@@ -60,7 +60,7 @@ impl HostGlobalOptions {
         Ok(self.with_defaults_from(&self.read_settings_file()?.options))
     }
 
-    pub fn load_settings(&self) -> Result<HostSettings> {
+    pub fn load_settings(&self) -> Result<ResolvedHostOptions> {
         self.with_settings_file_defaults()?
             .to_settings_with_fabric()
     }
@@ -70,13 +70,13 @@ impl HostGlobalOptions {
     }
 
     /// The settings of these options alone, and of the fabric that their state directory is in.
-    pub fn to_settings_with_fabric(&self) -> Result<HostSettings> {
+    pub fn to_settings_with_fabric(&self) -> Result<ResolvedHostOptions> {
         let mut settings = self.to_settings_without_fabric()?;
         let Some(membership) = FabricMembership::read(&settings.state_dir)? else {
             return Ok(settings);
         };
         let mut its =
-            membership.shared_store_config(&settings.state_dir, FabricFile::Certificate)?;
+            membership.shared_store_config(&settings.state_dir, FabricFileName::Certificate)?;
         if membership.etcd.is_none() {
             let (state_dir, first) = (settings.state_dir.clone(), membership.clone());
             its.access.directory = Some(Arc::new(ManagerEndpointSource { state_dir, first }));
@@ -101,8 +101,8 @@ impl HostGlobalOptions {
     }
 
     /// The settings as they are before a host joins a fabric, and after it has left.
-    pub fn to_settings_without_fabric(&self) -> Result<HostSettings> {
-        Ok(HostSettings {
+    pub fn to_settings_without_fabric(&self) -> Result<ResolvedHostOptions> {
+        Ok(ResolvedHostOptions {
             state_dir: self.state_dir_or_default(),
             engine: self.engine.clone(),
             ovs_db: self.ovs_db.clone(),
@@ -115,7 +115,7 @@ impl HostGlobalOptions {
     }
 }
 
-impl HostSettings {
+impl ResolvedHostOptions {
     /// The store in words: `embedded`, or its members and its prefix.
     pub fn describe_store(&self) -> String {
         let Some(remote) = &self.remote else {

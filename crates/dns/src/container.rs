@@ -51,7 +51,7 @@ pub struct DnsAttachment {
     replaces_docker: bool,
 }
 
-/// How long a list of [foreign subnets](DnsContainer::read_foreign_docker_subnets) is used. Reading it takes longer
+/// How long a list of [foreign subnets](ContainerDnsAttachments::read_foreign_docker_subnets) is used. Reading it takes longer
 /// than an answer.
 const FOREIGN_SUBNET_CACHE_TTL: Duration = Duration::from_secs(1);
 
@@ -177,9 +177,9 @@ impl AttachmentsByNetns {
         self.0.0.values().flatten().any(|link| link.is_containers)
     }
 
-    pub fn get_container(&self, cookie: u64) -> DnsContainer {
+    pub fn get_container(&self, cookie: u64) -> ContainerDnsAttachments {
         let links = self.0.0.get(&cookie).cloned().unwrap_or_default();
-        DnsContainer {
+        ContainerDnsAttachments {
             links,
             hides_engine: false,
         }
@@ -188,13 +188,13 @@ impl AttachmentsByNetns {
 
 /// A container's links. The recorded ones come first, because they know its settings best.
 #[derive(Debug, Default)]
-pub struct DnsContainer {
+pub struct ContainerDnsAttachments {
     pub(super) links: Vec<Arc<DnsAttachment>>,
     /// Whether its engine's server knows names that the client must not get.
     hides_engine: bool,
 }
 
-impl DnsContainer {
+impl ContainerDnsAttachments {
     /// Adds the links that Docker has joined, unless they are recorded by now.
     pub(super) fn merge_attachments(&mut self, joined: Self) {
         for link in joined.links {

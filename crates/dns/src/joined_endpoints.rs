@@ -7,7 +7,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use crate::bounded_map::BoundedMap;
-use crate::container::{AttachmentsByNetns, DnsAttachment, DnsContainer};
+use crate::container::{AttachmentsByNetns, ContainerDnsAttachments, DnsAttachment};
 use crate::endpoint_files::EndpointStateFile;
 use crate::multimap::MapEditKind;
 use crate::netns_upstreams::NetnsUpstreamServers;
@@ -98,7 +98,7 @@ impl JoinedDockerEndpoints {
         &self,
         recorded: &AttachmentsByNetns,
         cookie: u64,
-    ) -> DnsContainer {
+    ) -> ContainerDnsAttachments {
         let mut container = recorded.get_container(cookie);
         container.merge_attachments(
             lock_ignoring_poison(&self.0)

@@ -43,7 +43,7 @@ pub use netpipe_host::dns::server::{
 use std::net::IpAddr;
 
 use bounded_map::BoundedMap;
-use container::{AttachmentsByNetns, DnsContainer};
+use container::{AttachmentsByNetns, ContainerDnsAttachments};
 use hosts_file::HostsFileCache;
 use joined_endpoints::{ContainerChangeNotice, JoinedDockerEndpoints};
 use message::{DnsMessage, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES, UpstreamResponseQuality};
@@ -56,14 +56,14 @@ use netpipe_sys::procfile;
 use outbound_policy::{NamePolicyVerdict, OutboundDnsPolicy};
 use query_history::DnsQueryHistory;
 use response::{
-    DnsClient, DnsQueryKind, LocalLookupOutcome, answer_from_local_names,
+    AnswerOrForwardDecision, DnsClient, DnsQueryKind, answer_from_local_names,
     build_blocked_name_response, build_hosts_file_response, build_servfail_response,
     classify_query, copy_as_type_a_query, extract_answer_addresses, is_netpipe_probe_query,
     lowercase_qname,
 };
 use service_tasks::ExcludedBackendHosts;
 use throttled_cache::ThrottledCache;
-use view::ClientNameView;
+use view::NamesVisibleToClient;
 
 /// Whether a socket of this host has port 53 at one of netpipe's addresses, or at all addresses.
 fn is_port_53_bound_on_host(server: IpAddr) -> bool {

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use crate::container::{DnsAttachment, DnsContainer};
+use crate::container::{ContainerDnsAttachments, DnsAttachment};
 use crate::directory::NameTablesByTenant;
 use crate::name_table::NameTable;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{DomainPattern, OutboundDestination};
 use netpipe_spec::{OutboundList, TenantName};
-use netpipe_tenants::access::desired::{ResolvedIpEntry, ResolvedIpOrTargetName};
+use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrTargetName};
 
 /// A link with a list `out`, its own or its network's.
 #[derive(Debug, Clone)]
@@ -36,7 +36,7 @@ pub fn build_resolved_ip_entries<'d>(
     domains: impl IntoIterator<Item = &'d DomainPattern>,
     clients: &[IpAddr],
     told: &[ResolvedIpOrTargetName],
-) -> Vec<ResolvedIpEntry> {
+) -> Vec<AllowedDnsAnswer> {
     let mut all = Vec::new();
     for domain in domains {
         for told in told {
@@ -44,7 +44,7 @@ pub fn build_resolved_ip_entries<'d>(
                 ResolvedIpOrTargetName::Address(address) => client.is_ipv4() == address.is_ipv4(),
                 ResolvedIpOrTargetName::Name(_) => clients.first() == Some(client),
             });
-            all.extend(own.map(|&client| ResolvedIpEntry {
+            all.extend(own.map(|&client| AllowedDnsAnswer {
                 domain: domain.clone(),
                 client,
                 told: told.clone(),
@@ -100,7 +100,10 @@ fn tenant_has_exit(names: &NameTable) -> bool {
 }
 
 impl OutboundDnsPolicy {
-    pub fn for_container(directory: &NameTablesByTenant, container: &DnsContainer) -> Self {
+    pub fn for_container(
+        directory: &NameTablesByTenant,
+        container: &ContainerDnsAttachments,
+    ) -> Self {
         let mut policy = Self::default();
         for link in &container.links {
             policy.add_attachment(directory, link);
@@ -256,7 +259,7 @@ mod tests {
             &exit.clients,
             &[told],
         );
-        let text = |it: &ResolvedIpEntry| format!("{} {}", it.domain, it.client);
+        let text = |it: &AllowedDnsAnswer| format!("{} {}", it.domain, it.client);
         assert_eq!(
             Vec::from_iter(all.iter().map(text)),
             ["api.test 10.0.0.2", "*.test 10.0.0.2"]

@@ -6,7 +6,7 @@ use simple_dns::rdata::{A, CNAME, OPT, RData, TXT};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
 
 use crate::{
-    DnsClient, DnsMessage, LocalLookupOutcome, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES,
+    AnswerOrForwardDecision, DnsClient, DnsMessage, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES,
     MapEditKind, NameRecord, NameTable, UpstreamDnsConfig, answer_from_local_names,
 };
 use netpipe_fuzz::ValueGenerator;
@@ -24,13 +24,17 @@ fn sample_name_table() -> NameTable {
     names
 }
 
-fn answer_for_sample_client(names: &NameTable, query: &[u8], by_tcp: bool) -> LocalLookupOutcome {
+fn answer_for_sample_client(
+    names: &NameTable,
+    query: &[u8],
+    by_tcp: bool,
+) -> AnswerOrForwardDecision {
     let asker = DnsClient {
         address: [10, 0, 9, 2].into(),
         server: "10.0.9.1/16".parse().unwrap(),
         by_tcp,
     };
-    let view = crate::ClientNameView::for_address(names, asker.address, asker.server);
+    let view = crate::NamesVisibleToClient::for_address(names, asker.address, asker.server);
     answer_from_local_names(&view, query, asker)
 }
 
@@ -75,7 +79,7 @@ fn known_name_gets_all_addresses_or_is_truncated() {
             draw.gen_bool(),
         );
         let query = generate_query(&name, kind, draw);
-        let LocalLookupOutcome::Answer(bytes) =
+        let AnswerOrForwardDecision::Answer(bytes) =
             answer_for_sample_client(&names, &query.build_bytes_vec().unwrap(), by_tcp)
         else {
             panic!("{name} is known");
@@ -116,16 +120,16 @@ fn damaged_query_is_answered_or_forwarded() {
         &|query| {
             let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
             let bytes = match answer_for_sample_client(&names, query, false) {
-                LocalLookupOutcome::Nothing => return assert!(!is_query),
-                LocalLookupOutcome::Forward => crate::build_servfail_response(query).unwrap(),
-                LocalLookupOutcome::Answer(bytes)
-                | LocalLookupOutcome::AfterDocker(bytes)
-                | LocalLookupOutcome::UnlessDocker(bytes, _) => bytes,
+                AnswerOrForwardDecision::Nothing => return assert!(!is_query),
+                AnswerOrForwardDecision::Forward => crate::build_servfail_response(query).unwrap(),
+                AnswerOrForwardDecision::Answer(bytes)
+                | AnswerOrForwardDecision::AfterDocker(bytes)
+                | AnswerOrForwardDecision::UnlessDocker(bytes, _) => bytes,
             };
             assert!(is_query && bytes.len() <= MAX_EDNS_UDP_BYTES && bytes[..2] == query[..2]);
             assert_eq!(
                 answer_for_sample_client(&names, &bytes, false),
-                LocalLookupOutcome::Nothing
+                AnswerOrForwardDecision::Nothing
             );
             // The library knows only some types and classes, so it judges the queries that it reads.
             if let Ok(query) = Packet::parse(query) {

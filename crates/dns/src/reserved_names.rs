@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::persistent_line_set::PersistentLineSet;
 use crate::response::strip_netpipe_domain;
-use crate::{ClientNameView, NameTable};
+use crate::{NameTable, NamesVisibleToClient};
 use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 
 /// `tasks.NAME` is a host's name in these domains and in the private ones, until a service has that name.
@@ -34,7 +34,7 @@ impl NeverForwardedNames {
 
     /// Remembers a name that a client has got, also with its network. An alias such as `example.com` is public again
     /// when its container goes.
-    pub fn record_answered_name(&mut self, view: &ClientNameView<'_>, name: &str) {
+    pub fn record_answered_name(&mut self, view: &NamesVisibleToClient<'_>, name: &str) {
         let name = strip_netpipe_domain(name).unwrap_or(name);
         let name = name.strip_prefix("tasks.").unwrap_or(name);
         for names in view.name_tables() {
@@ -61,7 +61,7 @@ impl NeverForwardedNames {
     /// Whether a name is reserved for a client. After an empty answer, the client tries its `search` domains.
     pub fn is_reserved_for_client(
         &self,
-        view: &ClientNameView<'_>,
+        view: &NamesVisibleToClient<'_>,
         name: &str,
         search: impl Fn() -> Vec<String>,
     ) -> bool {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use crate::message::{self, DnsMessage, flag, rcode};
-use crate::{ClientNameView, HostsFileCache};
+use crate::{HostsFileCache, NamesVisibleToClient};
 use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 use netpipe_host::dns::server::{PROBE_QUERY_NAME, build_probe_query};
 
@@ -40,7 +40,7 @@ const ROOT_NAME: &[u8] = &[0];
 
 /// How to handle a query.
 #[derive(Debug, PartialEq, Eq)]
-pub enum LocalLookupOutcome {
+pub enum AnswerOrForwardDecision {
     Answer(Vec<u8>),
     /// Answer only if Docker has no answer: `db` of another network must not hide a service or
     /// alias `db`.
@@ -63,37 +63,40 @@ pub struct DnsClient {
 }
 
 pub fn answer_from_local_names(
-    view: &ClientNameView<'_>,
+    view: &NamesVisibleToClient<'_>,
     question: &[u8],
     asker: DnsClient,
-) -> LocalLookupOutcome {
+) -> AnswerOrForwardDecision {
     // An answer to a response could be answered in turn, for ever.
     let Some(flags) =
         message::read_header_flags(question).filter(|flags| flags & flag::RESPONSE == 0)
     else {
-        return LocalLookupOutcome::Nothing;
+        return AnswerOrForwardDecision::Nothing;
     };
     let other_opcode = (flags & flag::OPCODE_MASK != 0).then_some(rcode::NOTIMP);
     let Some(query) = DnsMessage::parse(question) else {
         let refusal =
             message::build_header_only_response(question, other_opcode.unwrap_or(rcode::FORMERR));
-        return refusal.map_or(LocalLookupOutcome::Nothing, LocalLookupOutcome::Answer);
+        return refusal.map_or(
+            AnswerOrForwardDecision::Nothing,
+            AnswerOrForwardDecision::Answer,
+        );
     };
     // A transfer of a zone has many messages.
     let is_served = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS)
         && !matches!(query.qtype(), TYPE_IXFR | TYPE_AXFR);
     let unserved = (!is_served).then_some(rcode::REFUSED);
     match other_opcode.or(query.malformed_query_rcode()).or(unserved) {
-        Some(code) => LocalLookupOutcome::Answer(query.build_response(code, 0, &[], &[])),
+        Some(code) => AnswerOrForwardDecision::Answer(query.build_response(code, 0, &[], &[])),
         None => resolve_valid_query(view, &query, asker),
     }
 }
 
 fn resolve_valid_query(
-    view: &ClientNameView<'_>,
+    view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
     asker: DnsClient,
-) -> LocalLookupOutcome {
+) -> AnswerOrForwardDecision {
     let name = query.qname().unwrap_or_default();
     let short = strip_netpipe_domain(&name);
     // The engine's server knows more names, also on an internal network.
@@ -107,7 +110,7 @@ fn resolve_valid_query(
         )
         && view.is_dotted_container_name(&name)
     {
-        return LocalLookupOutcome::Forward;
+        return AnswerOrForwardDecision::Forward;
     }
     let found = find_records(view, short.unwrap_or(&name), asker);
     let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_engine_or_custom_dns();
@@ -119,25 +122,30 @@ fn resolve_valid_query(
     let Some(FoundRecords { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none())
     else {
         if may_forward {
-            return LocalLookupOutcome::Forward;
+            return AnswerOrForwardDecision::Forward;
         }
-        return LocalLookupOutcome::Answer(match short.is_none() && view.has_tenant_network() {
-            // The container may have outbound access that netpipe knows nothing of, and a next server there.
-            true => query.build_response(rcode::REFUSED, 0, &[], &[]),
-            false => query.build_response(
-                rcode::NXDOMAIN,
-                0,
-                &[],
-                &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
-            ),
-        });
+        return AnswerOrForwardDecision::Answer(
+            match short.is_none() && view.has_tenant_network() {
+                // The container may have outbound access that netpipe knows nothing of, and a next server there.
+                true => query.build_response(rcode::REFUSED, 0, &[], &[]),
+                false => query.build_response(
+                    rcode::NXDOMAIN,
+                    0,
+                    &[],
+                    &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
+                ),
+            },
+        );
     };
     match build_authoritative_response(query, &all, asker, ttl) {
-        Some(answer) if is_dockers => LocalLookupOutcome::AfterDocker(answer),
+        Some(answer) if is_dockers => AnswerOrForwardDecision::AfterDocker(answer),
         Some(answer) if short.is_none() && !rivals.is_empty() => {
-            LocalLookupOutcome::UnlessDocker(answer, rivals)
+            AnswerOrForwardDecision::UnlessDocker(answer, rivals)
         }
-        fitted => fitted.map_or(LocalLookupOutcome::Nothing, LocalLookupOutcome::Answer),
+        fitted => fitted.map_or(
+            AnswerOrForwardDecision::Nothing,
+            AnswerOrForwardDecision::Answer,
+        ),
     }
 }
 
@@ -299,13 +307,17 @@ struct FoundRecords {
     all: Vec<TypeAndRdata>,
     /// See [`crate::view::MatchingNameRecords::is_far`].
     is_far: bool,
-    /// See [`ClientNameView::competing_docker_subnets`].
+    /// See [`NamesVisibleToClient::competing_docker_subnets`].
     rivals: Vec<IpNetwork>,
     /// None for the usual one.
     ttl: Option<u32>,
 }
 
-fn find_records(view: &ClientNameView<'_>, name: &str, asker: DnsClient) -> Option<FoundRecords> {
+fn find_records(
+    view: &NamesVisibleToClient<'_>,
+    name: &str,
+    asker: DnsClient,
+) -> Option<FoundRecords> {
     let only = |all| {
         Some(FoundRecords {
             all,
@@ -385,10 +397,10 @@ fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
 mod tests {
     use super::super::message::tests::build_query;
     use super::super::message::{HEADER_BYTES, rcode};
-    use super::super::{ClientNameView, MapEditKind, NameRecord, NameTable};
+    use super::super::{MapEditKind, NameRecord, NameTable, NamesVisibleToClient};
     use super::{
-        LocalLookupOutcome, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_PTR, TYPE_SOA, build_probe_query,
-        parse_reverse_dns_name,
+        AnswerOrForwardDecision, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_PTR, TYPE_SOA,
+        build_probe_query, parse_reverse_dns_name,
     };
     use simple_dns::rdata::RData;
     use simple_dns::{Packet, PacketFlag};
@@ -397,8 +409,8 @@ mod tests {
         names: &NameTable,
         question: &[u8],
         asker: super::DnsClient,
-    ) -> LocalLookupOutcome {
-        let view = ClientNameView::for_address(names, asker.address, asker.server);
+    ) -> AnswerOrForwardDecision {
+        let view = NamesVisibleToClient::for_address(names, asker.address, asker.server);
         super::answer_from_local_names(&view, question, asker)
     }
 
@@ -445,7 +457,7 @@ mod tests {
     #[track_caller]
     fn expect_response(names: &NameTable, question: &[u8], by_tcp: bool) -> Vec<u8> {
         match answer_from_table(names, question, sample_client(by_tcp)) {
-            LocalLookupOutcome::Answer(told) => told,
+            AnswerOrForwardDecision::Answer(told) => told,
             other => panic!("{other:?}"),
         }
     }
@@ -474,7 +486,7 @@ mod tests {
                 &build_query("other", kind, None),
                 sample_client(false),
             );
-            assert_eq!(other, LocalLookupOutcome::Forward);
+            assert_eq!(other, AnswerOrForwardDecision::Forward);
         }
     }
 
@@ -565,7 +577,7 @@ mod tests {
     fn no_bytes_make_it_panic() {
         let names = NameTable::default();
         let question = build_probe_query();
-        let LocalLookupOutcome::Answer(told) =
+        let AnswerOrForwardDecision::Answer(told) =
             answer_from_table(&names, &question, sample_client(false))
         else {
             panic!("it knows itself");
@@ -574,7 +586,7 @@ mod tests {
         // A response is not treated as a query.
         assert_eq!(
             answer_from_table(&names, &told, sample_client(false)),
-            LocalLookupOutcome::Nothing
+            AnswerOrForwardDecision::Nothing
         );
         for at in 0..question.len() {
             for value in [0, 1, 63, 64, 192, 255] {

@@ -6,15 +6,15 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 
-use crate::container::{DnsAttachment, DnsContainer};
+use crate::container::{ContainerDnsAttachments, DnsAttachment};
 use crate::name_owners::NameOwnerHistory;
 use crate::name_table::hash_to_u64;
 use crate::{ExcludedBackendHosts, HostLiveness, NameRecord, NameTable, NameTablesByTenant};
 
-pub struct ClientNameView<'v> {
+pub struct NamesVisibleToClient<'v> {
     /// In the order in which they are searched.
     scopes: Vec<NetworkScope<'v>>,
-    container: Option<&'v DnsContainer>,
+    container: Option<&'v ContainerDnsAttachments>,
     liveness: Option<&'v HostLiveness>,
     withheld: Option<&'v ExcludedBackendHosts>,
     owners: Option<&'v NameOwnerHistory>,
@@ -82,7 +82,7 @@ impl<'v> NetworkScope<'v> {
     }
 }
 
-impl<'v> ClientNameView<'v> {
+impl<'v> NamesVisibleToClient<'v> {
     /// The view of a client that is no container of this host, such as a machine of a tenant's VLAN.
     pub fn for_address(names: &'v NameTable, client: IpAddr, server: IpNetwork) -> Self {
         let near = names.tenant().map_or(server, |_| client.into());
@@ -95,7 +95,10 @@ impl<'v> ClientNameView<'v> {
         }
     }
 
-    pub fn for_container(directory: &'v NameTablesByTenant, container: &'v DnsContainer) -> Self {
+    pub fn for_container(
+        directory: &'v NameTablesByTenant,
+        container: &'v ContainerDnsAttachments,
+    ) -> Self {
         let links = container.links.iter();
         let mut scopes: Vec<_> = links
             .filter_map(|link| NetworkScope::for_attachment(directory, link))
@@ -279,7 +282,7 @@ impl<'v> ClientNameView<'v> {
     ) -> Vec<IpNetwork> {
         let container = self.container.filter(|_| found.is_dockers);
         container
-            .map(DnsContainer::cached_foreign_subnets)
+            .map(ContainerDnsAttachments::cached_foreign_subnets)
             .unwrap_or_default()
     }
 
@@ -337,7 +340,7 @@ mod tests {
         assert!(liveness.is_dead("h2", now));
         let scopes = ["10.0.1.1/24", "10.0.2.1/24"]
             .map(|it| NetworkScope::for_subnet(&names, it.parse().unwrap()));
-        let view = ClientNameView {
+        let view = NamesVisibleToClient {
             scopes: scopes.into(),
             container: None,
             liveness: Some(&liveness),
@@ -349,7 +352,12 @@ mod tests {
 
     #[test]
     fn a_container_without_links_does_not_ask_the_host() {
-        let (directory, container) = (NameTablesByTenant::default(), DnsContainer::default());
-        assert!(!ClientNameView::for_container(&directory, &container).may_use_host_resolvers());
+        let (directory, container) = (
+            NameTablesByTenant::default(),
+            ContainerDnsAttachments::default(),
+        );
+        assert!(
+            !NamesVisibleToClient::for_container(&directory, &container).may_use_host_resolvers()
+        );
     }
 }

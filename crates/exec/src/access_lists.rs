@@ -8,7 +8,7 @@ use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_plan::router::stale::VacatedAndTakenAddresses;
 use netpipe_sys::conntrack;
-use netpipe_sys::firewall::{NftSet, NftTableConnection, NftTablePatch, NftValue, SetElement};
+use netpipe_sys::firewall::{NftSet, NftTablePatch, NftValue, OpenNftTable, SetElement};
 use netpipe_sys::netlink::KernelResult;
 
 /// Applies a patch in the namespace of this thread.
@@ -69,7 +69,7 @@ fn delete_set_elements_for_ips(
     if addresses.is_empty() {
         return Ok(());
     }
-    let Some(mut table) = NftTableConnection::open(table)? else {
+    let Some(mut table) = OpenNftTable::open(table)? else {
         return Ok(());
     };
     let is_theirs = |it: &NftValue| matches!(it, NftValue::Address(ip) if addresses.contains(ip));
@@ -87,7 +87,7 @@ fn delete_set_elements_for_ips(
 
 /// Adds or renews the elements `new` of timed sets, and deletes `gone`.
 pub fn update_timed_set_elements(
-    table: NftTableConnection,
+    table: OpenNftTable,
     new: &[SetElement],
     gone: &[SetElement],
     time: Duration,

@@ -11,7 +11,7 @@ use crate::recorded_lease::lease_to_server_reply;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::dhcp_step::{
-    AcceptRaConfig, DhcpClientIdentity, DhcpStep, LeaseRequest, parse_colon_hex,
+    AcceptRaConfig, DhcpClientIdentity, DhcpOrSlaacRequest, DhcpStep, parse_colon_hex,
 };
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_spec::{IfName, Mac};
@@ -90,7 +90,7 @@ impl Executor<'_> {
     }
 
     /// Returns whether a server gave something, which a rollback gives back.
-    fn request_lease(&mut self, question: &LeaseRequest) -> Result<bool> {
+    fn request_lease(&mut self, question: &DhcpOrSlaacRequest) -> Result<bool> {
         let end = self.wait_for_port_and_get_deadline(question)?;
         self.patient_until = Some(end);
         let lasts = |lease: &&AddressLease| {
@@ -131,7 +131,7 @@ impl Executor<'_> {
     }
 
     /// Waits until questions get through. Gives the time until which answers are waited for.
-    fn wait_for_port_and_get_deadline(&mut self, question: &LeaseRequest) -> Result<Instant> {
+    fn wait_for_port_and_get_deadline(&mut self, question: &DhcpOrSlaacRequest) -> Result<Instant> {
         let start = Instant::now();
         let patience = Duration::from_secs(question.seconds.into());
         let Some(port) = &question.port else {
@@ -157,7 +157,7 @@ impl Executor<'_> {
 
     fn request_dhcp4_lease(
         &mut self,
-        question: &LeaseRequest,
+        question: &DhcpOrSlaacRequest,
         end: Instant,
         is_brief: bool,
     ) -> Result<Option<DhcpOrSlaacResult>> {
@@ -236,7 +236,7 @@ impl Executor<'_> {
     /// If nothing else is given in time; what was refused need not be given back then.
     pub fn decline_and_request_another(
         &mut self,
-        question: &LeaseRequest,
+        question: &DhcpOrSlaacRequest,
         refused: &Dhcp4Lease,
         pause: Duration,
     ) -> Result<()> {
@@ -257,7 +257,7 @@ impl Executor<'_> {
 
     fn request_dhcp6_lease(
         &mut self,
-        question: &LeaseRequest,
+        question: &DhcpOrSlaacRequest,
         end: Instant,
         is_brief: bool,
     ) -> Result<Option<DhcpOrSlaacResult>> {
@@ -278,7 +278,7 @@ impl Executor<'_> {
 
     fn solicit_slaac_addresses(
         &mut self,
-        question: &LeaseRequest,
+        question: &DhcpOrSlaacRequest,
         end: Instant,
     ) -> Result<Vec<SlaacAddress>> {
         let (dev, interrupt) = (&question.client.dev, self.interrupt);
@@ -298,7 +298,7 @@ impl Executor<'_> {
         ))
     }
 
-    fn release_acquired_lease(&mut self, question: &LeaseRequest) -> Result<bool> {
+    fn release_acquired_lease(&mut self, question: &DhcpOrSlaacRequest) -> Result<bool> {
         let held = |given: &DhcpOrSlaacResult| match (given, question.kind) {
             (DhcpOrSlaacResult::V4(given), LeaseKind::Dhcp) => {
                 let apart = u32::from(given.address) ^ u32::from(given.server);

@@ -6,7 +6,7 @@ use std::time::Instant;
 use crate::dhcp::UnansweredRequestOutcome;
 use crate::{dry_run, fault_injection, vlan_notrack};
 use netpipe_base::{Error, Result, ResultExt};
-use netpipe_lookup::router::OpenRouter;
+use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{HostIpConfigStep, NetnsSide, Step, teardown};
@@ -34,7 +34,7 @@ pub struct Executor<'a> {
     pub(super) indices: Vec<(NetnsSide, IfName, u32)>,
     pub(super) switch: Option<OvsdbClient>,
     /// The router of the last step that was in one, with its name.
-    pub(super) router: Option<(String, OpenRouter)>,
+    pub(super) router: Option<(String, RouterNetnsHandle)>,
     pub(super) given: Vec<DhcpOrSlaacResult>,
     pub(super) unanswered: Vec<UnansweredRequestOutcome>,
     /// Until when servers may take to answer, once one was asked.

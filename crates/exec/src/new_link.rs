@@ -8,7 +8,7 @@ use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::ipoib_step::{IpoibChild, IpoibStep};
-use netpipe_plan::step::new_link::{NewTargetLink, VirtualLinkKind};
+use netpipe_plan::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
 use netpipe_sys::link;
 use netpipe_sys::link::new_link::{self, NewLinkParams};
 use netpipe_sys::netlink::{KernelError, KernelResult};
@@ -37,8 +37,8 @@ pub(super) fn retry_on_errno(
 impl Executor<'_> {
     pub(super) fn create_link_in_target(&mut self, wanted: &NewTargetLink) -> Result<bool> {
         let parent = match &wanted.what {
-            VirtualLinkKind::Dummy => Ok(0),
-            VirtualLinkKind::OnNic { parent, .. } => {
+            DummyOrSubinterfaceSpec::Dummy => Ok(0),
+            DummyOrSubinterfaceSpec::OnNic { parent, .. } => {
                 self.cached_ifindex(NetnsSide::Host, parent)?
             }
         };
@@ -50,8 +50,8 @@ impl Executor<'_> {
             birth: wanted.birth.as_deref(),
         };
         let made = parent.and_then(|parent| match &wanted.what {
-            VirtualLinkKind::Dummy => new_link::add_dummy(self.host, &link),
-            VirtualLinkKind::OnNic { mode, sources, .. } => {
+            DummyOrSubinterfaceSpec::Dummy => new_link::add_dummy(self.host, &link),
+            DummyOrSubinterfaceSpec::OnNic { mode, sources, .. } => {
                 retry_on_errno(self.interrupt, libc::EBUSY, || {
                     new_link::add_macvlan_or_ipvlan(self.host, &link, parent, *mode, sources)
                 })
@@ -110,8 +110,10 @@ fn link_creation_error(wanted: &NewTargetLink, error: KernelError) -> Error {
     let errno = error.errno;
     let failed = wrap_kernel_error(format!("cannot create `{ifname}`"), error);
     let (module, parent) = match what {
-        VirtualLinkKind::Dummy => ("dummy", None),
-        VirtualLinkKind::OnNic { parent, mode, .. } => (mode.link_kind().as_str(), Some(parent)),
+        DummyOrSubinterfaceSpec::Dummy => ("dummy", None),
+        DummyOrSubinterfaceSpec::OnNic { parent, mode, .. } => {
+            (mode.link_kind().as_str(), Some(parent))
+        }
     };
     match (errno, parent) {
         (libc::EEXIST, _) => failed.with_hint(format!(

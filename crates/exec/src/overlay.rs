@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::kernel_error::{ignore_not_found, wrap_kernel_error};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_lookup::router::{self, OpenRouter};
+use netpipe_lookup::router::{self, RouterNetnsHandle};
 use netpipe_plan::router::{DesiredOverlayLink, names};
 use netpipe_spec::{HexBytes32, IfName};
 use netpipe_sys::events::MESH_SYNC_NETLINK_PORT_ID;
@@ -23,7 +23,7 @@ pub(super) fn create_tunnel_from_host_or_hub(
     netns: &Netns,
 ) -> Result<()> {
     let open = |name: &String| {
-        OpenRouter::open(name)?
+        RouterNetnsHandle::open(name)?
             .ok_or_else(|| Error::failed(format!("the hub `{name}` no longer exists")))
     };
     let mut hub = wanted.below.as_ref().map(open).transpose()?;

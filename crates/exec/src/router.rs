@@ -8,7 +8,7 @@ use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_e
 use crate::stale_flows::StaleFlowFilter;
 use crate::{Executor, access_lists, overlay, tenant_exit};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_lookup::router::OpenRouter;
+use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep};
@@ -45,9 +45,9 @@ impl Executor<'_> {
             return run_step_and_delete_stale_flows(self.host, within, step, peer);
         };
         if self.router.as_ref().is_none_or(|(open, _)| open != name) {
-            self.router = OpenRouter::open(name)?.map(|router| (name.clone(), router));
+            self.router = RouterNetnsHandle::open(name)?.map(|router| (name.clone(), router));
         }
-        let Some((_, OpenRouter { netns, netlink })) = &mut self.router else {
+        let Some((_, RouterNetnsHandle { netns, netlink })) = &mut self.router else {
             return Err(
                 Error::failed(format!("the router `{name}` no longer exists"))
                     .with_hint("create it again: netpipe check --repair"),

@@ -6,7 +6,7 @@ use netpipe_base::{Error, Result, ResultExt};
 use netpipe_plan::{NetnsSide, ShapingStep};
 use netpipe_spec::IfName;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
-use netpipe_sys::qdisc::{self, NETEM_HANDLE, RootQdisc, ShapingQdiscs, TBF_HANDLE};
+use netpipe_sys::qdisc::{self, NETEM_HANDLE, RootQdiscOwnership, ShapingQdiscs, TBF_HANDLE};
 
 impl Executor<'_> {
     pub(super) fn apply_shaping_step(&mut self, step: &ShapingStep) -> Result<bool> {
@@ -21,8 +21,8 @@ impl Executor<'_> {
         let netlink = self.netlink_for_side(NetnsSide::Target)?;
         let all = qdisc::list(netlink).or_fail_with(cannot)?;
         let now = match qdisc::find_root(&all, index) {
-            RootQdisc::Foreign(..) if wanted.is_empty() => return Ok(false),
-            root @ RootQdisc::Foreign(..) => return Err(foreign_qdisc_error(dev, &root)),
+            RootQdiscOwnership::Foreign(..) if wanted.is_empty() => return Ok(false),
+            root @ RootQdiscOwnership::Foreign(..) => return Err(foreign_qdisc_error(dev, &root)),
             root => root.netpipe_shaping(),
         };
         if wanted.matches_within_rounding(&now) {
@@ -42,7 +42,7 @@ impl Executor<'_> {
     }
 }
 
-pub fn foreign_qdisc_error(dev: &IfName, root: &RootQdisc) -> Error {
+pub fn foreign_qdisc_error(dev: &IfName, root: &RootQdiscOwnership) -> Error {
     Error::conflict(format!(
         "`{dev}` has a queueing discipline that is not netpipe's: `{root}`"
     ))

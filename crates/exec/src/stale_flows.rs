@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_lookup::router::OpenRouter;
+use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::router::stale::{StaleFlowsAndSetElements, StaleServiceFlows};
 use netpipe_plan::router::{NetnsConfigObject, PortForward};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step, TenantExitRoutingStep};
@@ -46,8 +46,8 @@ impl ConntrackCleanup {
         let Some(name) = &self.router else {
             return self.flows.delete_matching_flows(host);
         };
-        match OpenRouter::open(name)? {
-            Some(OpenRouter { netns, mut netlink }) => {
+        match RouterNetnsHandle::open(name)? {
+            Some(RouterNetnsHandle { netns, mut netlink }) => {
                 netns.run_inside(|| self.flows.delete_matching_flows(&mut netlink))?
             }
             // Its flows have ended with it.

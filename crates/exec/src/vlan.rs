@@ -6,7 +6,7 @@ use netpipe_base::{Error, Result};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::vlan_step::{PortVlanDiff, VlanStep};
 use netpipe_spec::{IfName, PortVlans};
-use netpipe_sys::bridge_vlan::{self, PortOrBridge};
+use netpipe_sys::bridge_vlan::{self, PortOrBridgeIndex};
 use netpipe_sys::link;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 
@@ -21,7 +21,7 @@ impl Executor<'_> {
                 port, own, wanted, ..
             } => self.with_netlink_and_ifindex(NetnsSide::Host, port, |host, index| {
                 let is_bridge = *own;
-                set_port_vlans(host, PortOrBridge { index, is_bridge }, wanted)
+                set_port_vlans(host, PortOrBridgeIndex { index, is_bridge }, wanted)
             })?,
         };
         done.map_err(|error| vlan_step_error(step, error))
@@ -43,7 +43,7 @@ impl Executor<'_> {
 /// two messages takes the first one back.
 fn set_port_vlans(
     netlink: &mut NetlinkSocket,
-    place: PortOrBridge,
+    place: PortOrBridgeIndex,
     wanted: &PortVlans,
 ) -> KernelResult<bool> {
     let before = bridge_vlan::get_port_vlans(netlink, place.index)?;
@@ -62,7 +62,7 @@ fn set_port_vlans(
 
 fn apply_vlan_changes(
     netlink: &mut NetlinkSocket,
-    place: PortOrBridge,
+    place: PortOrBridgeIndex,
     changes: &PortVlanDiff,
 ) -> KernelResult<()> {
     let PortVlanDiff { gets, loses } = changes;

@@ -6,7 +6,7 @@
 use crate::dry_run;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_lookup::vlan_bridges::{
-    NOTRACK_TABLE, VlanConntrackState, is_bridge_notrack_supported,
+    NOTRACK_TABLE, VlanBridgeNotrackSnapshot, is_bridge_notrack_supported,
 };
 use netpipe_plan::vlan_notrack::build_notrack_table;
 use netpipe_plan::{Step, TunnelStep};
@@ -21,7 +21,7 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
 /// Whether the table is wrong about an existing port. A port that has ended with its container does no harm.
-pub fn is_table_outdated(tracking: &VlanConntrackState) -> bool {
+pub fn is_table_outdated(tracking: &VlanBridgeNotrackSnapshot) -> bool {
     let has_link = |name: &String| tracking.links.iter().any(|link| link.name == *name);
     let exists =
         |port: &SetElement| matches!(&port.key[..], [NftValue::Link(name)] if has_link(name));
@@ -38,7 +38,7 @@ pub fn is_table_outdated(tracking: &VlanConntrackState) -> bool {
 }
 
 /// None if there is nothing to write.
-fn write_table_changes(tracking: &VlanConntrackState) -> Option<KernelResult<()>> {
+fn write_table_changes(tracking: &VlanBridgeNotrackSnapshot) -> Option<KernelResult<()>> {
     Some(
         match (&tracking.table, build_notrack_table(&tracking.bridges)) {
             (None, wanted) => wanted?.create_or_replace(),
@@ -63,7 +63,7 @@ pub fn update_table(host: &mut NetlinkSocket) -> Result<()> {
 
     let mut written = Ok(());
     for _ in 0..MAX_UPDATE_ATTEMPTS {
-        match write_table_changes(&VlanConntrackState::read(host)?) {
+        match write_table_changes(&VlanBridgeNotrackSnapshot::read(host)?) {
             None => return Ok(()),
             Some(Err(_)) if !is_bridge_notrack_supported() => return Ok(()),
             Some(outcome) => written = outcome,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::pki::{self, STORE_ROOT_USER};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::records::{add_fabric_status_hint, removed_hosts};
 use netpipe_context::{Context, SharedStoreConfig};
 use netpipe_registry::fabric::{self, FabricHosts, FabricRecord};
@@ -62,7 +62,7 @@ pub(super) fn manager_store_config(
 ) -> Result<SharedStoreConfig> {
     match etcd.filter(|_| own.etcd.is_some()) {
         Some(remote) => Ok(remote.clone()),
-        None => own.shared_store_config(state_dir, FabricFile::ManagerCertificate),
+        None => own.shared_store_config(state_dir, FabricFileName::ManagerCertificate),
     }
 }
 
@@ -85,7 +85,10 @@ impl FabricAdminClient {
         if ctx.records.is_host_removed() {
             return Err(removed_hosts::host_removed_error().into_generic_failure());
         }
-        if !FabricFile::ManagerCertificate.path(&ctx.state_dir).exists() {
+        if !FabricFileName::ManagerCertificate
+            .path(&ctx.state_dir)
+            .exists()
+        {
             let hosts = FabricHosts::read(ctx.records.kv()?)?;
             let managers = Vec::from_iter(hosts.managers());
             return Err(Error::failed(format!(

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::pki::{self, CaSigner, PublicKey};
 use crate::tls::CertificateChain;
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::record::encode;
 use netpipe_spec::HexBytes32;
 use netpipe_sys::lock::{self, FileLock};
@@ -56,15 +56,15 @@ fn certificate_digest(certificate: &str) -> Result<HexBytes32> {
 
 /// The digest of the CA that this host trusts. The fabric's id is that of its first CA.
 pub fn read_trusted_digest(state_dir: &Path) -> Result<HexBytes32> {
-    certificate_digest(&FabricFile::Ca.read(state_dir)?)
+    certificate_digest(&FabricFileName::Ca.read(state_dir)?)
 }
 
 /// The certificates that follow a host's own in its TLS chain.
 pub fn read_chain(state_dir: &Path) -> Result<CertificateChain> {
-    let history: CaRotationHistory = FabricFile::CaHistory
+    let history: CaRotationHistory = FabricFileName::CaHistory
         .read_json(state_dir)?
         .unwrap_or_default();
-    build_chain(&FabricFile::Ca.read(state_dir)?, &history)
+    build_chain(&FabricFileName::Ca.read(state_dir)?, &history)
 }
 
 fn build_chain(certificate: &str, history: &CaRotationHistory) -> Result<CertificateChain> {
@@ -80,9 +80,9 @@ fn build_chain(certificate: &str, history: &CaRotationHistory) -> Result<Certifi
 impl CaRotationHistory {
     pub fn write(&self, state_dir: &Path) -> Result<()> {
         if self.earlier.is_empty() {
-            FabricFile::CaHistory.remove(state_dir)
+            FabricFileName::CaHistory.remove(state_dir)
         } else {
-            FabricFile::CaHistory.write(state_dir, encode(self)?)
+            FabricFileName::CaHistory.write(state_dir, encode(self)?)
         }
     }
 }
@@ -159,7 +159,7 @@ impl<'d> LockedCaFiles<'d> {
         let _lock = lock::acquire_exclusive(state_dir, "ca", "", &Interrupt::default())?;
         let files = Self { state_dir, _lock };
         if let Some((ca, certificate)) =
-            FabricFile::CaPending.read_json::<PendingCaInstall>(state_dir)?
+            FabricFileName::CaPending.read_json::<PendingCaInstall>(state_dir)?
         {
             files.finish_install(&ca, certificate)?;
         }
@@ -168,9 +168,9 @@ impl<'d> LockedCaFiles<'d> {
 
     pub fn read(&self) -> Result<FabricCa> {
         Ok(FabricCa {
-            certificate: FabricFile::Ca.read(self.state_dir)?,
-            key: FabricFile::CaKey.read_if_exists(self.state_dir)?,
-            history: FabricFile::CaHistory
+            certificate: FabricFileName::Ca.read(self.state_dir)?,
+            key: FabricFileName::CaKey.read_if_exists(self.state_dir)?,
+            history: FabricFileName::CaHistory
                 .read_json(self.state_dir)?
                 .unwrap_or_default(),
         })
@@ -179,7 +179,7 @@ impl<'d> LockedCaFiles<'d> {
     /// Replaces all files or, after a crash, has the next [`LockedCaFiles::lock_and_recover`] do so.
     pub fn install(&self, ca: &FabricCa, certificate: Option<String>) -> Result<()> {
         ca.digest().and_then(|_| ca.signer())?;
-        FabricFile::CaPending.write(self.state_dir, encode(&(ca, &certificate))?)?;
+        FabricFileName::CaPending.write(self.state_dir, encode(&(ca, &certificate))?)?;
         self.finish_install(ca, certificate)
     }
 
@@ -187,17 +187,19 @@ impl<'d> LockedCaFiles<'d> {
     fn finish_install(&self, ca: &FabricCa, certificate: Option<String>) -> Result<()> {
         let state_dir = self.state_dir;
         ca.history.write(state_dir)?;
-        FabricFile::Ca.write(state_dir, &ca.certificate)?;
+        FabricFileName::Ca.write(state_dir, &ca.certificate)?;
         if let Some(authority) = ca.signer()? {
-            FabricFile::CaKey.write(state_dir, authority.private_key_pem())?;
+            FabricFileName::CaKey.write(state_dir, authority.private_key_pem())?;
             let own = FabricMembership::read(state_dir)?;
             own.map_or(Ok(()), |own| self.renew_due_certificates(&authority, &own))?;
         } else {
-            FabricFile::ManagerCertificate.remove(state_dir)?;
-            FabricFile::CaKey.remove(state_dir)?;
-            certificate.map_or(Ok(()), |pem| FabricFile::Certificate.write(state_dir, pem))?;
+            FabricFileName::ManagerCertificate.remove(state_dir)?;
+            FabricFileName::CaKey.remove(state_dir)?;
+            certificate.map_or(Ok(()), |pem| {
+                FabricFileName::Certificate.write(state_dir, pem)
+            })?;
         }
-        FabricFile::CaPending.remove(state_dir)
+        FabricFileName::CaPending.remove(state_dir)
     }
 
     /// Renews those of a manager's own certificates that are due.
@@ -208,14 +210,19 @@ impl<'d> LockedCaFiles<'d> {
     ) -> Result<()> {
         let state_dir = self.state_dir;
         let key =
-            || pki::read_key(FabricFile::Key, state_dir).map(|key| PublicKey::from_pair(&key));
+            || pki::read_key(FabricFileName::Key, state_dir).map(|key| PublicKey::from_pair(&key));
         let address = own.address.to_string();
-        if pki::needs_renewal(FabricFile::ManagerCertificate, state_dir, Some(&address)) {
+        if pki::needs_renewal(
+            FabricFileName::ManagerCertificate,
+            state_dir,
+            Some(&address),
+        ) {
             let certificate = authority.issue_manager_certificate(&key()?, own.address)?;
-            FabricFile::ManagerCertificate.write(state_dir, certificate)?;
+            FabricFileName::ManagerCertificate.write(state_dir, certificate)?;
         }
-        if pki::needs_renewal(FabricFile::Certificate, state_dir, None) {
-            FabricFile::Certificate.write(state_dir, authority.issue_host_certificate(&key()?)?)?;
+        if pki::needs_renewal(FabricFileName::Certificate, state_dir, None) {
+            FabricFileName::Certificate
+                .write(state_dir, authority.issue_host_certificate(&key()?)?)?;
         }
         Ok(())
     }
@@ -284,12 +291,12 @@ mod tests {
             old.certificate
         );
         let pending: PendingCaInstall = (new.clone(), None);
-        FabricFile::CaPending
+        FabricFileName::CaPending
             .write(state_dir, encode(&pending).unwrap())
             .unwrap();
         let read = FabricCa::recover_and_read(state_dir).unwrap();
         assert!(read.is_successor_of(old.digest().unwrap()));
         assert_eq!((read.certificate, read.key), (new.certificate, new.key));
-        assert!(!FabricFile::CaPending.path(state_dir).exists());
+        assert!(!FabricFileName::CaPending.path(state_dir).exists());
     }
 }

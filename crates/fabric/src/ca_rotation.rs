@@ -9,7 +9,7 @@ use crate::admin::{FabricAdminClient, MAX_CAS_ATTEMPTS, too_many_conflicts_error
 use crate::ca::{FabricCa, LockedCaFiles};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_registry::trust::CaRecord;
@@ -216,7 +216,7 @@ fn read_rotation_progress(ctx: &Context) -> Result<(CaRotationOutcome, BTreeSet<
         .filter(|_| own.etcd.is_some())
     {
         Some(etcd) => etcd.clone(),
-        None => own.shared_store_config(&ctx.state_dir, FabricFile::Certificate)?,
+        None => own.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)?,
     };
     let kv = remote.connect(&own.name, Some(Duration::from_secs(1)))?;
     let ca = CaRecord::read(&*kv, &own.fabric)?.digest;

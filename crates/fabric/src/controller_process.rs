@@ -11,7 +11,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_sys::lock::{self, PidFileLock};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch, watchdog};
@@ -44,12 +44,12 @@ pub(super) fn open_log(state_dir: &Path) -> Result<Stdio> {
     if std::env::var_os("JOURNAL_STREAM").is_some() {
         return Ok(Stdio::inherit());
     }
-    let path = FabricFile::Log.path(state_dir);
+    let path = FabricFileName::Log.path(state_dir);
     if path
         .metadata()
         .is_ok_and(|about| about.len() > MAX_LOG_BYTES)
     {
-        FabricFile::Log.remove(state_dir)?;
+        FabricFileName::Log.remove(state_dir)?;
     }
     let file = std::fs::File::options()
         .append(true)
@@ -111,7 +111,7 @@ pub fn stop(state_dir: &Path) -> Result<()> {
 pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
     std::thread::spawn(move || {
         while interrupt.fail_if_interrupted().is_ok()
-            && FabricFile::Membership.path(&state_dir).exists()
+            && FabricFileName::Membership.path(&state_dir).exists()
         {
             let started = Instant::now();
             match start(&state_dir).map(|pid| (pid, watch::open_pidfd(pid))) {

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use crate::{controller_process, listener, pki, underlay};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
-use netpipe_context::records::membership::{self, FabricFile, FabricMembership, PinnedUnderlay};
+use netpipe_context::records::membership::{
+    self, FabricFileName, FabricMembership, PinnedUnderlay,
+};
 use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode, agent, settings_file};
 use netpipe_exec::{fault_injection, overlay};
 use netpipe_host::firewall_check;
@@ -24,7 +26,7 @@ use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::hub::wireguard_sync;
-use netpipe_tenants::{ConvergeComponent, ConvergeScope, lookup, mesh};
+use netpipe_tenants::{ConvergeComponentId, ConvergeScope, lookup, mesh};
 
 /// How long to wait for a store that was just started.
 const STORE_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -152,7 +154,7 @@ impl<'o> LockedLocalHost<'o> {
 
     /// The host's key from an interrupted join, or a new one.
     pub fn load_or_generate_key(&self) -> Result<rcgen::KeyPair> {
-        pki::read_key(FabricFile::Key, self.state_dir()).or_else(|_| pki::generate_key())
+        pki::read_key(FabricFileName::Key, self.state_dir()).or_else(|_| pki::generate_key())
     }
 
     /// The plan of `netpipe setup`. `None` if the host's settings name another state directory.
@@ -200,7 +202,7 @@ impl<'o> LockedLocalHost<'o> {
             controller_process::start(state_dir)?;
         }
         let ctx = wait_for_store(&ctx)?;
-        netpipe_tenants::converge(&ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?;
+        netpipe_tenants::converge(&ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?;
         if let Some(plan) = setup {
             let was_running = agent::running_pid(state_dir).is_some();
             plan.run(has_units)?;
@@ -235,7 +237,7 @@ impl<'o> LockedLocalHost<'o> {
     pub fn delete_membership(&self) -> Result<()> {
         let state_dir = self.state_dir();
         let had_membership =
-            self.membership.is_some() || FabricFile::Membership.path(state_dir).exists();
+            self.membership.is_some() || FabricFileName::Membership.path(state_dir).exists();
         if had_membership {
             self.alone.records.delete_fabric_membership()?;
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::SharedStoreConfig;
 use netpipe_context::records::membership::{
-    ExternalEtcdConfig, FabricFile, FabricMembership, OriginalTlsFilePaths,
+    ExternalEtcdConfig, FabricFileName, FabricMembership, OriginalTlsFilePaths,
 };
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -45,15 +45,19 @@ impl EtcdCredentials {
                 server_name: tls.server_name.clone(),
                 user: access.user.as_ref().map(|user| user.name.clone()),
                 sources: OriginalTlsFilePaths {
-                    ca: find_original_tls_path(tls.ca.as_deref(), FabricFile::EtcdCa, |it| it.ca),
+                    ca: find_original_tls_path(tls.ca.as_deref(), FabricFileName::EtcdCa, |it| {
+                        it.ca
+                    }),
                     certificate: find_original_tls_path(
                         tls.cert.as_deref(),
-                        FabricFile::EtcdCertificate,
+                        FabricFileName::EtcdCertificate,
                         |it| it.certificate,
                     ),
-                    key: find_original_tls_path(tls.key.as_deref(), FabricFile::EtcdKey, |it| {
-                        it.key
-                    }),
+                    key: find_original_tls_path(
+                        tls.key.as_deref(),
+                        FabricFileName::EtcdKey,
+                        |it| it.key,
+                    ),
                 },
             },
             ca: read(&tls.ca)?,
@@ -65,10 +69,10 @@ impl EtcdCredentials {
 
     pub fn save(self, state_dir: &Path) -> Result<ExternalEtcdConfig> {
         for (file, text) in [
-            (FabricFile::EtcdCa, self.ca),
-            (FabricFile::EtcdCertificate, self.certificate),
-            (FabricFile::EtcdKey, self.key),
-            (FabricFile::EtcdPassword, self.password),
+            (FabricFileName::EtcdCa, self.ca),
+            (FabricFileName::EtcdCertificate, self.certificate),
+            (FabricFileName::EtcdKey, self.key),
+            (FabricFileName::EtcdPassword, self.password),
         ] {
             text.map_or_else(
                 || file.remove(state_dir),
@@ -82,7 +86,7 @@ impl EtcdCredentials {
 /// The administrator's file behind a path, which may be a fabric's `copy` of that file.
 fn find_original_tls_path(
     path: Option<&Path>,
-    copy: FabricFile,
+    copy: FabricFileName,
     select: fn(OriginalTlsFilePaths) -> Option<PathBuf>,
 ) -> Option<PathBuf> {
     let path = std::path::absolute(path?).ok()?;

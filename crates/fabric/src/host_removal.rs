@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::admin::FabricAdminClient;
 use crate::ca_rotation::CaRotationOutcome;
 use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::records::removed_hosts;
 use netpipe_context::{Context, SharedStoreConfig};
 use netpipe_exec::fault_injection;
@@ -152,7 +152,7 @@ impl FabricAdminClient {
                 *name != own.name
                     && !own.probe_store_member(
                         &ctx.state_dir,
-                        FabricFile::Certificate,
+                        FabricFileName::Certificate,
                         vtep.address,
                     )
             });

@@ -15,7 +15,7 @@ use crate::protocol::JoinRequest;
 use crate::{controller_process, underlay};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::HostGlobalOptions;
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::{RECORD_VERSION, encode};
@@ -30,7 +30,7 @@ const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options that are fixed when a fabric is created.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct FabricOptions {
+pub struct FabricInitOptions {
     pub transport: Option<FabricTransport>,
     pub port: Option<u16>,
     pub control_port: Option<u16>,
@@ -38,7 +38,7 @@ pub struct FabricOptions {
     pub recover: bool,
 }
 
-impl FabricOptions {
+impl FabricInitOptions {
     pub(super) fn build_fabric_record(
         &self,
         id: HexBytes32,
@@ -85,7 +85,7 @@ impl FabricOptions {
 
 pub fn init(
     options: &HostGlobalOptions,
-    fixed: FabricOptions,
+    fixed: FabricInitOptions,
     asked: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<EnrolmentOutcome> {
@@ -137,16 +137,16 @@ pub fn init(
         let state_dir = host.state_dir();
         // An earlier attempt that was killed may have left a member's data.
         crate::member_process::archive_data_dir(state_dir)?;
-        FabricFile::Key.write(state_dir, key.serialize_pem())?;
+        FabricFileName::Key.write(state_dir, key.serialize_pem())?;
         FabricCa::from_initial_signer(&authority).install(state_dir)?;
-        FabricFile::Certificate.write(state_dir, authority.issue_host_certificate(&public)?)?;
-        FabricFile::ManagerCertificate.write(
+        FabricFileName::Certificate.write(state_dir, authority.issue_host_certificate(&public)?)?;
+        FabricFileName::ManagerCertificate.write(
             state_dir,
             authority.issue_manager_certificate(&public, address)?,
         )?;
         wireguard
             .iter()
-            .try_for_each(|key| FabricFile::WireguardKey.write(state_dir, key.to_string()))?;
+            .try_for_each(|key| FabricFileName::WireguardKey.write(state_dir, key.to_string()))?;
         etcd.map(|credentials| credentials.save(state_dir))
             .transpose()?;
         let application = JoinRequest { vtep, records };
@@ -216,7 +216,7 @@ pub(super) fn start_or_open_store(
                     && deadline.sleep_before_retry()? => {}
             Err(error) if member.is_none() => return Err(error),
             Err(error) => {
-                let log = FabricFile::Log
+                let log = FabricFileName::Log
                     .read_if_exists(state_dir)?
                     .unwrap_or_default();
                 let why = log.lines().find_map(|line| line.strip_prefix("error: "));

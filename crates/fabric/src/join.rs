@@ -12,7 +12,7 @@ use crate::tls::HostTlsIdentity;
 use crate::token::JoinToken;
 use crate::{membership_check, pki, underlay};
 use netpipe_base::{Error, Result, unix_now_secs};
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::{HostGlobalOptions, StoreAccessMode};
 use netpipe_registry::fabric;
 use netpipe_registry::host_records::KeyValueMap;
@@ -78,15 +78,15 @@ pub fn join(
     let (brought, mut is_admitted) = (enrolment::count_attachments_and_networks(&records), false);
     let work = || {
         interrupt.fail_if_interrupted()?;
-        FabricFile::Key.write(state_dir, identity.key.serialize_pem())?;
+        FabricFileName::Key.write(state_dir, identity.key.serialize_pem())?;
         let welcome: JoinResponse = channel.send_and_receive(&JoinRequest { vtep, records })?;
         is_admitted = true;
-        FabricFile::Ca.write(state_dir, &offer.ca)?;
+        FabricFileName::Ca.write(state_dir, &offer.ca)?;
         offer.ca_history.write(state_dir)?;
-        FabricFile::Certificate.write(state_dir, &welcome.certificate)?;
+        FabricFileName::Certificate.write(state_dir, &welcome.certificate)?;
         wireguard
             .iter()
-            .try_for_each(|key| FabricFile::WireguardKey.write(state_dir, key.to_string()))?;
+            .try_for_each(|key| FabricFileName::WireguardKey.write(state_dir, key.to_string()))?;
         own.etcd = welcome
             .etcd
             .map(|credentials| credentials.save(state_dir))
@@ -144,8 +144,8 @@ fn update_managers_from_token(
         }
         renewed => renewed?,
     };
-    if pki::needs_renewal(FabricFile::Certificate, state_dir, None) {
-        FabricFile::Certificate.write(state_dir, &renewal.certificate)?;
+    if pki::needs_renewal(FabricFileName::Certificate, state_dir, None) {
+        FabricFileName::Certificate.write(state_dir, &renewal.certificate)?;
     }
     FabricMembership::update_file(state_dir, |own| {
         own.adopt_newer_fabric_record(renewal.fabric);
@@ -208,7 +208,7 @@ fn store_mismatch_error() -> Error {
 
 /// The host's settings override the fabric's files, so both must name the same store.
 pub(super) fn require_same_store(host: &LockedLocalHost<'_>, own: &FabricMembership) -> Result<()> {
-    let fabric_store = own.shared_store_config(host.state_dir(), FabricFile::Certificate)?;
+    let fabric_store = own.shared_store_config(host.state_dir(), FabricFileName::Certificate)?;
     match host.alone.records.shared_store_config() {
         Some(given) if !given.is_same_store(&fabric_store) => Err(store_mismatch_error()),
         _ => Ok(()),

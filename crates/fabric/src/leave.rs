@@ -14,7 +14,7 @@ use crate::enrolment::{LockedLocalHost, wait_for_store};
 use crate::protocol::{self, ControlRequest};
 use crate::{controller_process, member_process};
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_context::records::membership::{FabricFile, FabricMembership, STORE_SWITCH_LOCK};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership, STORE_SWITCH_LOCK};
 use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostGlobalOptions, StoreAccessMode, agent};
 use netpipe_exec::fault_injection;
 use netpipe_host::record_transfer::select::filter_to_own_records;
@@ -26,7 +26,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, LocalKv, Op, Txn};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::drain::{DrainImpact, DrainWaiter};
+use netpipe_tenants::drain::{DrainImpact, DrainWaitOptions};
 use netpipe_tenants::{drain, mesh};
 
 /// How long to wait for another host to replace a leaving manager.
@@ -53,12 +53,12 @@ pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> 
 pub fn leave(
     options: &HostGlobalOptions,
     force: bool,
-    wait: DrainWaiter<'_>,
+    wait: DrainWaitOptions<'_>,
     interrupt: &Interrupt,
 ) -> Result<(bool, Vec<String>)> {
     let host = LockedLocalHost::open_without_recovery(options, interrupt)?;
     let state_dir = host.state_dir();
-    let was_in = host.membership.is_some() || FabricFile::Leaving.path(state_dir).exists();
+    let was_in = host.membership.is_some() || FabricFileName::Leaving.path(state_dir).exists();
     let is_removed = match &host.membership {
         Some(own) => {
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
@@ -70,7 +70,7 @@ pub fn leave(
         }
         None if was_in && !force => finish_interrupted_leave(&host)?,
         // An interrupted join has left its key, with which a manager may have admitted the host.
-        None => !FabricFile::Key.path(state_dir).exists(),
+        None => !FabricFileName::Key.path(state_dir).exists(),
     };
     if !is_removed {
         host.alone.warn(format!(
@@ -113,7 +113,7 @@ fn add_force_hint(error: Error, votes: bool) -> Error {
 fn save_local_copy_to_embedded_store(host: &LockedLocalHost<'_>, ctx: &Context) -> Result<()> {
     let pairs = match ctx.records.open_local_copy() {
         Some(kv) => kv.get_prefix(&keys::root_prefix())?,
-        None if FabricFile::Leaving.path(host.state_dir()).exists() => return Ok(()),
+        None if FabricFileName::Leaving.path(host.state_dir()).exists() => return Ok(()),
         None => Vec::new(),
     };
     let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
@@ -146,7 +146,7 @@ fn drain_and_leave(
     host: &LockedLocalHost<'_>,
     own: &FabricMembership,
     ctx: &Context,
-    wait: DrainWaiter<'_>,
+    wait: DrainWaitOptions<'_>,
 ) -> Result<bool> {
     let state_dir = host.state_dir();
     // The member of a removed voter may still answer with what it knew.
@@ -202,7 +202,7 @@ fn wait_for_connection_drain(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
     impact: &DrainImpact,
-    wait: DrainWaiter<'_>,
+    wait: DrainWaitOptions<'_>,
 ) -> Result<()> {
     for text in impact.warnings() {
         (wait.progress)(&format!("warning: {text}"));
@@ -215,7 +215,7 @@ fn wait_for_connection_drain(
     Ok(())
 }
 
-/// The contents of [`FabricFile::Leaving`].
+/// The contents of [`FabricFileName::Leaving`].
 #[derive(Serialize, Deserialize)]
 struct PendingLeave {
     version: u32,
@@ -240,7 +240,7 @@ fn switch_store_and_deregister(
     switch_to_embedded_store(host, || {
         let pairs = host_republish::read_records_to_republish(ctx.records.kv()?, &own.name, None)?;
         replace_embedded_store_records(host, pairs, is_last)?;
-        FabricFile::Leaving.write(state_dir, encode(&leaving)?)
+        FabricFileName::Leaving.write(state_dir, encode(&leaving)?)
     })?;
     let removed = fault_injection::inject_if_due("the membership")
         .and_then(|()| deregister_and_delete_key(host, &leaving));
@@ -249,10 +249,10 @@ fn switch_store_and_deregister(
 
 /// Has the fabric remove a host whose `leave` was killed. Returns whether there was such a one.
 pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<bool> {
-    let Some(text) = FabricFile::Leaving.read_if_exists(host.state_dir())? else {
+    let Some(text) = FabricFileName::Leaving.read_if_exists(host.state_dir())? else {
         return Ok(false);
     };
-    if !FabricFile::Key.path(host.state_dir()).exists() {
+    if !FabricFileName::Key.path(host.state_dir()).exists() {
         return Ok(true);
     }
     let leaving = decode(b"leaving.json", text.as_bytes());
@@ -295,7 +295,7 @@ fn deregister_and_delete_key(
         ))?;
     }
     // The fabric never admits this key again, so no later join may find it.
-    FabricFile::Key.remove(state_dir)
+    FabricFileName::Key.remove(state_dir)
 }
 
 fn write_leaving_flag(ctx: &Context, is: bool) -> Result<()> {
@@ -319,7 +319,7 @@ fn hand_over_manager_role(
         let is_free = |(node, _): &(netpipe_registry::fabric::NodeRecord, _)| {
             !node.manager && node.member.is_none()
         };
-        if !FabricFile::CaKey.path(host.state_dir()).exists()
+        if !FabricFileName::CaKey.path(host.state_dir()).exists()
             && !own.fabric.managers.contains(&own.address)
             && FabricHosts::read(ctx.records.kv()?)?
                 .0

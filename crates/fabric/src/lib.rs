@@ -34,10 +34,10 @@ pub use admin::FabricAdminClient;
 pub use ca_rotation::CaRotationOutcome;
 pub use enrolment::{EnrolmentOutcome, UnderlayOptions};
 pub use host_removal::change_etcd_credentials_hint;
-pub use init::{FabricOptions, init};
+pub use init::{FabricInitOptions, init};
 pub use join::join;
 pub use leave::{count_connected_containers, leave};
-pub use requirements::{FabricRequirements, MissingFirewallRules};
+pub use requirements::{FabricPreflightConfig, MissingFirewallRules};
 pub use token::{JoinToken, TokenId};
 
 use std::path::Path;

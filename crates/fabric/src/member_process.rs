@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use crate::listener::TCP_MSS_BYTES;
 use crate::pki::STORE_ROOT_USER;
 use netpipe_base::{Result, ResultExt as _, create_private_dir, unix_now_secs};
-use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
+use netpipe_context::records::membership::{self, FabricFileName, FabricMembership};
 use netpipe_registry::fabric::FabricRecord;
 use netpipe_spec::default_route_prefix;
 use netpipe_sys::signal::Interrupt;
@@ -30,7 +30,7 @@ pub fn peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
 
 /// Whether this host has a member's data, and so must run the member until it is removed.
 pub fn has_data(state_dir: &Path) -> bool {
-    FabricFile::Member
+    FabricFileName::Member
         .path(state_dir)
         .join("member.json")
         .exists()
@@ -38,17 +38,17 @@ pub fn has_data(state_dir: &Path) -> bool {
 
 /// The member id in the data directory.
 pub fn read_member_id(state_dir: &Path) -> Option<u64> {
-    let text = std::fs::read(FabricFile::Member.path(state_dir).join("member.json")).ok()?;
+    let text = std::fs::read(FabricFileName::Member.path(state_dir).join("member.json")).ok()?;
     serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
 }
 
 /// Moves the member's data out of the fabric's directory, and returns its new path. The data may be the last copy of
 /// the store, so only the administrator deletes it.
 pub fn archive_data_dir(state_dir: &Path) -> Result<Option<PathBuf>> {
-    let from = FabricFile::Member.path(state_dir);
+    let from = FabricFileName::Member.path(state_dir);
     if !has_data(state_dir) {
         // A member that never got its identity has never stored anything.
-        return FabricFile::Member.remove(state_dir).map(|()| None);
+        return FabricFileName::Member.remove(state_dir).map(|()| None);
     }
     let directory = membership::backup_dir_path(state_dir);
     let to = directory.join(format!(
@@ -64,8 +64,8 @@ pub fn archive_data_dir(state_dir: &Path) -> Result<Option<PathBuf>> {
 
 /// Puts the data that `fabric restore` has prepared in the member's place, if there is any.
 pub fn install_restored_data(state_dir: &Path) -> Result<()> {
-    let from = FabricFile::RestoredMember.path(state_dir);
-    let to = FabricFile::Member.path(state_dir);
+    let from = FabricFileName::RestoredMember.path(state_dir);
+    let to = FabricFileName::Member.path(state_dir);
     if !from.exists() {
         return Ok(());
     }
@@ -84,7 +84,7 @@ impl MemberProcess {
         others: &[String],
         log: Stdio,
     ) -> Result<Self> {
-        let path = |file: FabricFile| file.path(state_dir).display().to_string();
+        let path = |file: FabricFileName| file.path(state_dir).display().to_string();
         let (fabric, any) = (&own.fabric, default_route_prefix(own.local).ip());
         let own_url = peer_url(fabric, own.address);
         let others = others
@@ -97,7 +97,7 @@ impl MemberProcess {
             ("state-dir", state_dir.display().to_string()),
             ("initial-cluster-state", state.into()),
             ("name", own.name.clone()),
-            ("data-dir", path(FabricFile::Member)),
+            ("data-dir", path(FabricFileName::Member)),
             ("listen-client", https_url(any, fabric.client_port())),
             (
                 "advertise-client",
@@ -113,16 +113,19 @@ impl MemberProcess {
             ("max-segment-size", TCP_MSS_BYTES.to_string()),
             (
                 "force-new-cluster",
-                FabricFile::Recover.path(state_dir).exists().to_string(),
+                FabricFileName::Recover.path(state_dir).exists().to_string(),
             ),
             ("auto-compaction-retention", "1h".into()),
         ];
         let mut flags = Vec::from(flags.map(|(name, value)| format!("--{name}={value}")));
         for side in ["", "peer-"] {
             flags.extend([
-                format!("--{side}cert-file={}", path(FabricFile::ManagerCertificate)),
-                format!("--{side}key-file={}", path(FabricFile::Key)),
-                format!("--{side}trusted-ca-file={}", path(FabricFile::Ca)),
+                format!(
+                    "--{side}cert-file={}",
+                    path(FabricFileName::ManagerCertificate)
+                ),
+                format!("--{side}key-file={}", path(FabricFileName::Key)),
+                format!("--{side}trusted-ca-file={}", path(FabricFileName::Ca)),
                 format!("--{side}client-cert-auth=true"),
             ]);
         }

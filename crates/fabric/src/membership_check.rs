@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::ca::{self, FabricCa, LockedCaFiles};
 use crate::pki;
-use crate::protocol::{self, ControlRequest, MembershipStatus};
+use crate::protocol::{self, ControlRequest, RemovalOrCaChangeReply};
 use crate::token::JoinToken;
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::records::membership::FabricMembership;
@@ -72,15 +72,15 @@ fn sync_ca_and_removal_from_one_manager(state_dir: &Path, to: SocketAddr) -> Res
     );
     let request = ControlRequest::Standing { ca: trusted };
     match protocol::call_first_reachable_manager(&[to], &identity, trusted, &request)?.1 {
-        MembershipStatus::Unchanged => Ok(()),
-        MembershipStatus::Removed(record) => {
+        RemovalOrCaChangeReply::Unchanged => Ok(()),
+        RemovalOrCaChangeReply::Removed(record) => {
             let own = pki::PublicKey::from_pair(&identity.key).digest();
             removed_hosts::add_to_removed_hosts_file(
                 state_dir,
                 &RemovedHosts([(own, record)].into()),
             )
         }
-        MembershipStatus::Replaced { ca, certificate } => {
+        RemovalOrCaChangeReply::Replaced { ca, certificate } => {
             let files = LockedCaFiles::lock_and_recover(state_dir)?;
             // Another manager may have answered first, or the host may have left.
             if ca::read_trusted_digest(state_dir)? != trusted

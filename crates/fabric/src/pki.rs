@@ -14,7 +14,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
-use netpipe_context::records::membership::{FabricFile, MANAGER_TLS_NAME};
+use netpipe_context::records::membership::{FabricFileName, MANAGER_TLS_NAME};
 use netpipe_spec::HexBytes32;
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
@@ -48,7 +48,7 @@ pub fn generate_key() -> Result<KeyPair> {
     KeyPair::generate().map_err(certificate_creation_error)
 }
 
-pub fn read_key(file: FabricFile, state_dir: &Path) -> Result<KeyPair> {
+pub fn read_key(file: FabricFileName, state_dir: &Path) -> Result<KeyPair> {
     let cannot = || format!("`{}` has no key", file.path(state_dir).display());
     KeyPair::from_pem(&file.read(state_dir)?).or_fail_with(cannot)
 }
@@ -269,10 +269,10 @@ pub fn require_half_lifetime_left(certificate: &str, ca: &str) -> Result<()> {
 }
 
 /// Whether one of the host's certificates is missing or not fresh.
-pub fn needs_renewal(file: FabricFile, state_dir: &Path, name: Option<&str>) -> bool {
-    let read = |file: FabricFile| pem_to_der(&file.read(state_dir).ok()?).ok();
+pub fn needs_renewal(file: FabricFileName, state_dir: &Path, name: Option<&str>) -> bool {
+    let read = |file: FabricFileName| pem_to_der(&file.read(state_dir).ok()?).ok();
     !read(file)
-        .zip(read(FabricFile::Ca))
+        .zip(read(FabricFileName::Ca))
         .is_some_and(|(own, ca)| has_half_lifetime_left(&own, &ca, name))
 }
 
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn the_records_find_the_same_digest_in_the_file_of_a_key() {
         let (key, directory) = (generate_key().unwrap(), tempfile::tempdir().unwrap());
-        FabricFile::Key
+        FabricFileName::Key
             .write(directory.path(), key.serialize_pem())
             .unwrap();
         let found =
@@ -347,8 +347,10 @@ mod tests {
             directory.path(),
             PublicKey::from_pair(&generate_key().unwrap()),
         );
-        FabricFile::Ca.write(state_dir, &ca.certificate).unwrap();
-        assert!(needs_renewal(FabricFile::Certificate, state_dir, None));
+        FabricFileName::Ca
+            .write(state_dir, &ca.certificate)
+            .unwrap();
+        assert!(needs_renewal(FabricFileName::Certificate, state_dir, None));
         for (left, due) in [
             (CERT_LIFETIME_SECS, false),
             (CERT_LIFETIME_SECS / 2 + SECONDS_PER_DAY, false),
@@ -357,11 +359,11 @@ mod tests {
             let certificate = certificate_params("host", left)
                 .signed_by(&key, &ca.issuer)
                 .unwrap();
-            FabricFile::Certificate
+            FabricFileName::Certificate
                 .write(state_dir, certificate.pem())
                 .unwrap();
             assert_eq!(
-                needs_renewal(FabricFile::Certificate, state_dir, None),
+                needs_renewal(FabricFileName::Certificate, state_dir, None),
                 due,
                 "{left}"
             );

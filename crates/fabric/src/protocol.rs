@@ -15,7 +15,7 @@ use crate::etcd_credentials::EtcdCredentials;
 use crate::pki;
 use crate::tls::{self, CertificateChain, HostTlsIdentity};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::record::encode;
 use netpipe_registry::trust::HostRemovalRecord;
@@ -57,12 +57,12 @@ pub enum ControlRequest {
     Knowledge,
     /// A host that the store lacks after a restore gives its name and its records.
     Return(String, Box<(NodeRecord, VtepRecord)>),
-    /// A host that trusts the CA with this digest asks for its [`MembershipStatus`]. Any controller answers.
+    /// A host that trusts the CA with this digest asks for its [`RemovalOrCaChangeReply`]. Any controller answers.
     Standing { ca: HexBytes32 },
 }
 
 #[derive(Serialize, Deserialize)]
-pub enum MembershipStatus {
+pub enum RemovalOrCaChangeReply {
     Unchanged,
     Removed(HostRemovalRecord),
     /// The new CA, with its key for a manager, and a certificate from it.
@@ -343,13 +343,13 @@ impl ControlChannel {
 
 /// The host's key, with its manager certificate if it has one, and otherwise its host certificate.
 pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
-    let own = match FabricFile::ManagerCertificate.read_if_exists(state_dir)? {
+    let own = match FabricFileName::ManagerCertificate.read_if_exists(state_dir)? {
         Some(manager) => manager,
-        None => FabricFile::Certificate.read(state_dir)?,
+        None => FabricFileName::Certificate.read(state_dir)?,
     };
     Ok(HostTlsIdentity {
         chain: [vec![pki::pem_to_der(&own)?], ca::read_chain(state_dir)?].concat(),
-        key: pki::read_key(FabricFile::Key, state_dir)?,
+        key: pki::read_key(FabricFileName::Key, state_dir)?,
     })
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::enrolment::LockedLocalHost;
 use crate::{controller_process, member_process};
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::{FabricFile, FabricMembership, format_restore_hint};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership, format_restore_hint};
 use netpipe_spec::join_with_commas;
 use netpipe_sys::signal::Interrupt;
 
@@ -33,8 +33,11 @@ pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Re
     let deadline = host.alone.interrupt.retry_timer(timeout, POLL_INTERVAL);
     loop {
         let own = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
-        let answers =
-            own.probe_store_members(state_dir, FabricFile::Certificate, &own.manager_addresses());
+        let answers = own.probe_store_members(
+            state_dir,
+            FabricFileName::Certificate,
+            &own.manager_addresses(),
+        );
         let is_up = answers.contains(&true);
         if is_up || !deadline.sleep_before_retry()? {
             return Ok(is_up);
@@ -71,11 +74,11 @@ pub(super) fn recover_as_sole_voter(
         });
         return Err(add_recovery_hints(error, state_dir, own));
     }
-    FabricFile::Recover.write(state_dir, "")?;
+    FabricFileName::Recover.write(state_dir, "")?;
     // The member may be the only one already, so a signal cannot take the request back.
     let deadline = Interrupt::default().retry_timer(RECOVERY_TIMEOUT, POLL_INTERVAL);
     // The controller removes the request when the member is the store.
-    while FabricFile::Recover.path(state_dir).exists() {
+    while FabricFileName::Recover.path(state_dir).exists() {
         if !deadline.sleep_before_retry()? {
             // The request stays: a member that is merely slow must still tell the former voters to stop.
             let error = Error::failed(

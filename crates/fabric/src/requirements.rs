@@ -6,12 +6,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::enrolment::{self, EnrolmentOutcome, UnderlayOptions};
-use crate::init::{FabricOptions, init};
+use crate::init::{FabricInitOptions, init};
 use crate::{listener, underlay};
 use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::{ExternalEtcdConfig, FabricMembership};
 use netpipe_context::{Context, HostGlobalOptions};
-use netpipe_host::firewall_check::{FirewallCheck, sample_external_address};
+use netpipe_host::firewall_check::{FirewallBlockerCollector, sample_external_address};
 use netpipe_registry::fabric::FabricRecord;
 use netpipe_spec::{FabricTransport, HexBytes32, join_with_commas};
 use netpipe_sys::ping::{self, TcpProbeResult};
@@ -22,7 +22,7 @@ const CONNECT_ATTEMPTS: usize = 3;
 
 /// The settings of a fabric that decide which ports and kernel modules its hosts need. They contain no secret.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct FabricRequirements {
+pub struct FabricPreflightConfig {
     fabric: FabricRecord,
     etcd: Option<ExternalEtcdConfig>,
 }
@@ -36,14 +36,14 @@ pub struct MissingFirewallRules {
     pub blocked: Vec<IpAddr>,
 }
 
-fn default_fabric_options(transport: Option<FabricTransport>) -> FabricOptions {
-    FabricOptions {
+fn default_fabric_options(transport: Option<FabricTransport>) -> FabricInitOptions {
+    FabricInitOptions {
         transport,
-        ..FabricOptions::default()
+        ..FabricInitOptions::default()
     }
 }
 
-impl FabricRequirements {
+impl FabricPreflightConfig {
     pub fn from_membership(own: &FabricMembership) -> Self {
         let (fabric, etcd) = (own.fabric.clone(), own.etcd.clone());
         Self { fabric, etcd }
@@ -137,7 +137,7 @@ impl FabricRequirements {
                 let local = local.ok_or_else(|| self.manager_unreachable_error())?;
                 joined.membership = Some(Arc::new(self.build_trial_membership(ctx, local)?));
             }
-            let (mut survey, mut blocked) = (FirewallCheck::new(&joined)?, Vec::new());
+            let (mut survey, mut blocked) = (FirewallBlockerCollector::new(&joined)?, Vec::new());
             for &peer in peers {
                 let is_vxlan = self.transport() == FabricTransport::Vxlan;
                 blocked.extend((survey.check_fabric_peer(peer, true)? && is_vxlan).then_some(peer));

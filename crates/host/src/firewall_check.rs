@@ -15,10 +15,10 @@ use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::keys;
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{EncapParams, FabricTransport, PortProtocol};
+use netpipe_spec::{FabricTransport, PortProtocol, TunnelEncapParams};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::{
-    AllowRuleConditions, FilterHook, FirewallBlocker, FirewallSimulator, FlowProtocol,
+    AllowRuleConditions, FilterHook, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol,
     SimulatedFlow,
 };
 use netpipe_sys::link::Link;
@@ -31,7 +31,7 @@ const DHCP_SERVER_PORT: u16 = 67;
 pub const MAX_CHECKED_PORTS: usize = 16;
 
 /// Collects the obstacles to the traffic of several objects, each once.
-pub struct FirewallCheck<'a> {
+pub struct FirewallBlockerCollector<'a> {
     ctx: &'a Context,
     pub probe: FirewallSimulator,
     links: Vec<Link>,
@@ -39,15 +39,15 @@ pub struct FirewallCheck<'a> {
     /// The links of the default routes of IPv4 and IPv6, once they are known.
     pub exits: [Option<String>; 2],
     /// In the order in which their fixes can be run.
-    pub found: Vec<FirewallBlocker>,
+    pub found: Vec<FirewallBlockerAdvice>,
 }
 
 /// Warns of all that `look` finds. A firewall that cannot be read fails no command; `doctor` reports it.
 pub fn warn_of_blocking_rules(
     ctx: &Context,
-    look: impl FnOnce(&mut FirewallCheck<'_>) -> Result<()>,
+    look: impl FnOnce(&mut FirewallBlockerCollector<'_>) -> Result<()>,
 ) {
-    if let Ok(mut survey) = FirewallCheck::new(ctx) {
+    if let Ok(mut survey) = FirewallBlockerCollector::new(ctx) {
         let _ = look(&mut survey);
         let found = survey.found.iter();
         found.for_each(|obstacle| ctx.warn_once(obstacle.to_string()));
@@ -100,7 +100,7 @@ pub fn sample_external_address(ipv6: bool) -> IpAddr {
     }
 }
 
-impl<'a> FirewallCheck<'a> {
+impl<'a> FirewallBlockerCollector<'a> {
     pub fn new(ctx: &'a Context) -> Result<Self> {
         Ok(Self {
             ctx,
@@ -141,7 +141,10 @@ impl<'a> FirewallCheck<'a> {
     }
 
     /// What stops a flow.
-    pub fn find_blocking_rules(&mut self, flow: &SimulatedFlow) -> Result<Vec<FirewallBlocker>> {
+    pub fn find_blocking_rules(
+        &mut self,
+        flow: &SimulatedFlow,
+    ) -> Result<Vec<FirewallBlockerAdvice>> {
         let bridge = if flow.is_bridged {
             self.find_link(&flow.input)?
         } else {
@@ -151,7 +154,7 @@ impl<'a> FirewallCheck<'a> {
         self.probe.find_blockers(flow, own)
     }
 
-    pub fn add_findings(&mut self, obstacles: Vec<FirewallBlocker>) {
+    pub fn add_findings(&mut self, obstacles: Vec<FirewallBlockerAdvice>) {
         for obstacle in obstacles {
             if !self.found.iter().any(|known| known.fix == obstacle.fix) {
                 let earlier = self.found.iter();
@@ -265,7 +268,7 @@ impl<'a> FirewallCheck<'a> {
     pub fn check_tunnel(
         &mut self,
         name: &str,
-        encap: &EncapParams,
+        encap: &TunnelEncapParams,
         peers: &[IpAddr],
     ) -> Result<()> {
         let service = encap.port.map_or(FlowProtocol::Gre, FlowProtocol::Udp);

@@ -10,7 +10,7 @@ use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_exec::{Executor, FailedSteps, fault_injection};
 use netpipe_plan::Step;
 use netpipe_registry::keyed_record::KeyedRecord;
-use netpipe_registry::lifecycle::{Lifecycle, LifecyclePhase, RecordState};
+use netpipe_registry::lifecycle::{LifecyclePhase, RecordLifecycle, RecordState};
 use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -25,8 +25,8 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// repair drafts a new record, and activation is synced before success is reported.
     const REUSES_RECORD_AFTER_REBOOT: bool = false;
 
-    fn lifecycle(&self) -> Lifecycle;
-    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self;
+    fn lifecycle(&self) -> RecordLifecycle;
+    fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self;
 
     fn display_name(&self) -> String;
 
@@ -117,8 +117,8 @@ impl<T> CrashRecoveryOutcome<T> {
 }
 
 /// The life cycle of a new, pending record.
-pub fn new_pending_lifecycle(ctx: &Context) -> Result<Lifecycle> {
-    Ok(Lifecycle {
+pub fn new_pending_lifecycle(ctx: &Context) -> Result<RecordLifecycle> {
+    Ok(RecordLifecycle {
         state: RecordState::Pending,
         leaving: false,
         restoring: false,

@@ -10,7 +10,7 @@ pub use client::{TenantServiceListOutput, TenantServiceLister};
 
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 
 /// `netpipe kv` for clap. Its many subcommands are defined only when it is called, because that
 /// takes longer than most other commands run.
@@ -53,7 +53,7 @@ enum KvSubcommand {
     Verb(client::KvClientCommand),
     #[cfg(feature = "cluster")]
     #[command(flatten)]
-    Own(member::MemberBinaryCommand),
+    Own(member::KvServerSubcommand),
 }
 
 /// Defines the subcommands; `serve` hides the options of clients, but for those that it has too.
@@ -88,7 +88,7 @@ impl ServiceArgs {
     pub fn run(
         self,
         global: &GlobalOptions,
-        out: &Output,
+        out: &ConsolePrinter,
         tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         client::KvClientCommand::Service(self.command).run(&self.connect, global, out, tenants)
@@ -119,7 +119,7 @@ impl LazyKvArgs {
     pub fn run(
         self,
         global: &GlobalOptions,
-        out: &Output,
+        out: &ConsolePrinter,
         tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         match self.0.command {
@@ -135,7 +135,7 @@ impl LazyKvArgs {
     pub fn run_in_member_binary(
         self,
         global: &GlobalOptions,
-        out: &Output,
+        out: &ConsolePrinter,
         tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         match self.0.command {

@@ -13,11 +13,11 @@ use netpipe_store::{LeaseGrant, LeaseId, Revision, Txn, TxnResponse};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RaftCommand {
     pub identity: UserIdentity,
-    pub change: Arc<StateChange>,
+    pub change: Arc<StateMachineOperation>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StateChange {
+pub enum StateMachineOperation {
     /// A put, a delete or a transaction.
     Txn(Txn),
     Compact(Revision),
@@ -37,7 +37,7 @@ pub enum StateChange {
 
 impl RaftCommand {
     /// A change that a member itself asks for.
-    pub fn with_internal_identity(change: StateChange) -> Self {
+    pub fn with_internal_identity(change: StateMachineOperation) -> Self {
         Self {
             identity: UserIdentity::internal(),
             change: Arc::new(change),
@@ -48,13 +48,13 @@ impl RaftCommand {
 impl fmt::Display for RaftCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match &*self.change {
-            StateChange::Txn(_) => "txn",
-            StateChange::Compact(_) => "compact",
-            StateChange::LeaseGrant { .. } => "lease grant",
-            StateChange::LeaseRevoke(_) => "lease revoke",
-            StateChange::Auth(_) => "auth",
-            StateChange::Alarm(_) => "alarm",
-            StateChange::Downgrade(_) => "downgrade",
+            StateMachineOperation::Txn(_) => "txn",
+            StateMachineOperation::Compact(_) => "compact",
+            StateMachineOperation::LeaseGrant { .. } => "lease grant",
+            StateMachineOperation::LeaseRevoke(_) => "lease revoke",
+            StateMachineOperation::Auth(_) => "auth",
+            StateMachineOperation::Alarm(_) => "alarm",
+            StateMachineOperation::Downgrade(_) => "downgrade",
         })
     }
 }

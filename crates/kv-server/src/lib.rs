@@ -33,7 +33,7 @@ mod stats;
 pub mod tls;
 
 pub use auth::{AuthCommand, AuthStore, UserIdentity};
-pub use command::{ApplyOutcome, ApplyResponse, RaftCommand, StateChange};
+pub use command::{ApplyOutcome, ApplyResponse, RaftCommand, StateMachineOperation};
 pub use error::EtcdError;
 pub use node::RaftNode;
 pub use openraft;

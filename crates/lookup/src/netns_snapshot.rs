@@ -11,7 +11,7 @@ use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::qdisc::{self, Qdisc, RootQdisc};
+use netpipe_sys::qdisc::{self, Qdisc, RootQdiscOwnership};
 use netpipe_sys::route::Route;
 use netpipe_sys::route::policy_routing::{self, NonMainTableRoute, PolicyRoutingState};
 use netpipe_sys::sysctl;
@@ -147,7 +147,7 @@ impl NetnsSnapshot {
         self.links.iter().any(|link| link.ipv6)
     }
 
-    pub fn root_qdisc(&self, index: u32) -> RootQdisc {
+    pub fn root_qdisc(&self, index: u32) -> RootQdiscOwnership {
         qdisc::find_root(&self.qdiscs, index)
     }
 

@@ -16,7 +16,7 @@ pub struct ParentNic {
     pub link: Link,
     /// The VLAN of it, or the provider's VLAN and the one in that.
     pub vlans: Vec<NicVlan>,
-    pub shim: Option<ShimState>,
+    pub shim: Option<HostShimKernelState>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct NicVlan {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShimState {
+pub struct HostShimKernelState {
     is_whole: bool,
     pub shim: HostShim,
     pub found: Option<Link>,
@@ -136,7 +136,7 @@ fn describe_link_kind(link: &Link, links: &[Link]) -> String {
     format!("VLAN {id} ({protocol}) of {below}")
 }
 
-impl ShimState {
+impl HostShimKernelState {
     /// Looks at the host's link that reaches containers on a NIC.
     pub fn read(netlink: &mut NetlinkSocket, shim: HostShim) -> Result<Self> {
         let cannot = || format!("cannot look up the link `{}`", shim.name);

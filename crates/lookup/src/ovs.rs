@@ -10,7 +10,9 @@ use netpipe_spec::{
 };
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::ovsdb::{self, OvsBridgeAndDatapaths, OvsBridgeRow, OvsInterfaceRow, OvsdbClient};
+use netpipe_sys::ovsdb::{
+    self, OvsBridgeAndDatapathTypes, OvsBridgeRow, OvsInterfaceRow, OvsdbClient,
+};
 use netpipe_sys::route::route_get;
 use netpipe_sys::signal::Interrupt;
 
@@ -163,7 +165,7 @@ pub fn may_be_internal_port(link: &Link) -> bool {
 }
 
 /// The kind of the bridge's datapath, or that for one which is to be made.
-fn resolve_datapath_type(facts: &OvsBridgeAndDatapaths) -> Result<Option<String>> {
+fn resolve_datapath_type(facts: &OvsBridgeAndDatapathTypes) -> Result<Option<String>> {
     match &facts.bridge {
         Some(bridge) => Ok(Some(bridge.datapath_type.clone()).filter(|kind| !kind.is_empty())),
         None => choose_datapath_type(facts, None),
@@ -173,7 +175,7 @@ fn resolve_datapath_type(facts: &OvsBridgeAndDatapaths) -> Result<Option<String>
 /// The kind of datapath for a new bridge: the one asked for, else the kernel's where there
 /// is one.
 pub fn choose_datapath_type(
-    facts: &OvsBridgeAndDatapaths,
+    facts: &OvsBridgeAndDatapathTypes,
     asked: Option<OvsDatapath>,
 ) -> Result<Option<String>> {
     let has = |kind: OvsDatapath| facts.datapath_types.iter().any(|has| has == kind.as_str());

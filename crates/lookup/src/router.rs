@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use netpipe_base::{ErrorKind, Result, ResultExt as _};
-use netpipe_spec::{EncapParams, IfName, Mac, NETNS_DIR};
+use netpipe_spec::{IfName, Mac, NETNS_DIR, TunnelEncapParams};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -27,7 +27,7 @@ pub struct RouterAttachPoint {
 }
 
 #[derive(Debug)]
-pub struct OpenRouter {
+pub struct RouterNetnsHandle {
     pub netns: Netns,
     pub netlink: NetlinkSocket,
 }
@@ -39,7 +39,7 @@ pub struct RouterNetlinkDump {
     pub addresses: Vec<InterfaceAddress>,
     pub routes: BTreeSet<StaticRoute<u32>>,
     /// The settings of its tunnels, by their indices.
-    pub encaps: HashMap<u32, EncapParams>,
+    pub encaps: HashMap<u32, TunnelEncapParams>,
     pub fdb: Vec<(u32, Mac, IpAddr)>,
     pub neighbours: Vec<(u32, IpAddr, Mac)>,
     /// The routes for packets with a mark.
@@ -66,7 +66,7 @@ pub fn find_netns(name: &str) -> Result<Option<Netns>> {
     }
 }
 
-impl OpenRouter {
+impl RouterNetnsHandle {
     pub fn open(name: &str) -> Result<Option<Self>> {
         let Some(netns) = find_netns(name)? else {
             return Ok(None);

@@ -34,14 +34,17 @@ pub struct TunnelKernelState {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Underlay {
+pub struct UnderlayInterface {
     pub local: Option<IpAddr>,
     pub link: String,
     pub mtu: u32,
 }
 
 /// The underlay of a requested tunnel.
-pub fn resolve_for_tunnel_spec(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Underlay> {
+pub fn resolve_for_tunnel_spec(
+    netlink: &mut NetlinkSocket,
+    spec: &TunnelSpec,
+) -> Result<UnderlayInterface> {
     let cannot = || "cannot look up the underlay".to_owned();
     let dev = spec
         .dev
@@ -79,7 +82,7 @@ pub fn resolve_for_tunnel_spec(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -
     let source = way.and_then(|way| way.source);
     check_geneve_source(spec, source)?;
     let of_way = way.and_then(|way| way.mtu).unwrap_or(u32::MAX);
-    Ok(Underlay {
+    Ok(UnderlayInterface {
         local: spec.local.or(source),
         link: link.name,
         mtu: link.mtu.min(of_way),
@@ -91,7 +94,7 @@ pub fn resolve_for_tunnel_peer(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
     host: IpAddr,
-) -> Result<Underlay> {
+) -> Result<UnderlayInterface> {
     let dev = record
         .dev
         .as_ref()
@@ -100,7 +103,7 @@ pub fn resolve_for_tunnel_peer(
     let way = find_route_to_remote(netlink, host, dev.as_ref())?;
     let link = link::get_by_index(netlink, way.link).ok().flatten();
     let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
-    Ok(Underlay {
+    Ok(UnderlayInterface {
         local: way.source,
         link: link.name,
         mtu: link.mtu.min(way.mtu.unwrap_or(u32::MAX)),

@@ -16,7 +16,7 @@ pub const NOTRACK_TABLE: &str = "netpipe-vlans";
 
 /// Which of a port's untagged frames the host does not track.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UntrackedFrames {
+pub enum ConntrackBypassScope {
     All,
     /// The host is in this VLAN, so a bridged packet may be the answer to one that it has translated.
     Fragments,
@@ -26,7 +26,7 @@ pub enum UntrackedFrames {
 #[derive(Debug)]
 pub struct VlanBridge {
     pub link: Link,
-    pub ports: BTreeMap<String, UntrackedFrames>,
+    pub ports: BTreeMap<String, ConntrackBypassScope>,
     /// Whether the frames of any of these ports may leave with a tag.
     pub has_trunk: bool,
     /// The families in which the host's firewall needs the tracking, so that it stays.
@@ -78,9 +78,9 @@ impl VlanBridge {
             };
             has_trunk |= tagged.contains(vlan);
             if !of_host.contains(vlan) {
-                ports.insert(port.name.clone(), UntrackedFrames::All);
+                ports.insert(port.name.clone(), ConntrackBypassScope::All);
             } else if tagged.contains(vlan) {
-                ports.insert(port.name.clone(), UntrackedFrames::Fragments);
+                ports.insert(port.name.clone(), ConntrackBypassScope::Fragments);
             }
         }
 
@@ -127,13 +127,13 @@ pub fn is_bridge_notrack_supported() -> bool {
 }
 
 /// The host's bridges with VLANs, and the table as it is.
-pub struct VlanConntrackState {
+pub struct VlanBridgeNotrackSnapshot {
     pub links: Vec<Link>,
     pub bridges: Vec<VlanBridge>,
     pub table: Option<NftTableSnapshot>,
 }
 
-impl VlanConntrackState {
+impl VlanBridgeNotrackSnapshot {
     pub fn read(host: &mut NetlinkSocket) -> Result<Self> {
         let table = NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, true)
             .or_fail_with(|| format!("cannot read the table `{NOTRACK_TABLE}`"))?;
@@ -175,12 +175,12 @@ fn read_vlan_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<Vla
 
 #[cfg(test)]
 mod tests {
-    use super::UntrackedFrames::{All, Fragments};
+    use super::ConntrackBypassScope::{All, Fragments};
     use super::*;
     use netpipe_spec::{PortVlans, VlanId};
 
     /// A foreign bridge with the host in VLAN 1, access ports in VLANs 1, 10 and 20, and a trunk of netpipe's.
-    fn list_untracked(trunk: &str) -> Vec<(String, UntrackedFrames)> {
+    fn list_untracked(trunk: &str) -> Vec<(String, ConntrackBypassScope)> {
         let bridge = Link {
             index: 1,
             vlan_filtering: true,

@@ -19,7 +19,7 @@ pub struct StatusSummary {
     /// Whether there is no problem. Warnings do not count.
     pub ok: bool,
     pub hosts: Vec<HostSummary>,
-    pub store: StoreSummary,
+    pub store: StoreHealthSummary,
     /// None without a fabric.
     pub backup: Option<fabric::LatestBackupTimes>,
     pub networks: Vec<NetworkSummary>,
@@ -43,7 +43,7 @@ pub struct HostSummary {
 }
 
 #[derive(Debug, Serialize)]
-pub struct StoreSummary {
+pub struct StoreHealthSummary {
     /// `embedded`, `managers`, or the URLs of an etcd.
     pub place: String,
     pub answers: bool,
@@ -131,7 +131,7 @@ impl StatusSummary {
         Self {
             ok: problems.is_empty(),
             hosts: names.into_iter().map(host).collect(),
-            store: StoreSummary {
+            store: StoreHealthSummary {
                 place: match &ctx.membership {
                     Some(own) if own.etcd.is_none() => "managers".into(),
                     _ => ctx.settings.describe_store(),

@@ -20,7 +20,7 @@ pub struct DesiredIpConfig<'a> {
     pub addresses: &'a [IpNetwork],
     pub families: IpFamilySet,
     /// The default routes it is to carry: a gateway, or none for the link itself.
-    pub defaults: &'a [DefaultRoute],
+    pub defaults: &'a [DefaultRouteNextHop],
     pub metric: DefaultRouteMetrics,
     /// Whether these stand beside other default routes, and replace none but of their metric.
     pub beside: bool,
@@ -39,13 +39,13 @@ pub struct DefaultRouteMetrics {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DefaultRoute {
+pub enum DefaultRouteNextHop {
     Via(IpAddr),
     OnLinkV4,
     OnLinkV6,
 }
 
-impl DefaultRoute {
+impl DefaultRouteNextHop {
     fn is_v4(self) -> bool {
         match self {
             Self::Via(ip) => ip.is_ipv4(),

@@ -1,6 +1,6 @@
 //! The default routes that attachments of one target have, or take from each other.
 
-use crate::addressing::{DefaultRoute, DefaultRouteMetrics};
+use crate::addressing::{DefaultRouteMetrics, DefaultRouteNextHop};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::route::Route;
@@ -47,7 +47,7 @@ pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &Attachm
 pub fn find_overriding_engine_route<'a>(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    default: DefaultRoute,
+    default: DefaultRouteNextHop,
     inside: &'a NetnsSnapshot,
 ) -> Option<&'a Route> {
     let wanted = default.to_route(metrics_for_attachment(record)).ok()?;
@@ -68,20 +68,20 @@ pub fn find_overriding_engine_route<'a>(
     rivals.find(is_ahead).filter(|_| yields)
 }
 
-pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRoute> {
+pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteNextHop> {
     let gateways = record.gateways.iter().copied();
-    let mut defaults: Vec<_> = gateways.map(DefaultRoute::Via).collect();
+    let mut defaults: Vec<_> = gateways.map(DefaultRouteNextHop::Via).collect();
     // A router that is known serves its own family only; without any, the link itself does.
     if record.default_route && record.gateways.is_empty() {
         if record.addresses.iter().any(ipnetwork::IpNetwork::is_ipv4)
             && !record.leasing.requests_ipv4()
         {
-            defaults.push(DefaultRoute::OnLinkV4);
+            defaults.push(DefaultRouteNextHop::OnLinkV4);
         }
         if record.addresses.iter().any(ipnetwork::IpNetwork::is_ipv6)
             && !record.leasing.requests_ipv6()
         {
-            defaults.push(DefaultRoute::OnLinkV6);
+            defaults.push(DefaultRouteNextHop::OnLinkV6);
         }
     }
     defaults
@@ -92,7 +92,7 @@ pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRoute>
 pub fn list_not_displaced(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-) -> Vec<DefaultRoute> {
+) -> Vec<DefaultRouteNextHop> {
     let all = list_in_attachment_record(record).into_iter();
     all.filter(|default| is_not_displaced(record, others, *default))
         .collect()
@@ -102,7 +102,7 @@ pub fn list_not_displaced(
 pub fn is_not_displaced(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    default: DefaultRoute,
+    default: DefaultRouteNextHop,
 ) -> bool {
     let beside = |other: &&AttachmentRecord| {
         other.owner != record.owner && other.netns_cookie == record.netns_cookie

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 
-use crate::addressing::{self, DefaultRoute, DesiredIpConfig};
+use crate::addressing::{self, DefaultRouteNextHop, DesiredIpConfig};
 use crate::step::dhcp_step::{
-    AcceptRaConfig, AddressWithLifetimes, DhcpClientIdentity, DhcpStep, LeaseRequest,
+    AcceptRaConfig, AddressWithLifetimes, DhcpClientIdentity, DhcpOrSlaacRequest, DhcpStep,
 };
 use crate::{NetnsSide, RouteWithIfName, Step, default_routes, lease_dependent_routes};
 use netpipe_base::Result;
@@ -96,10 +96,10 @@ pub fn build_request(
     record: &AttachmentRecord,
     kind: LeaseKind,
     before: Option<AddressLease>,
-) -> LeaseRequest {
+) -> DhcpOrSlaacRequest {
     let timeout = record.leasing.told.timeout;
     let port = record.host_ifname.clone();
-    LeaseRequest {
+    DhcpOrSlaacRequest {
         kind,
         client: dhcp_client_identity(record),
         before,
@@ -279,10 +279,10 @@ fn routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
     each.collect()
 }
 
-fn ipv4_default_routes_from_leases(leases: &[AddressLease]) -> Vec<DefaultRoute> {
+fn ipv4_default_routes_from_leases(leases: &[AddressLease]) -> Vec<DefaultRouteNextHop> {
     let each = leases.iter().filter_map(|lease| lease.default_via);
     each.filter(IpAddr::is_ipv4)
-        .map(DefaultRoute::Via)
+        .map(DefaultRouteNextHop::Via)
         .collect()
 }
 
@@ -318,7 +318,7 @@ fn set_address_step(dev: &IfName, lease: &AddressLease, had: bool, at: u64) -> D
 fn route_steps(
     record: &AttachmentRecord,
     routes: &[RouteSpec],
-    defaults: &[DefaultRoute],
+    defaults: &[DefaultRouteNextHop],
     inside: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let wanted = DesiredIpConfig {
@@ -357,7 +357,7 @@ fn remove_lease_from_link_steps(
         true => Default::default(),
         false => lease_dependent_routes::list_for_family(record, v4),
     };
-    let defaults = default.map(DefaultRoute::Via).into_iter();
+    let defaults = default.map(DefaultRouteNextHop::Via).into_iter();
     let defaults = defaults.chain(own_defaults);
     let defaults =
         defaults.map(|default| default.to_route(default_routes::metrics_for_attachment(record)));

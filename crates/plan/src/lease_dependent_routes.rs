@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::addressing::DefaultRoute;
+use crate::addressing::DefaultRouteNextHop;
 use crate::lease::is_leased_address_on_link;
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
@@ -44,9 +44,9 @@ fn route_needs_lease(record: &AttachmentRecord, route: &RouteSpec) -> bool {
 /// lease.
 pub fn routes_usable_now(
     record: &AttachmentRecord,
-    defaults: &[DefaultRoute],
+    defaults: &[DefaultRouteNextHop],
     inside: &NetnsSnapshot,
-) -> (Vec<RouteSpec>, Vec<DefaultRoute>) {
+) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
     let has_lease = |v4: bool| {
         let mut leases = record.leasing.leases.iter();
         leases.any(|lease| {
@@ -57,8 +57,10 @@ pub fn routes_usable_now(
         has_lease(route.destination.is_ipv4()) || !route_needs_lease(record, route)
     });
     let defaults = defaults.iter().filter(|default| match default {
-        DefaultRoute::Via(via) => has_lease(via.is_ipv4()) || !gateway_needs_lease(record, *via),
-        DefaultRoute::OnLinkV4 | DefaultRoute::OnLinkV6 => true,
+        DefaultRouteNextHop::Via(via) => {
+            has_lease(via.is_ipv4()) || !gateway_needs_lease(record, *via)
+        }
+        DefaultRouteNextHop::OnLinkV4 | DefaultRouteNextHop::OnLinkV6 => true,
     });
     (routes.copied().collect(), defaults.copied().collect())
 }
@@ -68,7 +70,7 @@ pub fn routes_usable_now(
 pub(super) fn list_for_family(
     record: &AttachmentRecord,
     v4: bool,
-) -> (Vec<RouteSpec>, Vec<DefaultRoute>) {
+) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
     let routes = record.routes.iter().copied();
     let mut routes: Vec<_> = routes
         .filter(|route| route.destination.is_ipv4() == v4 && route_needs_lease(record, route))
@@ -76,7 +78,7 @@ pub(super) fn list_for_family(
     routes.sort_by_key(|route| route.via.is_some());
     let gateways = record.gateways.iter().copied();
     let gateways = gateways.filter(|ip| ip.is_ipv4() == v4 && gateway_needs_lease(record, *ip));
-    (routes, gateways.map(DefaultRoute::Via).collect())
+    (routes, gateways.map(DefaultRouteNextHop::Via).collect())
 }
 
 /// Refuses a gateway that no new lease leads to. Only the kernel knows the subnets of IPv6
@@ -114,7 +116,7 @@ pub(super) fn routes_for_new_leases(
     old: &[AddressLease],
     new: &[AddressLease],
     inside: &NetnsSnapshot,
-) -> (Vec<RouteSpec>, Vec<DefaultRoute>) {
+) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
     let stays = |lease: &AddressLease| {
         let is_kept = new.iter().any(|other| other.address == lease.address);
         (!old.contains(lease) || is_kept) && is_leased_address_on_link(record, lease, inside)
@@ -132,6 +134,6 @@ pub(super) fn routes_for_new_leases(
     let is_reached = |gateway| check_gateway_on_link(record, new, gateway).is_ok();
     all.0.retain(|route| route.via.is_none_or(is_reached));
     all.1
-        .retain(|default| !matches!(default, DefaultRoute::Via(via) if !is_reached(*via)));
+        .retain(|default| !matches!(default, DefaultRouteNextHop::Via(via) if !is_reached(*via)));
     all
 }

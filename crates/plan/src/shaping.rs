@@ -8,7 +8,9 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{ByteSize, IfName, Nanoseconds, Percent, Rate, TrafficShape};
 use netpipe_sys::link::Link;
-use netpipe_sys::qdisc::{Netem, PSCHED_TICK_NANOS, RootQdisc, ShapingQdiscs, Tbf, burst_to_ticks};
+use netpipe_sys::qdisc::{
+    Netem, PSCHED_TICK_NANOS, RootQdiscOwnership, ShapingQdiscs, Tbf, burst_to_ticks,
+};
 
 /// The frame around what the MTU counts: Ethernet's header and two VLAN tags.
 const FRAME_OVERHEAD_BYTES: u32 = 14 + 2 * 4;
@@ -114,10 +116,10 @@ pub fn find_qdisc_mismatch(
     record: &AttachmentRecord,
     link: &Link,
     inside: &NetnsSnapshot,
-) -> Option<Box<(RootQdisc, ShapingQdiscs)>> {
+) -> Option<Box<(RootQdiscOwnership, ShapingQdiscs)>> {
     let wanted = desired_qdiscs(record).ok()?;
     let root = inside.root_qdisc(link.index);
-    let foreign = matches!(root, RootQdisc::Foreign(..)) && !wanted.is_empty();
+    let foreign = matches!(root, RootQdiscOwnership::Foreign(..)) && !wanted.is_empty();
     let differs = foreign || !wanted.matches_within_rounding(&root.netpipe_shaping());
     differs.then(|| Box::new((root, wanted)))
 }

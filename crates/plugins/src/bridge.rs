@@ -5,8 +5,8 @@ use ipnetwork::IpNetwork;
 
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{self, BridgeRequest};
-use netpipe_spec::{IfName, LinkConfig, VlanProtocol};
+use netpipe_host::bridge::{self, DesiredBridgeConfig};
+use netpipe_spec::{AttachLinkOptions, IfName, VlanProtocol};
 
 /// The name for the bridge of a network that names no link, made of the engine's id of the network.
 pub fn name_for_network_id(id: &str) -> Option<IfName> {
@@ -17,21 +17,21 @@ pub fn name_for_network_id(id: &str) -> Option<IfName> {
 pub fn create_if_missing(
     ctx: &Context,
     name: &IfName,
-    options: &LinkConfig,
+    options: &AttachLinkOptions,
     addresses: &[IpNetwork],
 ) -> Result<()> {
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(());
     }
     let has_vlans = options.vlan.is_some() || options.trunk.is_some();
-    let wanted = BridgeRequest {
+    let wanted = DesiredBridgeConfig {
         addresses: addresses.to_vec(),
         mtu: options
             .mtu
             .map(|mtu| mtu.0)
             .filter(|_| !addresses.is_empty()),
         vlans: has_vlans.then_some(VlanProtocol::Dot1q),
-        ..BridgeRequest::with_defaults(name)
+        ..DesiredBridgeConfig::with_defaults(name)
     };
     bridge::add(ctx, &wanted).map(drop)
 }

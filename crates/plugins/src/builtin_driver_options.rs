@@ -10,7 +10,7 @@ use serde_json::Value;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_spec::{
-    IfName, LinkKind, NetworkName, NicMode, VlanId, escape_truncated, subnets_overlap,
+    IfName, LinkKind, NetworkName, NicSubinterfaceMode, VlanId, escape_truncated, subnets_overlap,
 };
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
@@ -67,7 +67,7 @@ fn rename_mode_option(all: &mut DriverOptionMap, kind: LinkKind) -> Result<()> {
     let Some(given) = take_text_option(all, &key) else {
         return Ok(());
     };
-    let mode = given.parse::<NicMode>();
+    let mode = given.parse::<NicSubinterfaceMode>();
     let mode = mode.map_err(|error| error.with_prefix(&format!("option `{key}`")))?;
     if mode.link_kind() != kind {
         let other = mode.link_kind();
@@ -94,7 +94,7 @@ pub(super) fn take_text_option(all: &mut DriverOptionMap, key: &str) -> Option<S
     all.remove(key).as_ref().map(json_to_string)
 }
 
-pub(super) fn get_nic_mode(all: &DriverOptionMap) -> Option<NicMode> {
+pub(super) fn get_nic_mode(all: &DriverOptionMap) -> Option<NicSubinterfaceMode> {
     all.get("mode")?.as_str()?.parse().ok()
 }
 

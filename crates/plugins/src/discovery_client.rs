@@ -9,7 +9,7 @@ use netpipe_attach::services::health::agent_watches_engine;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::dns::divert::DISCOVERY_API_ADDR;
-use netpipe_registry::discovery_listing::{ContainerDescription, DiscoveryListing};
+use netpipe_registry::discovery_listing::{ContainerDescription, ContainerDiscoveryRecord};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::BackendHealth;
 use netpipe_sys::firewall::L4Protocol;
@@ -33,7 +33,7 @@ pub(crate) fn register_or_warn(ctx: &Context, id: &str, record: &AttachmentRecor
 fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
     let mut container = ContainerDescription::default();
     id.clone_into(&mut container.id);
-    let listing = DiscoveryListing {
+    let listing = ContainerDiscoveryRecord {
         container: Arc::new(container),
         health: BackendHealth::Starting,
         asks: true,

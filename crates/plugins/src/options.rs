@@ -8,8 +8,8 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
-    AddressSpec, AttachLinkArgs, DnsAlias, LinkArg, LinkConfig, NicMode, TunnelEncapOptions,
-    escape_truncated,
+    AddressSpec, AttachLinkArgs, AttachLinkOptions, DnsAlias, LinkArg, NicSubinterfaceMode,
+    TunnelEncapOptions, escape_truncated,
 };
 
 /// The keys that name the link, each with the prefix that it stands for in a LINK.
@@ -25,13 +25,13 @@ pub(super) const CLI_ONLY_OPTIONS: [&str; 3] = ["dry-run", "wait", "hold"];
 
 /// A network of CNI or netavark. No agent serves it, so it has the global options too.
 #[derive(Debug)]
-pub(super) struct CniOrNetavarkOptions {
+pub(super) struct PluginNetworkOptions {
     pub link: Option<LinkArg>,
-    pub attach: LinkConfig,
+    pub attach: AttachLinkOptions,
     pub host: HostGlobalOptions,
 }
 
-impl CniOrNetavarkOptions {
+impl PluginNetworkOptions {
     pub fn parse(all: BTreeMap<String, Value>) -> Result<Self> {
         let mut given = DriverOptions::new(all);
         let link = take_link_option(&mut given)?;
@@ -78,7 +78,7 @@ pub(super) fn has_link_option(all: &BTreeMap<String, Value>) -> bool {
 pub(super) fn take_link_option(given: &mut DriverOptions) -> Result<Option<String>> {
     let mode = given
         .peek_text("mode")
-        .and_then(|mode| mode.parse::<NicMode>().ok());
+        .and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());
     let mut link = None;
     for (key, prefix) in LINK_KEY_PREFIXES {
         let Some(name) = given.take_text(key)? else {
@@ -106,7 +106,7 @@ pub(super) fn take_link_option(given: &mut DriverOptions) -> Result<Option<Strin
     }
 }
 
-pub(super) fn take_attach_options(given: &mut DriverOptions) -> Result<LinkConfig> {
+pub(super) fn take_attach_options(given: &mut DriverOptions) -> Result<AttachLinkOptions> {
     // `dry-run=false` is harmless.
     if given.take_flag("dry-run")? {
         return Err(cli_only_option_error("dry-run"));
@@ -151,11 +151,11 @@ pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<DnsAlias>, nam
 mod tests {
     use serde_json::json;
 
-    use super::CniOrNetavarkOptions;
+    use super::PluginNetworkOptions;
 
-    fn parse_json_options(json: serde_json::Value) -> Result<CniOrNetavarkOptions, String> {
+    fn parse_json_options(json: serde_json::Value) -> Result<PluginNetworkOptions, String> {
         let all = serde_json::from_value(json).unwrap();
-        CniOrNetavarkOptions::parse(all)
+        PluginNetworkOptions::parse(all)
             .map_err(|error| format!("{error}; {}", error.hints().join("; ")))
     }
 
@@ -167,7 +167,7 @@ mod tests {
             "state-dir": "/x", "host-name": "h1", "verbose": true, "kv": "http://a:1,b:2",
             "kv-prefix": "/lab",
         });
-        let CniOrNetavarkOptions { link, attach, host } = parse_json_options(all).unwrap();
+        let PluginNetworkOptions { link, attach, host } = parse_json_options(all).unwrap();
         assert_eq!(link, "bridge:br0".parse().ok());
         assert_eq!((attach.vlan, attach.mtu), ("10".parse().ok(), None));
         assert!(attach.default_route && !attach.no_probe);

@@ -8,7 +8,7 @@ use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject, ReconciledObjects, UnreadableRecord,
     WatchKey, box_objects,
 };
-use crate::port_security::SecuredPorts;
+use crate::port_security::PortSecurityAttachments;
 use netpipe_attach::change::{recover, remove};
 use netpipe_attach::check::{self, DriftChecker};
 use netpipe_attach::dhcp::renewer_process;
@@ -215,7 +215,8 @@ pub(super) fn list_firewall_objects(ctx: &Context) -> Result<ReconciledObjects> 
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|one| !one.is_unfinished());
     let secured = Vec::from_iter(records.iter().filter(|it| it.has_port_security()).cloned());
-    let mut all = box_objects((!secured.is_empty()).then_some(Ok(SecuredPorts(secured))));
+    let mut all =
+        box_objects((!secured.is_empty()).then_some(Ok(PortSecurityAttachments(secured))));
     records.retain(|one| one.kind == LinkKind::Bridge && one.firewall);
     let bridges: BTreeSet<_> = records.into_iter().map(|record| record.link).collect();
     all.extend(box_objects(

@@ -8,7 +8,7 @@ use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::vlan_notrack;
-use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, VlanConntrackState};
+use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, VlanBridgeNotrackSnapshot};
 use netpipe_plan::link_kind::bridge::disable_mcast_snooping_step;
 use netpipe_spec::IfName;
 
@@ -45,7 +45,7 @@ impl ReconciledObject for SnoopingAndConntrackObject {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let tracking = VlanConntrackState::read(&mut checker.ctx.open_host_netlink()?)?;
+        let tracking = VlanBridgeNotrackSnapshot::read(&mut checker.ctx.open_host_netlink()?)?;
         let mut lines = Vec::new();
         for link in &tracking.links {
             if self.repairs && disable_mcast_snooping_step(link).is_some() {

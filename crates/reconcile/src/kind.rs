@@ -10,7 +10,7 @@ use netpipe_exec::vlan_notrack;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_spec::TenantName;
-use netpipe_tenants::ConvergeComponent;
+use netpipe_tenants::ConvergeComponentId;
 
 /// A kind is repaired after those before it, and pruned before them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -177,8 +177,8 @@ impl ObjectId {
             kind,
             key: object.unique_key(),
         };
-        let router = tenant.map(|name| of(ObjectKind::Router, &ConvergeComponent::Router(name)));
-        [of(ObjectKind::Nat, &ConvergeComponent::Nat)]
+        let router = tenant.map(|name| of(ObjectKind::Router, &ConvergeComponentId::Router(name)));
+        [of(ObjectKind::Nat, &ConvergeComponentId::Nat)]
             .into_iter()
             .chain(router)
             .collect()
@@ -188,7 +188,7 @@ impl ObjectId {
     pub fn for_host_member() -> Self {
         Self {
             kind: ObjectKind::Nat,
-            key: ConvergeComponent::Member.unique_key(),
+            key: ConvergeComponentId::Member.unique_key(),
         }
     }
 

@@ -28,5 +28,5 @@ pub use object::{
     list_names_referring_to_object,
 };
 pub use pass::{
-    ReconcileResult, ReconcileScope, check_or_repair, compare_object, gc, reconcile_object,
+    ObjectReconcileOutcome, ReconcileScope, check_or_repair, compare_object, gc, reconcile_object,
 };

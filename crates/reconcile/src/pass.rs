@@ -25,14 +25,14 @@ pub enum ReconcileScope<'a> {
 }
 
 /// An object, how it differed, and the result of its repair if one was tried.
-pub struct ReconcileResult {
+pub struct ObjectReconcileOutcome {
     pub kind: ObjectKind,
     pub object: Box<dyn ReconciledObject>,
     pub diff: ObjectDiff,
     pub repair: Option<Result<()>>,
 }
 
-impl ReconcileResult {
+impl ObjectReconcileOutcome {
     /// Whether Docker is starting or stopping its container. A stopped one has no attachment.
     pub fn is_docker_starting_or_stopping(&self) -> bool {
         let is_absent = matches!(
@@ -71,7 +71,7 @@ pub fn reconcile_object(
     kind: ObjectKind,
     object: Box<dyn ReconciledObject>,
     repair: bool,
-) -> Result<ReconcileResult> {
+) -> Result<ObjectReconcileOutcome> {
     ctx.interrupt.fail_if_interrupted()?;
     let diff = compare_object(checker, &*object)?;
     let repair = match &diff.remedy {
@@ -81,7 +81,7 @@ pub fn reconcile_object(
         }
         _ => None,
     };
-    Ok(ReconcileResult {
+    Ok(ObjectReconcileOutcome {
         kind,
         object,
         diff,
@@ -168,7 +168,7 @@ pub fn check_or_repair(
     scope: ReconcileScope<'_>,
     repair: bool,
     progress: impl Fn(usize, usize),
-) -> Result<Vec<ReconcileResult>> {
+) -> Result<Vec<ObjectReconcileOutcome>> {
     migration::backfill_host_addresses(ctx)?;
     let mut all = list_objects_in_scope(ctx, scope)?;
     let mut checker = DriftChecker::new(ctx);

@@ -15,7 +15,7 @@ use netpipe_sys::firewall::PortIngressTable;
 
 /// The attachments with port security. After a reload of the firewall, this restores their tables without asking an
 /// engine or entering a container.
-pub(super) struct SecuredPorts(pub Vec<AttachmentRecord>);
+pub(super) struct PortSecurityAttachments(pub Vec<AttachmentRecord>);
 
 fn find_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
     let (name, mac) = record.host_end()?;
@@ -26,7 +26,7 @@ fn find_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>
         .map(|port| Drift::Unsecured(port).to_string()))
 }
 
-impl ReconciledObject for SecuredPorts {
+impl ReconciledObject for PortSecurityAttachments {
     fn label(&self) -> String {
         "port security".into()
     }

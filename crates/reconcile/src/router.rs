@@ -12,22 +12,22 @@ use crate::object::{
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_plan::router::names;
-use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExit, TenantName};
+use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExitSelector, TenantName};
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::{ConvergeComponent, ConvergeScope, access, host_member, lookup, nat};
+use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
 
 /// NAT is an object while a network needs it, or something is left of it. So is the host's part as a member.
 pub(super) fn list_nat_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let is_needed = lookup::read_managed_networks(ctx)?.nat_config().is_needed();
     let is_there =
-        is_needed || !netpipe_tenants::plan_convergence(ctx, &ConvergeComponent::Nat)?.is_empty();
+        is_needed || !netpipe_tenants::plan_convergence(ctx, &ConvergeComponentId::Nat)?.is_empty();
     let is_member = !host_member::compare::list_host_attachments(ctx)?.is_empty()
-        || !netpipe_tenants::plan_convergence(ctx, &ConvergeComponent::Member)?.is_empty();
+        || !netpipe_tenants::plan_convergence(ctx, &ConvergeComponentId::Member)?.is_empty();
     let all = [
-        (is_there, ConvergeComponent::Nat),
-        (is_member, ConvergeComponent::Member),
+        (is_there, ConvergeComponentId::Nat),
+        (is_member, ConvergeComponentId::Member),
     ]
     .into_iter();
     let mut all = box_objects(all.filter_map(|(is_there, part)| is_there.then_some(Ok(part))));
@@ -39,17 +39,19 @@ pub(super) fn list_nat_objects(ctx: &Context) -> Result<ReconciledObjects> {
 
 pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects> {
     Ok(box_objects(
-        lookup::has_or_needs_hub(ctx)?.then_some(Ok(ConvergeComponent::Hub)),
+        lookup::has_or_needs_hub(ctx)?.then_some(Ok(ConvergeComponentId::Hub)),
     ))
 }
 
 /// The routers that networks need, and those that are left without a network.
 pub(super) fn list_router_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let tenants = lookup::list_tenants(ctx)?.into_iter();
-    Ok(box_objects(tenants.map(ConvergeComponent::Router).map(Ok)))
+    Ok(box_objects(
+        tenants.map(ConvergeComponentId::Router).map(Ok),
+    ))
 }
 
-impl ReconciledObject for ConvergeComponent {
+impl ReconciledObject for ConvergeComponentId {
     fn label(&self) -> String {
         match self {
             Self::Hub => "fabric".into(),
@@ -95,7 +97,7 @@ impl ReconciledObject for ConvergeComponent {
             Self::Hub => {
                 let name = ctx.store_id().map(names::hub_netns_name).into_iter();
                 let file = name.map(|name| WatchKey::File(Path::new(NETNS_DIR).join(name)));
-                let key = FabricFile::WireguardKey.path(&ctx.state_dir);
+                let key = FabricFileName::WireguardKey.path(&ctx.state_dir);
                 file.chain(cookie.map(WatchKey::Namespace))
                     .chain([WatchKey::Firewall, WatchKey::Routing])
                     .chain(key.exists().then_some(WatchKey::File(key)))
@@ -107,7 +109,7 @@ impl ReconciledObject for ConvergeComponent {
                 let bridges = WatchKey::for_links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
                 let mut all = [bridges, vec![WatchKey::Firewall, WatchKey::Routing]].concat();
                 all.extend(WatchKey::for_links(
-                    served.exits.values().filter_map(TenantExit::link),
+                    served.exits.values().filter_map(TenantExitSelector::link),
                 ));
                 if nat::engine_isolation::has_unknown_bridge(ctx).unwrap_or(true) {
                     all.push(WatchKey::BridgePorts);
@@ -214,7 +216,8 @@ pub(super) fn remove_unused_nat(ctx: &Context, pruned: &mut PruneReport) {
     let done = netpipe_tenants::converge(ctx, ConvergeScope::UnusedNat);
     pruned.add_outcome("NAT: removed, no network needs it".into(), done);
     if host_member::compare::list_host_attachments(ctx).is_ok_and(|all| all.is_empty()) {
-        let done = netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponent::Member));
+        let done =
+            netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Member));
         pruned.add_outcome(
             "table netpipe-host: removed, the host is no member".into(),
             done,

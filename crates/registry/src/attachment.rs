@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::discovery_listing::DiscoveryListing;
+use crate::discovery_listing::ContainerDiscoveryRecord;
 use crate::inherited_settings::InheritedAndOwnSettings;
-use crate::lease::AttachmentLeases;
+use crate::lease::DhcpConfigAndLeases;
 use crate::lifecycle::LifecyclePhase;
-use crate::link_ends::{OriginalNicState, PeerEnd, format_moved_nic_alias};
+use crate::link_ends::{OriginalNicState, VethPeerRecord, format_moved_nic_alias};
 use crate::nic_link::MacvlanOrIpvlanRecord;
 use crate::record::{
     AttachmentId, EngineNetworkMembership, NetnsSide, RECORD_VERSION, RecordState,
@@ -21,8 +21,8 @@ use crate::stored_format;
 use netpipe_base::{Error, Result};
 use netpipe_spec::access::record_serde;
 use netpipe_spec::{
-    AttachRequest, BridgeFlag, ComposeIdentity, ComposeName, DnsAlias, IfName, InboundList,
-    IpoibOptions, LinkConfig, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu, NetworkName,
+    AttachLinkOptions, AttachRequest, BridgeFlag, ComposeIdentity, ComposeName, DnsAlias, IfName,
+    InboundList, IpoibOptions, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu, NetworkName,
     OutboundList, OvsdbRemote, PortMapping, PortVlanMode, RouteSpec, StaticAddress, StoreId,
     Sysctl, Target, TenantName, TopologyName, TrafficShape, VlanId,
 };
@@ -125,7 +125,7 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "IpoibOptions::is_default", default)]
     pub ipoib: IpoibOptions,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub peer: Option<PeerEnd>,
+    pub peer: Option<VethPeerRecord>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub home: Option<Box<OriginalNicState>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -188,7 +188,7 @@ pub struct AttachmentRecord {
     pub backend: Option<Box<BackendRecord>>,
     /// What discovery shows of its container, while its network has an asker.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub listing: Option<DiscoveryListing>,
+    pub listing: Option<ContainerDiscoveryRecord>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     /// The addresses that may be reservations, which it borrows and returns when it is detached.
@@ -197,8 +197,8 @@ pub struct AttachmentRecord {
     /// The entries of `addresses` that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<IpNetwork>,
-    #[serde(skip_serializing_if = "AttachmentLeases::is_empty", default)]
-    pub leasing: AttachmentLeases,
+    #[serde(skip_serializing_if = "DhcpConfigAndLeases::is_empty", default)]
+    pub leasing: DhcpConfigAndLeases,
     #[serde(default)]
     pub auto: bool,
     /// Whether another interface of the target may be in the same subnet.
@@ -337,7 +337,7 @@ impl AttachmentRecord {
             compose: None,
             listing: None,
             addresses: Vec::new(),
-            leasing: AttachmentLeases::default(),
+            leasing: DhcpConfigAndLeases::default(),
             rules: Vec::new(),
             topology: None,
             pipework_for: None,
@@ -355,14 +355,14 @@ impl AttachmentRecord {
     }
 
     /// The options that describe the attachment, with the values that netpipe chose for it.
-    pub fn to_link_config(&self) -> LinkConfig {
+    pub fn to_link_config(&self) -> AttachLinkOptions {
         let (nic, peer, dhcp) = (self.nic.as_ref(), self.peer.as_ref(), &self.leasing.told);
         let far = peer.iter().flat_map(|peer| &peer.addresses);
         let far = far.map(|&ip| StaticAddress { ip, gateway: None });
         let home = self.home.iter();
         let mut moved = home.flat_map(|home| home.routes.iter().chain(&home.beside));
         let ipoib_mode = self.ipoib.mode.map(LinkMode::Ipoib);
-        LinkConfig {
+        AttachLinkOptions {
             reserved: !self.reserved.is_empty(),
             ifname: Some(self.owner.ifname.clone()),
             host_ifname: self.host_ifname.clone(),

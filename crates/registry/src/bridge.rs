@@ -7,7 +7,7 @@ use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
 use crate::keyed_record::KeyedRecord;
 use crate::keys;
 use crate::record::RECORD_VERSION;
-use crate::sharing::NetworkObjectCoOwners;
+use crate::sharing::SharedObjectOwnership;
 use netpipe_spec::{IfName, Mac, OvsDatapath, TopologyName, VlanEdits, VlanProtocol};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,8 +17,8 @@ pub struct BridgeRecord {
     pub name: IfName,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "NetworkObjectCoOwners::is_empty", default)]
-    pub sharing: NetworkObjectCoOwners,
+    #[serde(skip_serializing_if = "SharedObjectOwnership::is_empty", default)]
+    pub sharing: SharedObjectOwnership,
     /// The properties with which a repair recreates it. Automatic and foreign bridges have none, and
     /// neither have the records in which earlier releases noted only a topology.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -90,7 +90,7 @@ impl BridgeRecord {
             host: host.to_owned(),
             name: name.clone(),
             topology: None,
-            sharing: NetworkObjectCoOwners::default(),
+            sharing: SharedObjectOwnership::default(),
             made: None,
             port_vlans: Vec::new(),
         }

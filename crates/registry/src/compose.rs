@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::guarded_write::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::keyed_record::KeyedRecord;
 use crate::record::{AddressRecord, RecordState, encode};
 use crate::reservation::VersionedAddressRecord;
 use crate::{Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
-use netpipe_spec::{ComposeName, EncapParams, IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
+use netpipe_spec::{
+    ComposeName, IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX, TunnelEncapParams,
+};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Op, Txn};
 
@@ -45,7 +47,7 @@ pub struct TunnelClaim {
     /// known.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     #[serde(rename = "wire")]
-    pub encap: Option<EncapParams>,
+    pub encap: Option<TunnelEncapParams>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,7 +192,7 @@ impl Registry<'_> {
             &key,
             own,
             VersionedAddressRecord::into_end_reservation_op,
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )
     }
 
@@ -239,7 +241,7 @@ impl Registry<'_> {
                 room,
             )?);
         }
-        if self.commit_if_unchanged(&[read], Txn::when(compares).then(ops), DiskSync::Now)? {
+        if self.commit_if_unchanged(&[read], Txn::when(compares).then(ops), DiskSyncMode::Now)? {
             return Ok(true);
         }
         match self.get_record(&before.key())?.as_ref() == Some(before) {

@@ -28,7 +28,7 @@ pub struct ProjectHooksRecord {
     /// In the order in which a new container gets them.
     pub hooks: Vec<RecordedHook>,
     /// The objects that are released when no hook names them any more.
-    pub objects: Vec<HookHostObject>,
+    pub objects: Vec<HookHostObjectId>,
     /// Whether a run is complete, and the removal of whatever no hook requests is not.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub prunes: bool,
@@ -38,7 +38,7 @@ pub struct ProjectHooksRecord {
 pub struct RecordedHook {
     /// The last run that had this hook.
     pub run: SidecarRun,
-    pub request: HookRequest,
+    pub request: HookCommand,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub links: Vec<HookedInterface>,
     /// Whether a later run has replaced this hook, or has ended without it.
@@ -61,13 +61,13 @@ pub struct SidecarRun {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum HookRequest {
+pub enum HookCommand {
     Attach(AttachHook),
     Shape(ShapeHook),
     /// A command that adds objects to the host. The first object is the command's subject.
     Host {
         words: Vec<String>,
-        objects: Vec<HookHostObject>,
+        objects: Vec<HookHostObjectId>,
     },
 }
 
@@ -109,7 +109,7 @@ pub struct HookedInterface {
 /// Something on the host that a command can add.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum HookHostObject {
+pub enum HookHostObjectId {
     DirectRoute(IpNetwork),
     Tunnel(IfName),
     Peer {
@@ -156,22 +156,22 @@ impl KeyedRecord for ProjectHooksRecord {
 impl RecordedHook {
     pub fn target(&self) -> Option<&HookTarget> {
         match &self.request {
-            HookRequest::Attach(AttachHook { target, .. })
-            | HookRequest::Shape(ShapeHook { target, .. }) => Some(target),
-            HookRequest::Host { .. } => None,
+            HookCommand::Attach(AttachHook { target, .. })
+            | HookCommand::Shape(ShapeHook { target, .. }) => Some(target),
+            HookCommand::Host { .. } => None,
         }
     }
 
     pub fn as_attach(&self) -> Option<&AttachHook> {
         match &self.request {
-            HookRequest::Attach(hook) => Some(hook),
+            HookCommand::Attach(hook) => Some(hook),
             _ => None,
         }
     }
 
-    pub fn objects(&self) -> &[HookHostObject] {
+    pub fn objects(&self) -> &[HookHostObjectId] {
         match &self.request {
-            HookRequest::Host { objects, .. } => objects,
+            HookCommand::Host { objects, .. } => objects,
             _ => &[],
         }
     }

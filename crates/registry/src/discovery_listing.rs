@@ -15,7 +15,7 @@ use netpipe_spec::BackendHealth;
 use netpipe_spec::labels::{COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiscoveryListing {
+pub struct ContainerDiscoveryRecord {
     pub container: Arc<ContainerDescription>,
     pub health: BackendHealth,
     /// Whether the container is an asker: it has the label `netpipe.discovery=true`.
@@ -26,7 +26,7 @@ pub struct DiscoveryListing {
     pub sidecars: Vec<(Arc<ContainerDescription>, BackendHealth)>,
 }
 
-impl DiscoveryListing {
+impl ContainerDiscoveryRecord {
     /// The container, and then its sidecars.
     pub fn container_and_sidecars(
         &self,
@@ -109,7 +109,7 @@ impl AttachmentRecord {
 
     /// Whether its record lets askers see it. Its host may still be drained or unreachable.
     pub fn is_discoverable(&self) -> bool {
-        let is_ready = |it: &DiscoveryListing| {
+        let is_ready = |it: &ContainerDiscoveryRecord| {
             it.health == BackendHealth::Healthy && !it.container.is_too_large
         };
         self.listing.as_ref().is_some_and(is_ready)

@@ -11,8 +11,8 @@ use crate::{Registry, keys};
 use netpipe_base::Result;
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
-    AccessLists, AddressRange, IfName, LinkArg, LinkConfig, NetworkName, NetworkRequest,
-    NetworkSpec, TenantExit, TenantName,
+    AccessLists, AddressRange, AttachLinkOptions, IfName, LinkArg, NetworkName, NetworkRequest,
+    NetworkSpec, TenantExitSelector, TenantName,
 };
 
 /// The prefix of a Docker network among the users of a tenant's network.
@@ -89,7 +89,7 @@ pub struct TenantNetworkDeclaration {
     pub lists: AccessLists,
     /// The tenant's exit.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub exit: Option<TenantExit>,
+    pub exit: Option<TenantExitSelector>,
     /// Whether the network has had these lists and this exit. From then on `network add` may change them.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub has_had_lists: bool,
@@ -149,7 +149,7 @@ impl DockerNetworkRecord {
         self.words.first().map_or("", String::as_str).parse()
     }
 
-    pub fn link_config(&self) -> Result<LinkConfig> {
+    pub fn link_config(&self) -> Result<AttachLinkOptions> {
         let mut given = DriverOptions::from_args(self.words.get(1..).unwrap_or_default());
         let options = given.take_options()?;
         given.reject_unknown().map(|()| options)

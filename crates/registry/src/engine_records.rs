@@ -2,7 +2,7 @@
 
 use crate::compose::ComposeServiceRecord;
 use crate::docker::DockerNetworkRecord;
-use crate::guarded_write::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::keyed_record::KeyedRecord;
 use crate::networks::build_network_delete_txn;
 use crate::record::{NetworkRecord, decode, encode};
@@ -85,7 +85,7 @@ impl Registry<'_> {
         if self.commit_if_unchanged(
             &[RecordGuard::new(keys::network_key(name), record)?],
             txn,
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )? {
             return Ok(true);
         }
@@ -98,7 +98,7 @@ impl Registry<'_> {
         self.commit_if_unchanged(
             &[RecordGuard::new(before.key(), before)?],
             txn,
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )
     }
 
@@ -113,7 +113,7 @@ impl Registry<'_> {
         self.commit_if_unchanged(
             &[RecordGuard::new(keys::network_key(name), before)?],
             txn,
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )
     }
 }

@@ -35,16 +35,16 @@ pub fn prefix_unchanged_since_guard(prefix: Vec<u8>, revision: Revision) -> Comp
 
 /// When a change is synced. With `Later`, a power cut may undo it until the next change is synced.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum DiskSync {
+pub(super) enum DiskSyncMode {
     Now,
     Later,
 }
 
 impl Registry<'_> {
-    pub(super) fn commit_txn(&self, txn: &Txn, disk: DiskSync) -> Result<bool> {
+    pub(super) fn commit_txn(&self, txn: &Txn, disk: DiskSyncMode) -> Result<bool> {
         let answer = match disk {
-            DiskSync::Now => self.kv.txn(txn),
-            DiskSync::Later => self.kv.txn_unsynced(txn),
+            DiskSyncMode::Now => self.kv.txn(txn),
+            DiskSyncMode::Later => self.kv.txn_unsynced(txn),
         };
         Ok(answer?.succeeded)
     }
@@ -57,7 +57,7 @@ impl Registry<'_> {
         &self,
         read: &[RecordGuard],
         mut txn: Txn,
-        disk: DiskSync,
+        disk: DiskSyncMode,
     ) -> Result<bool> {
         let others = txn.compares.len();
         let text = |one: &RecordGuard| Compare::value_equals(one.key.clone(), one.value.clone());

@@ -28,7 +28,7 @@ pub struct HostNameClaimant<'a> {
     pub prefix: &'a str,
 }
 
-pub struct StoredHostState {
+pub struct StoredHostRegistration {
     machine: Option<KeyValue>,
     agent: Option<KeyValue>,
     /// The revision of the host's last change; 0 if the store has none.
@@ -37,7 +37,7 @@ pub struct StoredHostState {
     pub restored: Option<RestoreRecord>,
 }
 
-impl StoredHostState {
+impl StoredHostRegistration {
     pub fn read(kv: &dyn Kv, host: &str) -> Result<Self> {
         let keys = [
             keys::host_key(host),
@@ -77,7 +77,7 @@ impl StoredHostState {
         self.restored.map_or(0, |restored| restored.at)
     }
 
-    /// Whether [`StoredHostState::claim_host_name`] has nothing to do.
+    /// Whether [`StoredHostRegistration::claim_host_name`] has nothing to do.
     pub fn is_claimed_by(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
         let has_name = self.check_name_ownership(claimant)?;
         Ok(has_name && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::guarded_write::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::host_address::HostAddress;
 use crate::record::{decode, encode};
 use crate::{Registry, concurrent_change_error};
@@ -75,7 +75,7 @@ impl Registry<'_> {
             &[],
             txn,
             host_address_diff_ops(None, Some(record))?,
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )
     }
 
@@ -85,7 +85,7 @@ impl Registry<'_> {
         read: &[RecordGuard],
         mut txn: Txn,
         mut entries: Vec<Op>,
-        disk: DiskSync,
+        disk: DiskSyncMode,
     ) -> Result<()> {
         let rest = entries.split_off(entries.len().min(MAX_ADDRESS_OPS_PER_TXN));
         txn.success.extend(entries);
@@ -99,19 +99,19 @@ impl Registry<'_> {
     }
 
     pub fn update_record<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<()> {
-        self.compare_and_swap_record(before, after, DiskSync::Now)
+        self.compare_and_swap_record(before, after, DiskSyncMode::Now)
     }
 
     /// The same for a change that need not survive a power cut.
     pub fn update_record_without_sync<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<()> {
-        self.compare_and_swap_record(before, after, DiskSync::Later)
+        self.compare_and_swap_record(before, after, DiskSyncMode::Later)
     }
 
     fn compare_and_swap_record<T: KeyedRecord>(
         &self,
         before: &T,
         after: &T,
-        disk: DiskSync,
+        disk: DiskSyncMode,
     ) -> Result<()> {
         let read = RecordGuard::new(before.key(), before)?;
         let txn = Txn::unconditional([Op::put(before.key(), encode(after)?)]);
@@ -147,7 +147,7 @@ impl Registry<'_> {
         {
             entries.push(kept.put_op()?);
         }
-        self.commit_with_address_ops(&[], back, entries, DiskSync::Now)
+        self.commit_with_address_ops(&[], back, entries, DiskSyncMode::Now)
     }
 
     pub fn delete_record<T: KeyedRecord>(&self, record: &T) -> Result<()> {
@@ -156,7 +156,7 @@ impl Registry<'_> {
             &[],
             gone,
             host_address_diff_ops(Some(record), None)?,
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )
     }
 }

@@ -112,7 +112,7 @@ impl AddressLease {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AttachmentLeases {
+pub struct DhcpConfigAndLeases {
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub asks: Vec<LeaseKind>,
     /// Those of them that are only being added: a crash takes them back.
@@ -135,7 +135,7 @@ pub struct AttachmentLeases {
     pub unprobed: bool,
 }
 
-impl AttachmentLeases {
+impl DhcpConfigAndLeases {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -201,11 +201,11 @@ impl AttachmentRecord {
 
 #[cfg(test)]
 mod tests {
-    use super::{AddressLease, AttachmentLeases, INFINITE_LEASE_SECS, LeaseKind};
+    use super::{AddressLease, DhcpConfigAndLeases, INFINITE_LEASE_SECS, LeaseKind};
 
     #[test]
     fn only_leases_of_servers_that_were_not_given_back_are_renewed() {
-        let leasing = |kind: &str, has_lease: bool, held: bool| -> AttachmentLeases {
+        let leasing = |kind: &str, has_lease: bool, held: bool| -> DhcpConfigAndLeases {
             let lease = serde_json::json!({
                 "kind": kind, "address": "10.0.0.5/24", "client": "", "obtained": 1000,
                 "seconds": 60, "renew": 30, "rebind": 52,

@@ -65,7 +65,7 @@ use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Txn};
 use reservation_note::{DockerContainerReservation, ReservationNote};
 
 pub use guarded_write::prefix_unchanged_since_guard;
-use guarded_write::{DiskSync, RecordGuard};
+use guarded_write::{DiskSyncMode, RecordGuard};
 use segment::remaining_txn_compares;
 
 use record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
@@ -153,10 +153,10 @@ impl From<AddressConflict> for Error {
 
 /// A link that waits for its engine needs no sync: a power cut removes the link, and its record is written again
 /// once the engine has moved it.
-fn disk_sync_for_attachments(records: &[&AttachmentRecord]) -> DiskSync {
+fn disk_sync_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
     match records.iter().all(|record| record.awaits_engine_move()) {
-        true => DiskSync::Later,
-        false => DiskSync::Now,
+        true => DiskSyncMode::Later,
+        false => DiskSyncMode::Now,
     }
 }
 
@@ -456,7 +456,7 @@ impl<'a> Registry<'a> {
             done.push(active);
         }
         let succeeded =
-            self.commit_if_unchanged(&read, Txn::unconditional(ops), DiskSync::Later)?;
+            self.commit_if_unchanged(&read, Txn::unconditional(ops), DiskSyncMode::Later)?;
         succeeded
             .then_some(done)
             .ok_or_else(concurrent_change_error)
@@ -468,7 +468,7 @@ impl<'a> Registry<'a> {
         after: &AttachmentRecord,
     ) -> Result<()> {
         let (read, txn) = build_attachment_update_txn(before, after)?;
-        let done = self.commit_if_unchanged(&[read], txn, DiskSync::Now)?;
+        let done = self.commit_if_unchanged(&[read], txn, DiskSyncMode::Now)?;
         done.then_some(()).ok_or_else(concurrent_change_error)
     }
 
@@ -481,7 +481,7 @@ impl<'a> Registry<'a> {
         let superseded = self.build_free_replaced_txn(record)?;
         txn.compares.extend(superseded.compares);
         txn.success.extend(superseded.success);
-        let done = self.commit_if_unchanged(&[read], txn, DiskSync::Later)?;
+        let done = self.commit_if_unchanged(&[read], txn, DiskSyncMode::Later)?;
         done.then_some(active).ok_or_else(concurrent_change_error)
     }
 }

@@ -40,7 +40,7 @@ impl LifecyclePhase {
 
 /// The state of a port, direct route or tunnel, in the same fields of all records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lifecycle {
+pub struct RecordLifecycle {
     pub state: RecordState,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
@@ -52,7 +52,7 @@ pub struct Lifecycle {
     pub host_cookie: u64,
 }
 
-impl Lifecycle {
+impl RecordLifecycle {
     pub fn phase(&self) -> LifecyclePhase {
         match self.state {
             _ if self.leaving => LifecyclePhase::Leaving,

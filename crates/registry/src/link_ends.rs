@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::lease::AttachmentLeases;
+use crate::lease::DhcpConfigAndLeases;
 use crate::record::{
     AttachmentId, AttachmentRecord, MAX_OWNER_MARK_BYTES, SavedRoutesAndSysctls,
     truncate_with_digest,
@@ -16,7 +16,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerEnd {
+pub struct VethPeerRecord {
     pub target: Target,
     pub ifname: IfName,
     pub mac: Mac,
@@ -44,7 +44,7 @@ pub struct PeerEnd {
     pub saved: Vec<Sysctl>,
 }
 
-impl PeerEnd {
+impl VethPeerRecord {
     /// Its owner in the records of that host.
     pub fn attachment_id(&self, host: &str) -> AttachmentId {
         AttachmentId {
@@ -104,7 +104,7 @@ impl AttachmentRecord {
     /// For a veth pair between two targets, the attachment as its far end sees it.
     pub fn peer_view(&self) -> Option<Self> {
         let peer = self.peer.as_ref()?;
-        let near = PeerEnd {
+        let near = VethPeerRecord {
             target: self.owner.target.clone(),
             ifname: self.owner.ifname.clone(),
             mac: self.mac,
@@ -129,7 +129,7 @@ impl AttachmentRecord {
             addresses: peer.addresses.clone(),
             shape: peer.shape,
             adding: Vec::new(),
-            leasing: AttachmentLeases::default(),
+            leasing: DhcpConfigAndLeases::default(),
             auto: false,
             gateways: Vec::new(),
             default_route: false,

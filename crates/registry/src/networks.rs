@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::guarded_write::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::record::{AddressRecord, AttachmentId, NetworkRecord, decode, encode};
 use crate::release::attachment_address_keys;
 use crate::reservation::VersionedAddressRecord;
@@ -25,10 +25,10 @@ use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 pub(super) struct NetworkDecodeCache(RefCell<HashMap<Vec<u8>, (Revision, NetworkRecord)>>);
 
 /// The note of a Docker container needs no sync: a power cut stops the container, and its next start writes it again.
-fn disk_sync_for_reservation_note(note: Option<&str>) -> DiskSync {
+fn disk_sync_for_reservation_note(note: Option<&str>) -> DiskSyncMode {
     match note.map(ReservationNote::from) {
-        Some(ReservationNote::Docker(..)) => DiskSync::Later,
-        _ => DiskSync::Now,
+        Some(ReservationNote::Docker(..)) => DiskSyncMode::Later,
+        _ => DiskSyncMode::Now,
     }
 }
 
@@ -142,7 +142,7 @@ impl Registry<'_> {
             seen.into_set_note_op(note)
         };
         let key = keys::address_key(network, ip);
-        self.update_address_if(&key, |held| changed(held).is_some(), put, DiskSync::Now)
+        self.update_address_if(&key, |held| changed(held).is_some(), put, DiskSyncMode::Now)
             .map(drop)
     }
 
@@ -182,7 +182,7 @@ impl Registry<'_> {
             &key,
             may_free,
             VersionedAddressRecord::into_end_reservation_op,
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )?;
         if freed.is_some() {
             return Ok(Ok(true));
@@ -271,7 +271,7 @@ impl Registry<'_> {
             ops.push(Op::put(keys::tenant_numbers_key(), encode(numbers)?));
         }
         let txn = Txn::when([prefix_unchanged_since_guard(keys::networks_prefix(), since)]);
-        self.commit_txn(&txn.then(ops), DiskSync::Now)
+        self.commit_txn(&txn.then(ops), DiskSyncMode::Now)
     }
 
     /// The network that was the first to have a subnet.
@@ -327,7 +327,7 @@ impl Registry<'_> {
         let key = keys::network_key(name);
         let read = RecordGuard::new(key.clone(), before)?;
         let txn = Txn::unconditional([Op::put(key, encode(after)?)]);
-        let done = self.commit_if_unchanged(&[read], txn, DiskSync::Now)?;
+        let done = self.commit_if_unchanged(&[read], txn, DiskSyncMode::Now)?;
         done.then_some(()).ok_or_else(concurrent_change_error)
     }
 
@@ -338,7 +338,11 @@ impl Registry<'_> {
         before: &NetworkRecord,
     ) -> Result<bool> {
         let read = RecordGuard::new(keys::network_key(name), before)?;
-        self.commit_if_unchanged(&[read], build_network_delete_txn(&[name]), DiskSync::Now)
+        self.commit_if_unchanged(
+            &[read],
+            build_network_delete_txn(&[name]),
+            DiskSyncMode::Now,
+        )
     }
 
     /// Removes networks, or none if an address is taken in one.

@@ -4,12 +4,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::{AttachmentRecord, MAX_OWNER_MARK_BYTES, truncate_with_digest};
 use netpipe_base::Result;
-use netpipe_spec::{IfName, Mac, NicMode, OWNER_MARK_PREFIX, StoreId, VlanId};
+use netpipe_spec::{IfName, Mac, NicSubinterfaceMode, OWNER_MARK_PREFIX, StoreId, VlanId};
 use netpipe_sys::link::Link;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MacvlanOrIpvlanRecord {
-    pub mode: NicMode,
+    pub mode: NicSubinterfaceMode,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub sources: Vec<Mac>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -29,18 +29,19 @@ impl AttachmentRecord {
         }
     }
 
-    pub fn nic_mode(&self) -> Option<NicMode> {
+    pub fn nic_mode(&self) -> Option<NicSubinterfaceMode> {
         self.nic.as_ref().map(|nic| nic.mode)
     }
 
     /// Whether its MAC is the NIC's own, which proves nothing.
     pub fn shares_parent_mac(&self) -> bool {
-        self.nic_mode().is_some_and(NicMode::shares_parent_mac)
+        self.nic_mode()
+            .is_some_and(NicSubinterfaceMode::shares_parent_mac)
     }
 
     /// Whether neighbours can be told of it, and are to be.
     pub fn should_announce_addresses(&self) -> bool {
-        self.announce && !self.nic_mode().is_some_and(NicMode::is_routed)
+        self.announce && !self.nic_mode().is_some_and(NicSubinterfaceMode::is_routed)
     }
 
     pub fn host_shim(&self) -> Result<Option<HostShim>> {
@@ -59,7 +60,7 @@ pub struct HostShim {
     /// Its name: `nh` and 12 hex digits, so that no NIC's name is too long for it.
     pub name: IfName,
     pub parent: IfName,
-    pub mode: NicMode,
+    pub mode: NicSubinterfaceMode,
     pub mac: Option<Mac>,
     pub mark: String,
 }
@@ -69,7 +70,12 @@ impl HostShim {
         link.alias.as_deref() == Some(&self.mark)
     }
 
-    fn new(store: Option<StoreId>, host: &str, parent: &IfName, mode: NicMode) -> Result<Self> {
+    fn new(
+        store: Option<StoreId>,
+        host: &str,
+        parent: &IfName,
+        mode: NicSubinterfaceMode,
+    ) -> Result<Self> {
         let mark = host_shim_owner_mark(store, host);
         let seed = format!("{mark} {parent}");
         Ok(Self {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
 use crate::keyed_record::KeyedRecord;
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::RecordLifecycle;
 use crate::{keys, stored_format};
 use netpipe_spec::{IfName, Mac, Sysctl, TopologyName};
 use netpipe_sys::firewall::RouteAcceptRule;
@@ -20,7 +20,7 @@ pub struct NicPortRecord {
     pub bridge: IfName,
     pub nic: IfName,
     #[serde(flatten)]
-    pub lifecycle: Lifecycle,
+    pub lifecycle: RecordLifecycle,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub nic_mac: Option<Mac>,
     pub nic_up: bool,
@@ -91,7 +91,7 @@ pub struct DirectRouteRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub metric: Option<u32>,
     #[serde(flatten)]
-    pub lifecycle: Lifecycle,
+    pub lifecycle: RecordLifecycle,
     /// Whether the route was there before, and stays.
     #[serde(default)]
     pub adopted: bool,

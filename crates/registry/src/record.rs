@@ -12,7 +12,7 @@ pub use crate::engine_network::{EngineNetworkMembership, EngineNetworkName};
 use crate::host_address::HostLinkId;
 use crate::inherited_settings::InheritedNetworkSettings;
 pub use crate::lifecycle::RecordState;
-use crate::sharing::NetworkObjectCoOwners;
+use crate::sharing::SharedObjectOwnership;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_spec::{
     IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX, StoreId, Target, TopologyName,
@@ -200,13 +200,13 @@ pub struct NetworkRecord {
     /// Those of its gateways and excluded addresses that are there for networks of engines.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept_off: Vec<EngineExcludedAddress>,
-    /// What earlier releases read and write instead of [`NetworkObjectCoOwners::inherited`].
+    /// What earlier releases read and write instead of [`SharedObjectOwnership::inherited`].
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "NetworkObjectCoOwners::is_empty", default)]
-    pub sharing: NetworkObjectCoOwners,
+    #[serde(skip_serializing_if = "SharedObjectOwnership::is_empty", default)]
+    pub sharing: SharedObjectOwnership,
 }
 
 /// A network's version follows from its contents, so that no writer can get it wrong.

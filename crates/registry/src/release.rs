@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::guarded_write::DiskSync;
+use crate::guarded_write::DiskSyncMode;
 use crate::record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
 use crate::reservation::VersionedAddressRecord;
 use crate::segment::attachment_address_spaces;
@@ -232,7 +232,7 @@ impl Registry<'_> {
             key,
             mine,
             |seen| seen.into_remove_owner_op(owner),
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )?;
         Ok(freed.is_some())
     }

@@ -1,6 +1,6 @@
 //! An attachment whose interface gets another name, which all its records are under.
 
-use crate::guarded_write::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::record::{AttachmentRecord, encode};
 use crate::release::attachment_address_keys;
 use crate::{Registry, address_conflict, concurrent_change_error, keys};
@@ -35,7 +35,7 @@ impl Registry<'_> {
                 .push(address_conflict::build_set_owners_op(&seen.key, holders)?);
         }
         let read = RecordGuard::new(keys::attachment_key(old), before)?;
-        let done = self.commit_if_unchanged(&[read], txn, DiskSync::Now)?;
+        let done = self.commit_if_unchanged(&[read], txn, DiskSyncMode::Now)?;
         done.then_some(()).ok_or_else(concurrent_change_error)
     }
 }

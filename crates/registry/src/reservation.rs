@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use crate::guarded_write::DiskSync;
+use crate::guarded_write::DiskSyncMode;
 use crate::record::{
     AddressRecord, AttachmentId, AttachmentRecord, RECORD_VERSION, decode, encode,
 };
@@ -169,7 +169,7 @@ impl Registry<'_> {
         key: &[u8],
         mine: impl Fn(&AddressRecord) -> bool,
         change: impl Fn(VersionedAddressRecord) -> Result<Op>,
-        disk: DiskSync,
+        disk: DiskSyncMode,
     ) -> Result<Option<AddressRecord>> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             let Some(seen) = self

@@ -7,7 +7,7 @@ use netpipe_spec::TopologyName;
 /// Compose services and Docker networks are not listed here, because their own records name what they use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct NetworkObjectCoOwners {
+pub struct SharedObjectOwnership {
     /// Whether a command has asked for it too, so that only a command removes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub permanent: bool,
@@ -19,7 +19,7 @@ pub struct NetworkObjectCoOwners {
     pub topologies: Vec<TopologyName>,
 }
 
-impl NetworkObjectCoOwners {
+impl SharedObjectOwnership {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

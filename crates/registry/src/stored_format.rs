@@ -115,13 +115,13 @@ enum StoredBackend {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "firewall::IptablesTable", rename_all = "lowercase")]
+#[serde(remote = "firewall::IptablesTableName", rename_all = "lowercase")]
 enum StoredTable {
     Filter,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "firewall::IptablesChain")]
+#[serde(remote = "firewall::IptablesChainName")]
 enum StoredChain {
     #[serde(rename = "DOCKER-USER")]
     DockerUser,
@@ -144,9 +144,9 @@ struct StoredBridgeRule {
     #[serde(with = "StoredBackend")]
     backend: firewall::FirewallBackend,
     #[serde(with = "StoredTable")]
-    table: firewall::IptablesTable,
+    table: firewall::IptablesTableName,
     #[serde(with = "StoredChain")]
-    chain: firewall::IptablesChain,
+    chain: firewall::IptablesChainName,
     #[serde(
         serialize_with = "serialize_bridge_name",
         deserialize_with = "deserialize_bridge_name"
@@ -162,9 +162,9 @@ struct StoredRouteRule {
     #[serde(with = "StoredBackend")]
     backend: firewall::FirewallBackend,
     #[serde(with = "StoredTable")]
-    table: firewall::IptablesTable,
+    table: firewall::IptablesTableName,
     #[serde(with = "StoredChain")]
-    chain: firewall::IptablesChain,
+    chain: firewall::IptablesChainName,
     #[serde(
         serialize_with = "serialize_subnet",
         deserialize_with = "deserialize_subnet"

@@ -6,17 +6,17 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-use crate::guarded_write::{DiskSync, RecordGuard};
+use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
 use crate::keyed_record::{KeyedRecord, decode_keyed_record, host_address_diff_ops};
-use crate::lifecycle::{Lifecycle, RecordState};
+use crate::lifecycle::{RecordLifecycle, RecordState};
 use crate::record::{encode, format_owner_mark};
-use crate::sharing::NetworkObjectCoOwners;
+use crate::sharing::SharedObjectOwnership;
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
-    EncapParams, IfName, Mac, OvsdbRemote, PortVlans, StoreId, TopologyName, TunnelKind, VlanEdits,
-    VlanId,
+    IfName, Mac, OvsdbRemote, PortVlans, StoreId, TopologyName, TunnelEncapParams, TunnelKind,
+    VlanEdits, VlanId,
 };
 use netpipe_store::{KeyValue, Op, Txn};
 
@@ -37,7 +37,7 @@ pub struct TunnelRecord {
     pub store: StoreId,
     #[serde(flatten)]
     #[serde(rename = "wire")]
-    pub encap: EncapParams,
+    pub encap: TunnelEncapParams,
     /// The local address that netpipe chose at first, if none was given: the tunnel then follows the
     /// host's address. Earlier releases did not record this, and their tunnels keep theirs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -82,8 +82,8 @@ pub struct TunnelRecord {
     pub replaces: Option<Box<Self>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "NetworkObjectCoOwners::is_empty", default)]
-    pub sharing: NetworkObjectCoOwners,
+    #[serde(skip_serializing_if = "SharedObjectOwnership::is_empty", default)]
+    pub sharing: SharedObjectOwnership,
 }
 
 impl TunnelRecord {
@@ -166,8 +166,8 @@ impl TunnelRecord {
     }
 
     /// The life cycle in its fields, as for ports and routes.
-    pub fn as_lifecycle(&self) -> Lifecycle {
-        Lifecycle {
+    pub fn as_lifecycle(&self) -> RecordLifecycle {
+        RecordLifecycle {
             state: self.state,
             leaving: self.removing,
             restoring: false,
@@ -280,7 +280,7 @@ impl Registry<'_> {
             &read,
             txn,
             host_address_diff_ops(Some(record), None)?,
-            DiskSync::Now,
+            DiskSyncMode::Now,
         )
     }
 }

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 
 use crate::address::{check_gateway_usable, needs_onlink_gateway_route};
 use crate::{
-    AddressRange, AddressSpec, BridgeFlag, IPV6_MIN_MTU, LinkConfig, LinkKind, LinkSpec, Mtu,
-    PortMapping, RouteSpec, ServiceName, StaticAddress, Sysctl, Target, TrafficShape,
+    AddressRange, AddressSpec, AttachLinkOptions, BridgeFlag, IPV6_MIN_MTU, LinkKind, LinkSpec,
+    Mtu, PortMapping, RouteSpec, ServiceName, StaticAddress, Sysctl, Target, TrafficShape,
     first_duplicate,
 };
 use netpipe_base::{Error, Result};
@@ -27,7 +27,7 @@ pub struct AttachRequest {
     /// The addresses in the order given.
     pub addresses: Vec<AddressSpec>,
     /// The options. They can be used as fields of the request itself.
-    pub config: LinkConfig,
+    pub config: AttachLinkOptions,
     /// Whether the host's end is named as pipework does, if no name is given and that one is
     /// free: `veth1pl4242` for `eth1` of process 4242.
     pub pid_names: bool,
@@ -66,15 +66,15 @@ impl VethPeerSpec {
 }
 
 impl Deref for AttachRequest {
-    type Target = LinkConfig;
+    type Target = AttachLinkOptions;
 
-    fn deref(&self) -> &LinkConfig {
+    fn deref(&self) -> &AttachLinkOptions {
         &self.config
     }
 }
 
 impl DerefMut for AttachRequest {
-    fn deref_mut(&mut self) -> &mut LinkConfig {
+    fn deref_mut(&mut self) -> &mut AttachLinkOptions {
         &mut self.config
     }
 }
@@ -86,7 +86,7 @@ impl AttachRequest {
             target,
             link,
             addresses,
-            config: LinkConfig::default(),
+            config: AttachLinkOptions::default(),
             pid_names: false,
             is_from_pipework: false,
             bridge_flags: Vec::new(),

@@ -105,7 +105,7 @@ impl ProviderBridge {
 
 /// Everything that one service of a project asks for, each part well-formed by itself.
 #[derive(Debug, Clone)]
-pub struct ProviderRequest {
+pub struct DeclaredNetworkResources {
     pub bridge: Option<ProviderBridge>,
     pub network: Option<(NetworkName, NetworkSpec)>,
     /// The VLAN of the bridge that the network and the tunnel are in.
@@ -117,7 +117,7 @@ pub struct ProviderRequest {
     pub asked: Vec<String>,
 }
 
-impl ProviderRequest {
+impl DeclaredNetworkResources {
     /// The same if its parts agree.
     ///
     /// # Errors

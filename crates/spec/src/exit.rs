@@ -18,13 +18,13 @@ const EXIT_SYNTAX_HINT: &str =
 /// In JSON it is a list: one name, or the addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<String>", into = "Vec<String>")]
-pub enum TenantExit {
+pub enum TenantExitSelector {
     Link(IfName),
     /// In each family, a host uses the first address that it has.
     Addresses(Vec<IpAddr>),
 }
 
-impl TenantExit {
+impl TenantExitSelector {
     /// Combines the values of a repeated option. Returns none if there is no value.
     pub fn merge_all(all: impl IntoIterator<Item = Self>) -> Result<Option<Self>> {
         let mut all = all.into_iter();
@@ -108,7 +108,7 @@ impl TenantExit {
     }
 }
 
-impl FromStr for TenantExit {
+impl FromStr for TenantExitSelector {
     type Err = Error;
 
     /// Commas separate several addresses.
@@ -121,13 +121,13 @@ impl FromStr for TenantExit {
     }
 }
 
-impl fmt::Display for TenantExit {
+impl fmt::Display for TenantExitSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.to_strings().join(","))
     }
 }
 
-impl TryFrom<Vec<String>> for TenantExit {
+impl TryFrom<Vec<String>> for TenantExitSelector {
     type Error = Error;
 
     fn try_from(words: Vec<String>) -> Result<Self> {
@@ -135,15 +135,15 @@ impl TryFrom<Vec<String>> for TenantExit {
     }
 }
 
-impl From<TenantExit> for Vec<String> {
-    fn from(exit: TenantExit) -> Self {
+impl From<TenantExitSelector> for Vec<String> {
+    fn from(exit: TenantExitSelector) -> Self {
         exit.to_strings()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::TenantExit;
+    use super::TenantExitSelector;
 
     #[test]
     fn an_exit_is_one_link_or_addresses() {
@@ -155,15 +155,18 @@ mod tests {
                 "192.0.2.11,2001:db8::11",
             ),
         ] {
-            let exit: TenantExit = text.parse().unwrap();
+            let exit: TenantExitSelector = text.parse().unwrap();
             assert_eq!(exit.to_string(), shown);
             let stored = serde_json::to_string(&exit).unwrap();
-            assert_eq!(serde_json::from_str::<TenantExit>(&stored).unwrap(), exit);
+            assert_eq!(
+                serde_json::from_str::<TenantExitSelector>(&stored).unwrap(),
+                exit
+            );
         }
         let bad = "|lo|wg0,|wg0,wg1|wg0,192.0.2.11|192.0.2.311|192.0.2|192.0.2.11/24|0.0.0.0|127.0.0.1|fe80::1|ff02::1|wg*";
         for text in bad.split('|') {
-            assert!(text.parse::<TenantExit>().is_err(), "{text}");
+            assert!(text.parse::<TenantExitSelector>().is_err(), "{text}");
         }
-        assert!(serde_json::from_str::<TenantExit>("[]").is_err());
+        assert!(serde_json::from_str::<TenantExitSelector>("[]").is_err());
     }
 }

@@ -49,37 +49,38 @@ pub use address::{
 pub use attach_request::{AttachRequest, VethPeerSpec, has_onlink_route_to};
 pub use bridge_options::BridgeOptions;
 pub use compose::{
-    ComposeName, IpReservationSpec, ProviderBridge, ProviderRequest, reservation_label_to_env_name,
+    ComposeName, DeclaredNetworkResources, IpReservationSpec, ProviderBridge,
+    reservation_label_to_env_name,
 };
 pub use dhcp::{DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout};
-pub use exit::TenantExit;
+pub use exit::TenantExitSelector;
 pub use fabric::{FabricTransport, HexBytes32, is_public_ip};
 pub use ifname::IfName;
 pub use ip::{default_route_prefix, parse_ip, parse_route_destination, parse_subnet};
 pub use ipoib::{IpoibMode, IpoibOptions, Pkey};
 pub use labels::{ComposeIdentity, ContainerLabels, ServicesAndPorts};
 pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, has_ovs_prefix};
-pub use link_config::{AttachLinkArgs, AttachmentDiff, LinkConfig, option_samples};
+pub use link_config::{AttachLinkArgs, AttachLinkOptions, AttachmentDiff, option_samples};
 pub use listed_name::{AttachmentLookupName, TargetOrName};
 pub use mac::{LiteralOrHashedMac, Mac};
 pub use managed_network::{DnsAlias, NetworkRequest, TenantName, VlanChoice};
 pub use netpipe_base::escape_truncated;
 pub use network::{AddressRange, NetworkName, NetworkSpec, subnets_overlap};
 pub use network_options::NetworkAddOptions;
-pub use nic::{LinkMode, NicMode};
+pub use nic::{LinkMode, NicSubinterfaceMode};
 pub use number::{IPV6_MIN_MTU, Mtu, TunnelKey, TunnelTos, TunnelTtl, UdpPort, Vni};
 pub use option_values::{OptionWithValues, format_as_shell_options, list_options};
 pub use ovsdb::{OvsDatapath, OvsdbRemote};
 pub use publish::{PortMapping, PortProtocol};
 pub use route::RouteSpec;
-pub use service::{AnnouncedPort, BackendHealth, ServiceLabel, ServiceName};
+pub use service::{AnnouncedPort, BackendHealth, ParsedServiceLabel, ServiceName};
 pub use shape::TrafficShape;
 pub use shape_value::{ByteSize, Nanoseconds, Percent, Rate};
 pub use store_id::{OWNER_MARK_PREFIX, StoreId, link_creation_group_for_owner_mark};
 pub use sysctl::{Sysctl, sysctl_values_equal};
 pub use target::{HOST_KEYWORD, HOST_NETNS_PATH, NETNS_DIR, Target, TargetArg};
 pub use topology::{Topology, TopologyName};
-pub use tunnel::{EncapParams, TunnelKind};
+pub use tunnel::{TunnelEncapParams, TunnelKind};
 pub use tunnel_options::{TunnelBridgeAndIpOptions, TunnelEncapOptions};
 pub use tunnel_request::{TunnelSpec, check_tunnel_endpoint};
 pub use vlan::{PortVlanMode, PortVlans, Trunk, VlanId, VlanProtocol, VlanSet};

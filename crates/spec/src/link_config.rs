@@ -1,6 +1,6 @@
 //! What an attachment is asked to be: the table of its options, and their comparison.
 //!
-//! Each field of [`LinkConfig`] is an option of `netpipe attach`, of a label and of an engine's
+//! Each field of [`AttachLinkOptions`] is an option of `netpipe attach`, of a label and of an engine's
 //! network, a key of topology files, and a line of `export`.
 
 // The doc comments are help texts, in which brackets mark what is optional.
@@ -15,8 +15,8 @@ use crate::define_options;
 use crate::{
     AddressSpec, AttachRequest, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, DnsAlias,
     IfName, InboundList, IpoibOptions, LinkArg, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu,
-    NetworkName, NicMode, OutboundList, Pkey, PortMapping, PortVlanMode, RouteSpec, ServiceName,
-    StaticAddress, Sysctl, Trunk, VlanId, parse_ip, parse_subnet,
+    NetworkName, NicSubinterfaceMode, OutboundList, Pkey, PortMapping, PortVlanMode, RouteSpec,
+    ServiceName, StaticAddress, Sysctl, Trunk, VlanId, parse_ip, parse_subnet,
 };
 use netpipe_base::{Error, Result};
 
@@ -32,12 +32,12 @@ pub struct AttachLinkArgs {
     #[arg(num_args = 0.., allow_hyphen_values = false, value_delimiter = ',')]
     pub addresses: Vec<AddressSpec>,
     #[command(flatten)]
-    pub options: LinkConfig,
+    pub options: AttachLinkOptions,
 }
 
 define_options! {
     #[derive(Default, PartialEq, Eq, serde::Serialize)]
-    pub struct LinkConfig {
+    pub struct AttachLinkOptions {
         /// Use addresses that `ip reserve` or a Compose service reserved; after `detach`, they are
         /// reserved again
         #[arg(long)]
@@ -184,7 +184,7 @@ define_options! {
     }
 }
 
-impl LinkConfig {
+impl AttachLinkOptions {
     /// The VLANs of the port or on the NIC, from `vlan` or `trunk`.
     pub fn port_vlan(&self) -> Option<PortVlanMode> {
         let trunk = || self.trunk.clone().map(PortVlanMode::Trunk);
@@ -238,7 +238,7 @@ impl LinkConfig {
             .with_hint("use a bridge with at most one VLAN, or --no-port-security"))
     }
 
-    pub fn nic_mode(&self) -> Option<NicMode> {
+    pub fn nic_mode(&self) -> Option<NicSubinterfaceMode> {
         self.mode.and_then(LinkMode::nic_mode)
     }
 
@@ -273,7 +273,7 @@ pub struct AttachmentDiff {
 impl AttachmentDiff {
     /// Compares a request's options with those that an attachment `has`.
     #[rustfmt::skip] // One line for each comparison.
-    pub fn add_option_differences(&mut self, asked: &AttachRequest, has: &LinkConfig) {
+    pub fn add_option_differences(&mut self, asked: &AttachRequest, has: &AttachLinkOptions) {
         let (vlan, has_vlan) = (asked.port_vlan(), has.port_vlan());
         let gateways = asked.all_gateways();
         // If only one of the two is a veth pair, the links differ, and that is the whole difference.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::address::{check_gateway_in_subnet, check_gateway_is_assignable};
 use crate::ip::is_ipv6_link_local;
 use crate::{
-    IfName, InboundList, OutboundList, TenantExit, TenantName, VlanId, invalid_value_error,
+    IfName, InboundList, OutboundList, TenantExitSelector, TenantName, VlanId, invalid_value_error,
     serde_as_text, validated_string_type,
 };
 use netpipe_base::{Error, Result};
@@ -170,7 +170,7 @@ pub struct NetworkSpec {
     pub outbound: Option<OutboundList>,
     /// The exit of its tenant. All networks of a tenant have the same.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub exit: Option<TenantExit>,
+    pub exit: Option<TenantExitSelector>,
 }
 
 impl NetworkSpec {

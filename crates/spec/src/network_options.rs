@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use crate::{
     AccessLists, AddressRange, IfName, InboundList, NetworkName, NetworkRequest, NetworkSpec,
-    OptionWithValues, OutboundList, TenantExit, TenantName, VlanChoice, define_options,
+    OptionWithValues, OutboundList, TenantExitSelector, TenantName, VlanChoice, define_options,
     format_as_shell_options, list_options, parse_ip, parse_subnet,
 };
 use netpipe_base::Result;
@@ -70,7 +70,7 @@ define_options! {
         /// unavailable, that traffic is blocked. Repeatable for addresses, such as one per address
         /// family or per host
         #[arg(long, value_name = "ADDRESS|LINK")]
-        exit: Vec<TenantExit>,
+        exit: Vec<TenantExitSelector>,
     }
 }
 
@@ -92,7 +92,7 @@ impl NetworkAddOptions {
             nat: self.nat,
             inbound: self.inbound,
             outbound: self.outbound,
-            exit: TenantExit::merge_all(self.exit)?,
+            exit: TenantExitSelector::merge_all(self.exit)?,
         };
         Ok(NetworkRequest {
             spec,

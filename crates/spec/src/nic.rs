@@ -4,14 +4,14 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::{
-    IpoibMode, LinkConfig, LinkKind, first_duplicate, invalid_value_error, join_with_commas,
+    AttachLinkOptions, IpoibMode, LinkKind, first_duplicate, invalid_value_error, join_with_commas,
     keyword_enum, serde_as_text,
 };
 use netpipe_base::{Error, Result};
 
 keyword_enum! {
     /// The mode of a macvlan or ipvlan, in the words of iproute2.
-    NicMode, "a mode",
+    NicSubinterfaceMode, "a mode",
     format!(
         "those of macvlan are {}; those of ipvlan {}",
         format_modes_for_kind(LinkKind::Macvlan),
@@ -37,7 +37,7 @@ keyword_enum! {
     }
 }
 
-impl NicMode {
+impl NicSubinterfaceMode {
     /// The kind of link that has it.
     pub fn link_kind(self) -> LinkKind {
         match self {
@@ -73,7 +73,7 @@ impl NicMode {
 
 /// The modes of a kind of link, for messages.
 fn format_modes_for_kind(kind: LinkKind) -> String {
-    let own = NicMode::ALL
+    let own = NicSubinterfaceMode::ALL
         .into_iter()
         .filter(|mode| mode.link_kind() == kind);
     join_with_commas(own)
@@ -82,7 +82,7 @@ fn format_modes_for_kind(kind: LinkKind) -> String {
 /// The most MACs that a macvlan accepts: each is one more comparison a frame.
 const MAX_SOURCE_MACS: usize = 64;
 
-impl LinkConfig {
+impl AttachLinkOptions {
     /// Checks that the options of a link on a NIC agree with each other.
     pub(super) fn check_nic_options(&self) -> Result<()> {
         if let Some(mac) = first_duplicate(&self.source_macs) {
@@ -99,11 +99,11 @@ impl LinkConfig {
                 .with_hint("specify both: --svlan 100 --vlan 10"));
         }
         match (self.nic_mode(), self.source_macs.is_empty()) {
-            (Some(NicMode::Source), true) => Err(Error::usage(
+            (Some(NicSubinterfaceMode::Source), true) => Err(Error::usage(
                 "mode `source` needs the MACs whose frames it accepts",
             )
             .with_hint("pass --source-mac MAC once for each MAC")),
-            (Some(NicMode::Source), false) | (_, true) => Ok(()),
+            (Some(NicSubinterfaceMode::Source), false) | (_, true) => Ok(()),
             (_, false) => Err(
                 Error::usage("--source-mac is for a macvlan in mode `source`")
                     .with_hint("pass --mode source as well"),
@@ -115,8 +115,8 @@ impl LinkConfig {
     ///
     /// # Errors
     /// A usage error that names the option that is not for this kind.
-    pub fn validated_nic_mode(&self, kind: LinkKind) -> Result<Option<NicMode>> {
-        let Some(usual) = NicMode::default_for_link_kind(kind) else {
+    pub fn validated_nic_mode(&self, kind: LinkKind) -> Result<Option<NicSubinterfaceMode>> {
+        let Some(usual) = NicSubinterfaceMode::default_for_link_kind(kind) else {
             let given = [
                 (self.nic_mode().is_some(), "--mode"),
                 (self.svlan.is_some(), "--svlan"),
@@ -156,14 +156,14 @@ impl LinkConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkMode {
     /// The mode of a link on a NIC.
-    Nic(NicMode),
+    Nic(NicSubinterfaceMode),
     /// The mode of a child of an InfiniBand NIC.
     Ipoib(IpoibMode),
 }
 
 impl LinkMode {
     /// That of a link on a NIC, if it is one.
-    pub fn nic_mode(self) -> Option<NicMode> {
+    pub fn nic_mode(self) -> Option<NicSubinterfaceMode> {
         match self {
             Self::Nic(mode) => Some(mode),
             Self::Ipoib(_) => None,
@@ -197,14 +197,14 @@ serde_as_text!(LinkMode);
 
 #[cfg(test)]
 mod tests {
-    use super::{LinkConfig, NicMode};
+    use super::{AttachLinkOptions, NicSubinterfaceMode};
     use crate::LinkKind;
 
     #[test]
     fn a_mode_is_of_one_kind() {
-        let options = |mode: &str| LinkConfig {
+        let options = |mode: &str| AttachLinkOptions {
             mode: Some(mode.parse().unwrap()),
-            ..LinkConfig::default()
+            ..AttachLinkOptions::default()
         };
         assert!(options("l2").validated_nic_mode(LinkKind::Macvlan).is_err());
         assert!(
@@ -218,9 +218,9 @@ mod tests {
                 .is_err()
         );
         assert!(options("source").check_nic_options().is_err());
-        let usual = LinkConfig::default()
+        let usual = AttachLinkOptions::default()
             .validated_nic_mode(LinkKind::Ipvlan)
             .unwrap();
-        assert_eq!(usual, Some(NicMode::L2));
+        assert_eq!(usual, Some(NicSubinterfaceMode::L2));
     }
 }

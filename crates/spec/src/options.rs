@@ -354,7 +354,7 @@ mod tests {
     use clap::{Args, Command, FromArgMatches};
 
     use super::{DriverOptions, SettableOptions};
-    use crate::{LinkConfig, TunnelEncapOptions, option_samples};
+    use crate::{AttachLinkOptions, TunnelEncapOptions, option_samples};
 
     /// Checks that both ways read the same.
     fn assert_cli_and_driver_agree<T: SettableOptions + std::fmt::Debug>(line: &str) {
@@ -375,7 +375,7 @@ mod tests {
     fn engines_and_the_command_line_read_every_option_alike() {
         for [needed, option, ..] in option_samples::sample_rows() {
             let options = needed.find("--").map_or("", |at| &needed[at..]);
-            assert_cli_and_driver_agree::<LinkConfig>(&format!("{options} {option}"));
+            assert_cli_and_driver_agree::<AttachLinkOptions>(&format!("{options} {option}"));
         }
         let line = "--local=10.0.0.1 --remote=10.0.0.2 --group=239.1.1.1 --key=7 --vni=8 --dev=eth0
             --ttl=inherit --port=4790 --mtu=1400";

@@ -228,7 +228,7 @@ fn numbers_and_keywords_round_trip() {
         assert_json_round_trip::<PortProtocol>(text, |_| true);
         assert_json_round_trip::<LinkKind>(text, |_| true);
         assert_json_round_trip::<LinkMode>(text, |_| true);
-        assert_json_round_trip::<NicMode>(text, |_| true);
+        assert_json_round_trip::<NicSubinterfaceMode>(text, |_| true);
         assert_json_round_trip::<IpoibMode>(text, |_| true);
         assert_json_round_trip::<OvsDatapath>(text, |_| true);
         assert_json_round_trip::<BridgeFlag>(text, |_| true);

@@ -18,8 +18,8 @@ validated_string_type! {
 impl ServiceName {
     /// Checks the services of one attachment against each other.
     pub fn check_count_and_duplicates(all: &[Self]) -> Result<()> {
-        if all.len() > ServiceLabel::MAX_ENTRIES {
-            return Err(ServiceLabel::too_many_services_error());
+        if all.len() > ParsedServiceLabel::MAX_ENTRIES {
+            return Err(ParsedServiceLabel::too_many_services_error());
         }
         match first_duplicate(all.iter()) {
             Some(name) => Err(Error::usage(format!("the service `{name}` is given twice"))),
@@ -111,13 +111,13 @@ impl FromStr for AnnouncedPort {
 
 /// The value of the label `netpipe.service`: entries with commas between them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ServiceLabel {
+pub struct ParsedServiceLabel {
     /// The entries without a port: the services that the container is a backend of.
     pub services: Vec<ServiceName>,
     pub announced: Vec<AnnouncedPort>,
 }
 
-impl ServiceLabel {
+impl ParsedServiceLabel {
     pub const LABEL_KEY: &str = "netpipe.service";
 
     /// The most entries of one container.
@@ -131,7 +131,7 @@ impl ServiceLabel {
     }
 }
 
-impl FromStr for ServiceLabel {
+impl FromStr for ParsedServiceLabel {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -155,16 +155,16 @@ impl FromStr for ServiceLabel {
 
 #[cfg(test)]
 mod tests {
-    use super::ServiceLabel;
+    use super::ParsedServiceLabel;
 
     #[test]
     fn a_label_names_services_and_announced_ports() {
-        let label: ServiceLabel = "shop:8080, API, admin:81,api".parse().unwrap();
+        let label: ParsedServiceLabel = "shop:8080, API, admin:81,api".parse().unwrap();
         let announced = label.announced.iter().map(|it| (it.name.as_str(), it.port));
         assert_eq!(Vec::from_iter(announced), [("shop", 8080), ("admin", 81)]);
         assert_eq!(label.services, ["api".parse().unwrap()]);
         for text in "|shop:|:80|shop:0|a:70000|a/b:1|a:1,|a b|a.b|-a|80|host".split('|') {
-            assert!(text.parse::<ServiceLabel>().is_err(), "{text:?}");
+            assert!(text.parse::<ParsedServiceLabel>().is_err(), "{text:?}");
         }
     }
 }

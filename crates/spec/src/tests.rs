@@ -97,8 +97,8 @@ fn links() {
         "mac: mac:eth0 macvlan:mac:26:2e x:mac:26:2e:71:98:60:8f",
         &[],
     );
-    assert_round_trips::<NicMode>("bridge private vepa passthru source l2 l3 l3s");
-    assert_rejects::<NicMode>("l4", &[]);
+    assert_round_trips::<NicSubinterfaceMode>("bridge private vepa passthru source l2 l3 l3s");
+    assert_rejects::<NicSubinterfaceMode>("l4", &[]);
     assert_rejects::<IpoibMode>("datagrams", &[]);
     for text in ["0x8001", "0x1", "1", "32769", "0X0001"] {
         assert_eq!(text.parse::<Pkey>().unwrap().to_string(), "0x8001");

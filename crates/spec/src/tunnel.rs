@@ -90,7 +90,7 @@ impl TunnelKind {
 
 /// The parameters of a tunnel in the kernel, without the device below it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EncapParams {
+pub struct TunnelEncapParams {
     pub kind: TunnelKind,
     /// This host's end.
     pub local: Option<IpAddr>,
@@ -110,7 +110,7 @@ pub struct EncapParams {
     pub learning: bool,
 }
 
-impl EncapParams {
+impl TunnelEncapParams {
     /// Whether the packets between the hosts are IPv6.
     pub fn is_over_ipv6(&self) -> bool {
         let end = self.remote.or(self.local);

@@ -6,8 +6,8 @@ use ipnetwork::IpNetwork;
 
 use crate::ip::is_ipv6_link_local;
 use crate::{
-    EncapParams, IPV6_MIN_MTU, IfName, Mtu, StaticAddress, Trunk, TunnelKey, TunnelKind, UdpPort,
-    VlanEdits, VlanId, Vni,
+    IPV6_MIN_MTU, IfName, Mtu, StaticAddress, Trunk, TunnelEncapParams, TunnelKey, TunnelKind,
+    UdpPort, VlanEdits, VlanId, Vni,
 };
 use netpipe_base::{Error, Result};
 
@@ -70,9 +70,9 @@ impl TunnelSpec {
     }
 
     /// The parameters for the kernel, with the host's own address.
-    pub fn encap(&self, local: Option<IpAddr>) -> EncapParams {
+    pub fn encap(&self, local: Option<IpAddr>) -> TunnelEncapParams {
         let usual = self.kind.default_udp_port();
-        EncapParams {
+        TunnelEncapParams {
             kind: self.kind,
             local,
             remote: self.remote.or(self.group),

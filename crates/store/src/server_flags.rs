@@ -19,7 +19,7 @@ pub enum EtcdFlagSupport {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct ServerFlag {
+pub struct ServerFlagDefinition {
     /// The name in etcd.
     pub name: &'static str,
     /// The name in netpipe's help, if it differs.
@@ -31,7 +31,7 @@ pub struct ServerFlag {
     pub help: &'static str,
 }
 
-impl ServerFlag {
+impl ServerFlagDefinition {
     /// The same flag with a shorter name in netpipe.
     const fn with_alias(mut self, own: &'static str) -> Self {
         self.own = Some(own);
@@ -50,7 +50,7 @@ impl ServerFlag {
 }
 
 /// Finds a flag by either name; etcd 3.6 took `experimental-` off many.
-pub fn find_flag(name: &str) -> Option<&'static ServerFlag> {
+pub fn find_flag(name: &str) -> Option<&'static ServerFlagDefinition> {
     let plain = name.strip_prefix("experimental-").unwrap_or(name);
     let named = |wanted: &str| {
         FLAGS
@@ -65,8 +65,8 @@ const fn value_flag(
     word: &'static str,
     default: &'static str,
     help: &'static str,
-) -> ServerFlag {
-    ServerFlag {
+) -> ServerFlagDefinition {
+    ServerFlagDefinition {
         name,
         own: None,
         kind: FlagValueKind::Value(word),
@@ -76,8 +76,12 @@ const fn value_flag(
     }
 }
 
-const fn bool_flag(name: &'static str, default: &'static str, help: &'static str) -> ServerFlag {
-    ServerFlag {
+const fn bool_flag(
+    name: &'static str,
+    default: &'static str,
+    help: &'static str,
+) -> ServerFlagDefinition {
+    ServerFlagDefinition {
         name,
         own: None,
         kind: FlagValueKind::Switch,
@@ -87,19 +91,19 @@ const fn bool_flag(name: &'static str, default: &'static str, help: &'static str
     }
 }
 
-const fn hidden_flag(name: &'static str, default: &'static str) -> ServerFlag {
+const fn hidden_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
     value_flag(name, "VALUE", default, "")
 }
 
-const fn ignored_flag(name: &'static str, default: &'static str) -> ServerFlag {
-    ServerFlag {
+const fn ignored_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
+    ServerFlagDefinition {
         meaning: EtcdFlagSupport::Ignored,
         ..hidden_flag(name, default)
     }
 }
 
-const fn ignored_bool_flag(name: &'static str, default: &'static str) -> ServerFlag {
-    ServerFlag {
+const fn ignored_bool_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
+    ServerFlagDefinition {
         meaning: EtcdFlagSupport::Ignored,
         ..bool_flag(name, default, "")
     }
@@ -107,7 +111,7 @@ const fn ignored_bool_flag(name: &'static str, default: &'static str) -> ServerF
 
 /// All flags, in the order of the help.
 #[rustfmt::skip]
-pub const FLAGS: &[ServerFlag] = &[
+pub const FLAGS: &[ServerFlagDefinition] = &[
     value_flag("name", "NAME", "default", "The name of this member [default: the host's name]"),
     value_flag("data-dir", "DIR", "", "The data directory, with log and state [default: STATE_DIR/cluster]"),
     value_flag("wal-dir", "DIR", "",

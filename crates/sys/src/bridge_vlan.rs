@@ -83,7 +83,7 @@ fn set_bridge_option_and_verify(
 
 /// A port of a bridge, or the bridge itself.
 #[derive(Debug, Clone, Copy)]
-pub struct PortOrBridge {
+pub struct PortOrBridgeIndex {
     pub index: u32,
     pub is_bridge: bool,
 }
@@ -96,7 +96,7 @@ pub struct PortOrBridge {
 /// EOPNOTSUPP if it is no port, or the kernel cannot; or another refusal.
 pub fn add(
     netlink: &mut NetlinkSocket,
-    holder: PortOrBridge,
+    holder: PortOrBridgeIndex,
     ids: &VlanSet,
     untagged: bool,
     pvid: Option<VlanId>,
@@ -127,7 +127,7 @@ pub fn add(
 /// EOPNOTSUPP if it is no port, or the kernel cannot; or another refusal.
 pub fn delete(
     netlink: &mut NetlinkSocket,
-    holder: PortOrBridge,
+    holder: PortOrBridgeIndex,
     ids: &VlanSet,
 ) -> KernelResult<()> {
     let builder = vlan_message_builder(holder, ids, Flags::empty());
@@ -138,7 +138,7 @@ pub fn delete(
 }
 
 fn vlan_message_builder(
-    holder: PortOrBridge,
+    holder: PortOrBridgeIndex,
     ids: &VlanSet,
     flags: Flags,
 ) -> LinkMessageBuilder<LinkBridgeVlan> {

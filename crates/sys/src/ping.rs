@@ -16,7 +16,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use netpipe_spec::{EncapParams, TunnelKind};
+use netpipe_spec::{TunnelEncapParams, TunnelKind};
 
 /// The headers of IP and ICMP.
 pub fn ip_and_icmp_header_bytes(to: IpAddr) -> u32 {
@@ -277,7 +277,7 @@ pub enum IcmpRejection {
 /// Sends packets as the tunnel does, with a content that the other end drops, and waits for an ICMP error about them.
 /// Linux sends one error a second (icmp(7), `icmp_ratelimit`), so those about the tunnel's own packets count too.
 pub fn probe_tunnel_for_icmp_error(
-    encap: &EncapParams,
+    encap: &TunnelEncapParams,
     to: IpAddr,
     tries: u32,
 ) -> Option<IcmpRejection> {
@@ -310,7 +310,7 @@ pub fn probe_tunnel_for_icmp_error(
 }
 
 /// The header of GRE (RFC 2890), VXLAN (RFC 7348) or Geneve (RFC 8926).
-fn build_encap_header(encap: &EncapParams) -> Vec<u8> {
+fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
     let (keyed, vni) = (
         u32::from(encap.id.is_some()) << 29,
         encap.id.map(|id| id << 8),

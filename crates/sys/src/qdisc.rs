@@ -101,13 +101,13 @@ impl ShapingQdiscs {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RootQdisc {
+pub enum RootQdiscOwnership {
     Plain,
     Ours(ShapingQdiscs),
     Foreign(String, u32),
 }
 
-impl RootQdisc {
+impl RootQdiscOwnership {
     pub fn netpipe_shaping(&self) -> ShapingQdiscs {
         match self {
             Self::Ours(shaping) => *shaping,
@@ -116,7 +116,7 @@ impl RootQdisc {
     }
 }
 
-impl fmt::Display for RootQdisc {
+impl fmt::Display for RootQdiscOwnership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Plain => f.write_str("none"),
@@ -148,20 +148,20 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Qdisc>> {
     netlink.dump_with_parser(&request, parse_qdisc_message)
 }
 
-pub fn find_root(all: &[Qdisc], link: u32) -> RootQdisc {
+pub fn find_root(all: &[Qdisc], link: u32) -> RootQdiscOwnership {
     let own = || all.iter().filter(|one| one.link == link);
     // A default has the handle 0, whatever the administrator made the default.
     let Some(found) = own().find(|one| one.parent == TC_H_ROOT && one.handle != 0) else {
-        return RootQdisc::Plain;
+        return RootQdiscOwnership::Plain;
     };
     if let (TBF_HANDLE, Some(tbf)) = (found.handle, found.tbf) {
-        return RootQdisc::Ours(ShapingQdiscs {
+        return RootQdiscOwnership::Ours(ShapingQdiscs {
             netem: None,
             tbf: Some(tbf),
         });
     }
     let (NETEM_HANDLE, Some(mut netem)) = (found.handle, found.netem) else {
-        return RootQdisc::Foreign(found.kind.clone(), found.handle);
+        return RootQdiscOwnership::Foreign(found.kind.clone(), found.handle);
     };
     let child = own().find(|one| one.parent == NETEM_CLASS_ID && one.handle != 0);
     let tbf = child
@@ -169,7 +169,7 @@ pub fn find_root(all: &[Qdisc], link: u32) -> RootQdisc {
         .and_then(|one| one.tbf);
     // Somebody has put another child below it.
     netem.odd |= child.is_some() && tbf.is_none();
-    RootQdisc::Ours(ShapingQdiscs {
+    RootQdiscOwnership::Ours(ShapingQdiscs {
         netem: Some(netem),
         tbf,
     })

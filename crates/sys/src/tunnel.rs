@@ -15,7 +15,7 @@ use crate::netlink::attribute::{
     strip_trailing_nul,
 };
 use crate::netlink::{KernelResult, NetlinkSocket};
-use netpipe_spec::{EncapParams, IfName, Mac, TunnelKind};
+use netpipe_spec::{IfName, Mac, TunnelEncapParams, TunnelKind};
 
 /// IFLA_GRE_* (linux/if_tunnel.h).
 mod ifla_gre {
@@ -70,7 +70,7 @@ mod ifla_geneve {
 #[derive(Debug)]
 pub struct NewTunnelParams<'a> {
     pub name: &'a IfName,
-    pub encap: &'a EncapParams,
+    pub encap: &'a TunnelEncapParams,
     pub dev: Option<u32>,
     pub mac: Option<Mac>,
     pub mtu: u32,
@@ -85,7 +85,7 @@ pub struct NewTunnelParams<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelTunnel {
     pub link: Link,
-    pub encap: EncapParams,
+    pub encap: TunnelEncapParams,
     pub dev: Option<u32>,
     pub fragments: bool,
 }
@@ -121,7 +121,7 @@ pub fn set_remote(
     tunnel: &KernelTunnel,
     remote: IpAddr,
 ) -> KernelResult<()> {
-    let encap = EncapParams {
+    let encap = TunnelEncapParams {
         remote: Some(remote),
         ..tunnel.encap.clone()
     };
@@ -162,7 +162,7 @@ fn put_ignore_df_attributes(data: &mut AttributeWriter) {
     data.put(ifla_gre::IGNORE_DF, &[1]);
 }
 
-fn build_link_info(encap: &EncapParams, data: AttributeWriter) -> LinkAttribute {
+fn build_link_info(encap: &TunnelEncapParams, data: AttributeWriter) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
         LinkInfo::Data(InfoData::Other(data.0)),
@@ -187,7 +187,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().build();
     let mut all =
         netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)?;
-    let nowhere = |encap: &EncapParams| encap.local.is_none() && encap.remote.is_none();
+    let nowhere = |encap: &TunnelEncapParams| encap.local.is_none() && encap.remote.is_none();
     all.retain(|found| !(found.encap.kind.is_gre() && nowhere(&found.encap)));
     Ok(all)
 }
@@ -198,7 +198,7 @@ fn put_ip_attribute(data: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpA
     }
 }
 
-pub(super) fn encode_info_data(encap: &EncapParams, dev: Option<u32>) -> AttributeWriter {
+pub(super) fn encode_info_data(encap: &TunnelEncapParams, dev: Option<u32>) -> AttributeWriter {
     let mut data = AttributeWriter::default();
     match encap.kind {
         TunnelKind::Vxlan => put_vxlan_attributes(&mut data, encap, dev),
@@ -208,7 +208,7 @@ pub(super) fn encode_info_data(encap: &EncapParams, dev: Option<u32>) -> Attribu
     data
 }
 
-fn put_gre_attributes(data: &mut AttributeWriter, encap: &EncapParams, dev: Option<u32>) {
+fn put_gre_attributes(data: &mut AttributeWriter, encap: &TunnelEncapParams, dev: Option<u32>) {
     if let Some(dev) = dev {
         data.put(ifla_gre::LINK, &dev.to_ne_bytes());
     }
@@ -238,7 +238,7 @@ fn put_gre_attributes(data: &mut AttributeWriter, encap: &EncapParams, dev: Opti
     );
 }
 
-fn put_vxlan_attributes(data: &mut AttributeWriter, encap: &EncapParams, dev: Option<u32>) {
+fn put_vxlan_attributes(data: &mut AttributeWriter, encap: &TunnelEncapParams, dev: Option<u32>) {
     data.put(ifla_vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
     put_ip_attribute(data, ifla_vxlan::GROUP, ifla_vxlan::GROUP6, encap.remote);
     put_ip_attribute(data, ifla_vxlan::LOCAL, ifla_vxlan::LOCAL6, encap.local);
@@ -259,7 +259,7 @@ fn put_vxlan_attributes(data: &mut AttributeWriter, encap: &EncapParams, dev: Op
     );
 }
 
-fn put_geneve_attributes(data: &mut AttributeWriter, encap: &EncapParams) {
+fn put_geneve_attributes(data: &mut AttributeWriter, encap: &TunnelEncapParams) {
     data.put(ifla_geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
     put_ip_attribute(
         data,
@@ -302,8 +302,8 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
 }
 
 /// The encapsulation of a tunnel of which only the kind is known.
-pub const fn empty_encap(kind: TunnelKind) -> EncapParams {
-    EncapParams {
+pub const fn empty_encap(kind: TunnelKind) -> TunnelEncapParams {
+    TunnelEncapParams {
         kind,
         local: None,
         remote: None,
@@ -315,7 +315,7 @@ pub const fn empty_encap(kind: TunnelKind) -> EncapParams {
     }
 }
 
-fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (EncapParams, Option<u32>) {
+fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     let mut encap = empty_encap(kind);
     let (mut dev, mut keyed, mut class, mut flags) = (None, false, None, 0);
     for (kind, value) in AttributeReader(data) {
@@ -342,7 +342,7 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (EncapParams, Option<u
     (encap, dev)
 }
 
-fn parse_vxlan_attributes(data: &[u8]) -> (EncapParams, Option<u32>) {
+fn parse_vxlan_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     let mut encap = empty_encap(TunnelKind::Vxlan);
     let mut dev = None;
     for (kind, value) in AttributeReader(data) {
@@ -361,7 +361,7 @@ fn parse_vxlan_attributes(data: &[u8]) -> (EncapParams, Option<u32>) {
     (encap, dev)
 }
 
-fn parse_geneve_attributes(data: &[u8]) -> (EncapParams, Option<u32>) {
+fn parse_geneve_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     let mut encap = empty_encap(TunnelKind::Geneve);
     for (kind, value) in AttributeReader(data) {
         match kind {
@@ -395,11 +395,11 @@ mod tests {
     use super::{
         encode_info_data, parse_geneve_attributes, parse_gre_attributes, parse_vxlan_attributes,
     };
-    use netpipe_spec::{EncapParams, TunnelKind};
+    use netpipe_spec::{TunnelEncapParams, TunnelKind};
 
-    fn sample_encap(kind: TunnelKind, local: &str, remote: &str) -> EncapParams {
+    fn sample_encap(kind: TunnelKind, local: &str, remote: &str) -> TunnelEncapParams {
         let udp = !kind.is_gre();
-        EncapParams {
+        TunnelEncapParams {
             kind,
             local: local.parse().ok(),
             remote: remote.parse().ok(),

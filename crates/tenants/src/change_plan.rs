@@ -7,7 +7,7 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::nat_undo::NatUndoState;
-use netpipe_lookup::router::OpenRouter;
+use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
@@ -222,7 +222,7 @@ fn is_for_deleted_port(steps: &[Step]) -> bool {
     let Some(port) = link.filter(|link| !names::is_infrastructure_ifname(link.as_str())) else {
         return false;
     };
-    let Ok(Some(mut router)) = OpenRouter::open(router) else {
+    let Ok(Some(mut router)) = RouterNetnsHandle::open(router) else {
         return false;
     };
     matches!(links::find(&mut router.netlink, port), Ok(None))

@@ -11,8 +11,8 @@ use crate::nft::{NAT_TABLE, match_link, regular_chain, rule};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    IpFamily, L4Protocol, NftChain, NftDataType, NftExpr, NftSet, NftTableConnection, NftValue,
-    NftVerdict, SetElement, SetKeyField,
+    IpFamily, L4Protocol, NftChain, NftDataType, NftExpr, NftSet, NftValue, NftVerdict,
+    OpenNftTable, SetElement, SetKeyField,
 };
 use netpipe_sys::netlink::KernelResult;
 
@@ -99,7 +99,7 @@ fn dropped_connections_set() -> NftSet {
 
 /// The uplinks of the tenants that have lately been at a limit, each with the connections that the host has dropped.
 pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
-    let read = NftTableConnection::open(NAT_TABLE)?
+    let read = OpenNftTable::open(NAT_TABLE)?
         .map(|mut table| table.read_element_counters(&dropped_connections_set()));
     let named = read
         .transpose()?
@@ -119,7 +119,7 @@ pub(crate) fn add_uplink_to_dropped_set(uplink: &IfName) -> KernelResult<()> {
         &[NftValue::Link(uplink.to_string())],
         &[],
     );
-    NftTableConnection::open(NAT_TABLE)?.map_or(Ok(()), |table| {
+    OpenNftTable::open(NAT_TABLE)?.map_or(Ok(()), |table| {
         netpipe_exec::access_lists::update_timed_set_elements(
             table,
             &[element],

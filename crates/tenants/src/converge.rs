@@ -19,7 +19,7 @@ use crate::mesh::model::MeshChange;
 use crate::nat::uplink_addressing;
 use crate::ports::desired::has_published_ports;
 use crate::ports::{fabric_ports, reservation_sockets};
-use crate::router::compare::RouterCreateOrRemovePolicy;
+use crate::router::compare::RouterConvergeMode;
 use crate::router::vlan_link;
 use crate::{
     access, flow_cleanup_journal, host_member, hub, lookup, nat, nft_diff, router, services,
@@ -35,7 +35,7 @@ use netpipe_sys::lock::FileLock;
 
 /// A scope that `check` reports on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ConvergeComponent {
+pub enum ConvergeComponentId {
     /// The hub of a fabric, with the host's rules for the transport.
     Hub,
     /// The host's NAT table, forwarding switches, and gateways on bridges.
@@ -50,7 +50,7 @@ pub enum ConvergeComponent {
 pub enum ConvergeScope<'a> {
     /// All parts. The fault of one tenant or network is only a warning.
     Host,
-    Part(&'a ConvergeComponent),
+    Part(&'a ConvergeComponentId),
     /// What a killed removal of networks may have left: the existing routers, and NAT.
     Leftovers,
     /// A router, if nothing needs it. With `force`, containers on a router without networks do not count.
@@ -99,24 +99,24 @@ pub enum ComparisonDepth {
 }
 
 /// Compares a part with the records. It changes nothing and takes no lock.
-pub fn plan_convergence(ctx: &Context, part: &ConvergeComponent) -> Result<ConvergePlan> {
+pub fn plan_convergence(ctx: &Context, part: &ConvergeComponentId) -> Result<ConvergePlan> {
     plan_convergence_to_depth(ctx, part, ComparisonDepth::Whole)
 }
 
 /// The same to a given depth.
 pub fn plan_convergence_to_depth(
     ctx: &Context,
-    part: &ConvergeComponent,
+    part: &ConvergeComponentId,
     depth: ComparisonDepth,
 ) -> Result<ConvergePlan> {
     let leeway = match depth {
-        ComparisonDepth::Frame => RouterCreateOrRemovePolicy::Frame,
-        ComparisonDepth::Whole => RouterCreateOrRemovePolicy::None,
+        ComparisonDepth::Frame => RouterConvergeMode::Frame,
+        ComparisonDepth::Whole => RouterConvergeMode::None,
     };
     let served = || lookup::read_managed_networks(ctx);
     Ok(match part {
-        ConvergeComponent::Hub => hub::compare::plan_hub_changes(ctx)?.into(),
-        ConvergeComponent::Nat => {
+        ConvergeComponentId::Hub => hub::compare::plan_hub_changes(ctx)?.into(),
+        ConvergeComponentId::Nat => {
             let mut plan = nat::compare::plan_nat_changes(ctx, &served()?, true)?;
             if flow_cleanup_journal::has_abandoned_entries(ctx) {
                 let line = "an interrupted command has left connections with their old translation";
@@ -125,8 +125,8 @@ pub fn plan_convergence_to_depth(
             }
             plan
         }
-        ConvergeComponent::Member => host_member::compare::plan_host_member_changes(ctx)?.into(),
-        ConvergeComponent::Router(name) => {
+        ConvergeComponentId::Member => host_member::compare::plan_host_member_changes(ctx)?.into(),
+        ConvergeComponentId::Router(name) => {
             router::compare::plan_router_changes(ctx, &served()?, name, &[], leeway)?.into()
         }
     })
@@ -146,15 +146,15 @@ pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
 fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     match scope {
         ConvergeScope::Host => converge_whole_host(ctx),
-        ConvergeScope::Part(ConvergeComponent::Hub) => ctx
+        ConvergeScope::Part(ConvergeComponentId::Hub) => ctx
             .lock_routes()
             .and_then(|_lock| hub::compare::converge_hub(ctx)),
-        ConvergeScope::Part(ConvergeComponent::Nat) => converge_host_nat(ctx, None),
-        ConvergeScope::Part(ConvergeComponent::Member) => {
+        ConvergeScope::Part(ConvergeComponentId::Nat) => converge_host_nat(ctx, None),
+        ConvergeScope::Part(ConvergeComponentId::Member) => {
             host_member::compare::converge_host_member(ctx)
         }
-        ConvergeScope::Part(ConvergeComponent::Router(name)) => {
-            converge_nat_and_router(ctx, Some(name), None, &[], RouterCreateOrRemovePolicy::None)
+        ConvergeScope::Part(ConvergeComponentId::Router(name)) => {
+            converge_nat_and_router(ctx, Some(name), None, &[], RouterConvergeMode::None)
         }
         ConvergeScope::Leftovers => Ok(converge_routers(
             ctx,
@@ -166,8 +166,7 @@ fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Res
         ConvergeScope::UnusedNat => {
             let served = lookup::read_managed_networks(ctx)?;
             let is_left = !served.nat_config().is_needed() && has_nat_drift(ctx, &served)?;
-            Ok(is_left
-                && converge_nat_and_router(ctx, None, None, &[], RouterCreateOrRemovePolicy::None)?)
+            Ok(is_left && converge_nat_and_router(ctx, None, None, &[], RouterConvergeMode::None)?)
         }
         ConvergeScope::ForRequest(request) => ensure_gateway_for_request(ctx, request),
         ConvergeScope::ForRecord(record) => converge_for_attachment(ctx, record),
@@ -175,7 +174,7 @@ fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Res
             Ok(converge_host_nat(ctx, Some(&[]))? | access::converge_host_address_sets(ctx)?)
         }
         ConvergeScope::HostRouting => Ok(ctx.fabric_overlay().is_some()
-            && converge(ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?),
+            && converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?),
         ConvergeScope::HostGateway => converge_host_gateway(ctx, &[]),
         ConvergeScope::Networks(before, after) => converge_changed_networks(ctx, before, after),
         ConvergeScope::NewAttachments(all) => {
@@ -242,11 +241,13 @@ fn apply_mesh_route_changes(
 }
 
 /// Returns when no command is changing this part, so that a difference that remains is drift.
-pub fn wait_for_running_commands(ctx: &Context, part: &ConvergeComponent) -> Result<()> {
+pub fn wait_for_running_commands(ctx: &Context, part: &ConvergeComponentId) -> Result<()> {
     let tenant = match part {
-        ConvergeComponent::Hub | ConvergeComponent::Member => return ctx.lock_routes().map(drop),
-        ConvergeComponent::Nat => None,
-        ConvergeComponent::Router(tenant) => Some(tenant),
+        ConvergeComponentId::Hub | ConvergeComponentId::Member => {
+            return ctx.lock_routes().map(drop);
+        }
+        ConvergeComponentId::Nat => None,
+        ConvergeComponentId::Router(tenant) => Some(tenant),
     };
     // Between a record's change and that of its ports, an attach or a detach holds only its link's lock.
     let published = ctx.registry()?.attachments_publishing_ports()?;
@@ -260,7 +261,7 @@ fn converge_whole_host(ctx: &Context) -> Result<bool> {
     let changed =
         converge_host_nat(ctx, Some(&[]))? | converge_routers(ctx, lookup::list_tenants(ctx)?)?;
     Ok(changed
-        | converge(ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?
+        | converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?
         | host_member::compare::converge_host_member(ctx)?)
 }
 
@@ -280,13 +281,7 @@ fn converge_host_gateway(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bo
 fn converge_routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
     let mut changed = false;
     for tenant in tenants {
-        match converge_nat_and_router(
-            ctx,
-            Some(&tenant),
-            None,
-            &[],
-            RouterCreateOrRemovePolicy::None,
-        ) {
+        match converge_nat_and_router(ctx, Some(&tenant), None, &[], RouterConvergeMode::None) {
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 ctx.warn(format!("router of {tenant}: {error}"));
             }
@@ -301,9 +296,9 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
     let served = lookup::read_managed_networks(ctx)?;
     if !served.tenants.contains_key(tenant) {
         let leeway = if force {
-            RouterCreateOrRemovePolicy::Force
+            RouterConvergeMode::Force
         } else {
-            RouterCreateOrRemovePolicy::None
+            RouterConvergeMode::None
         };
         return converge_nat_and_router(ctx, Some(tenant), None, &[], leeway);
     }
@@ -326,7 +321,7 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
         &served,
         tenant,
         &gone,
-        RouterCreateOrRemovePolicy::None,
+        RouterConvergeMode::None,
     )?;
     // A container without a record is on the router, or one whose namespace is about to end.
     if changes.iter().any(|change| change.steps.is_err()) {
@@ -357,13 +352,8 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
             router::compare::looks_fully_created(ctx, &served, name)
         })?;
         if !has_router || has_nat_drift(ctx, &served)? {
-            changed |= converge_nat_and_router(
-                ctx,
-                tenant,
-                Some(&[name]),
-                &[],
-                RouterCreateOrRemovePolicy::Make,
-            )?;
+            changed |=
+                converge_nat_and_router(ctx, tenant, Some(&[name]), &[], RouterConvergeMode::Make)?;
         }
     }
     Ok(changed)
@@ -390,7 +380,7 @@ fn converge_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<b
             tenant,
             Some(from_ref(name)),
             &[],
-            RouterCreateOrRemovePolicy::Repair,
+            RouterConvergeMode::Repair,
         )?;
     Ok(changed | converge(ctx, ConvergeScope::Attachments(&[record]))?)
 }
@@ -412,7 +402,7 @@ fn converge_changed_networks(
             old.tenant.as_ref(),
             Some(&[]),
             &gone,
-            RouterCreateOrRemovePolicy::Force,
+            RouterConvergeMode::Force,
         )?;
         gone.clear();
     }
@@ -423,7 +413,7 @@ fn converge_changed_networks(
             tenant.as_ref(),
             Some(&names),
             &gone,
-            RouterCreateOrRemovePolicy::Force,
+            RouterConvergeMode::Force,
         )?;
     }
     let is_tenants = before
@@ -453,7 +443,7 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
                 &lookup::read_managed_networks(ctx)?,
                 tenant,
                 &[],
-                RouterCreateOrRemovePolicy::Make,
+                RouterConvergeMode::Make,
             )?;
             changed |= apply_tenant_router_changes(ctx, tenant, changes, Some(&[]))?;
         }
@@ -506,7 +496,7 @@ fn converge_nat_and_router(
     tenant: Option<&TenantName>,
     focus: NetworksWithFatalErrors<'_>,
     gone: &[NamedNetworkSpec],
-    leeway: RouterCreateOrRemovePolicy,
+    leeway: RouterConvergeMode,
 ) -> Result<bool> {
     let (mut served, _locks) = lock_and_read_networks(ctx, tenant, gone)?;
     let has_moved = uplink_addressing::choose_and_store_range(ctx, &mut served)?;

@@ -8,14 +8,14 @@ use crate::ports::desired::PortForwardMaps;
 use netpipe_base::Result;
 use netpipe_context::{Context, tenant_snat_range};
 use netpipe_host::firewall_check::{
-    FirewallCheck, MAX_CHECKED_PORTS, build_reverse_flow, sample_address_in_subnet,
+    FirewallBlockerCollector, MAX_CHECKED_PORTS, build_reverse_flow, sample_address_in_subnet,
     sample_external_address, warn_nat_blocks_routed_traffic, warn_of_blocking_rules,
 };
 use netpipe_plan::router::{PortForward, names};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_sys::firewall::{
-    AllowRuleConditions, FilterHook, FirewallBlocker, IpFamily, SimulatedFlow,
+    AllowRuleConditions, FilterHook, FirewallBlockerAdvice, IpFamily, SimulatedFlow,
 };
 
 /// Warns of what stops a network's bridge or its outbound access.
@@ -48,7 +48,7 @@ pub fn read_managed_network(ctx: &Context, name: &NetworkName) -> Result<Managed
 
 /// A served network's traffic to the outside as the host sees it, for each subnet.
 fn build_outbound_test_flows(
-    survey: &mut FirewallCheck<'_>,
+    survey: &mut FirewallBlockerCollector<'_>,
     served: &ManagedNetworks,
     name: &NetworkName,
 ) -> Result<Vec<SimulatedFlow>> {
@@ -104,7 +104,7 @@ fn build_outbound_test_flows(
 
 /// A network's outbound access, if netpipe provides it.
 pub fn check_outbound_access(
-    survey: &mut FirewallCheck<'_>,
+    survey: &mut FirewallBlockerCollector<'_>,
     served: &ManagedNetworks,
     name: &NetworkName,
 ) -> Result<()> {
@@ -133,7 +133,7 @@ fn build_inbound_test_flow(outbound: &SimulatedFlow, name: &NetworkName) -> Simu
 
 /// Connections from other hosts to the ports that an attachment publishes.
 pub fn check_published_ports(
-    survey: &mut FirewallCheck<'_>,
+    survey: &mut FirewallBlockerCollector<'_>,
     served: &ManagedNetworks,
     record: &AttachmentRecord,
 ) -> Result<()> {
@@ -150,7 +150,7 @@ pub fn check_published_ports(
 
 /// The same for the ports that this host opens for the backends of all hosts.
 pub fn check_fabric_ports(
-    survey: &mut FirewallCheck<'_>,
+    survey: &mut FirewallBlockerCollector<'_>,
     served: &ManagedNetworks,
     open: &BTreeSet<PortForward>,
 ) -> Result<()> {
@@ -173,7 +173,7 @@ pub fn check_fabric_ports(
 }
 
 fn check_port_forwards(
-    survey: &mut FirewallCheck<'_>,
+    survey: &mut FirewallBlockerCollector<'_>,
     served: &ManagedNetworks,
     name: &NetworkName,
     all: PortForwardMaps,
@@ -205,9 +205,9 @@ fn check_port_forwards(
         if let Some(next) = next.filter(|_| found.is_empty()) {
             let chain =
                 firewall_bypass::find_chain_with_bypassed_rule(&mut survey.probe, &flow, next)?;
-            found.extend(
-                chain.map(|chain| FirewallBlocker::from_bypassed_rule(&flow, &chain, forward.port)),
-            );
+            found.extend(chain.map(|chain| {
+                FirewallBlockerAdvice::from_bypassed_rule(&flow, &chain, forward.port)
+            }));
         }
         survey.add_findings(found);
     }

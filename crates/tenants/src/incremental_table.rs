@@ -12,7 +12,7 @@ use netpipe_plan::{HostOrRouterNetns, RouterStep};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::{
-    DesiredChainsAndElements, NftTable, NftTableConnection, NftTablePatch, NftTableSnapshot,
+    DesiredChainsAndElements, NftTable, NftTablePatch, NftTableSnapshot, OpenNftTable,
 };
 use netpipe_sys::netns::Netns;
 
@@ -31,8 +31,8 @@ impl IncrementalNftTable {
     }
 
     /// None if the router or the table is missing.
-    pub fn open_in_netns(&self, router: Option<&Netns>) -> Result<Option<NftTableConnection>> {
-        let open = router.map(|netns| netns.run_inside(|| NftTableConnection::open(self.name)));
+    pub fn open_in_netns(&self, router: Option<&Netns>) -> Result<Option<OpenNftTable>> {
+        let open = router.map(|netns| netns.run_inside(|| OpenNftTable::open(self.name)));
         open.transpose()?
             .unwrap_or(Ok(None))
             .or_fail_with(self.read_error_message())
@@ -42,7 +42,7 @@ impl IncrementalNftTable {
         &self,
         ctx: &Context,
         tenant: &TenantName,
-    ) -> Result<Option<NftTableConnection>> {
+    ) -> Result<Option<OpenNftTable>> {
         self.open_in_netns(find_netns(&names::router_netns_name(tenant, ctx.store_id()?))?.as_ref())
     }
 
@@ -65,7 +65,7 @@ impl IncrementalNftTable {
         &self,
         store: StoreId,
         tenant: &TenantName,
-        table: Option<NftTableConnection>,
+        table: Option<OpenNftTable>,
         wanted: impl FnOnce(&mut NftTableSnapshot) -> Result<Option<DesiredChainsAndElements>>,
     ) -> Result<Option<PlannedChange>> {
         let (layout, Self { name, noun, .. }) = ((self.layout)(store), self);

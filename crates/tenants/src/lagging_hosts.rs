@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::{ConvergeComponent, access, lookup, mesh, plan_convergence, router_snapshot, services};
+use crate::{
+    ConvergeComponentId, access, lookup, mesh, plan_convergence, router_snapshot, services,
+};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::keys;
@@ -29,10 +31,10 @@ pub fn has_this_host_applied_networks(
     tenants: &BTreeSet<TenantName>,
 ) -> Result<bool> {
     let present = tenants & &lookup::list_tenants_with_router(ctx)?;
-    let routers = Vec::from_iter(present.into_iter().map(ConvergeComponent::Router));
+    let routers = Vec::from_iter(present.into_iter().map(ConvergeComponentId::Router));
     for part in routers
         .iter()
-        .chain(routers.first().map(|_| &ConvergeComponent::Nat))
+        .chain(routers.first().map(|_| &ConvergeComponentId::Nat))
     {
         if plan_convergence(ctx, part)?
             .changes

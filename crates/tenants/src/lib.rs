@@ -40,7 +40,7 @@ pub mod underlay_firewall;
 
 pub use change_plan::ConvergePlan;
 pub use converge::{
-    ComparisonDepth, ConvergeComponent, ConvergeScope, converge, plan_convergence,
+    ComparisonDepth, ConvergeComponentId, ConvergeScope, converge, plan_convergence,
     plan_convergence_to_depth, sync_nat_with_host_routing, wait_for_running_commands,
 };
 

@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use netpipe_plan::router::DnatPortMap;
+use netpipe_plan::router::DnatPortMapKind;
 use netpipe_plan::router::names::ip_with_prefix_len;
 use netpipe_spec::{OWNER_MARK_PREFIX, StoreId};
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Within};
@@ -132,7 +132,7 @@ pub(crate) fn published_port_dnat_rules(except: &[IpNetwork]) -> Vec<NftRule> {
         |subnet: &IpNetwork| rule!("no published ports" => Within(Destination, *subnet), Accept);
     let mut rules: Vec<_> = except.iter().map(skip).collect();
     for by_address in [true, false] {
-        let map = |family| DnatPortMap { family, by_address }.dnat_expr();
+        let map = |family| DnatPortMapKind { family, by_address }.dnat_expr();
         rules.extend(
             IpFamily::ALL.map(|family| rule!("published ports" => NftExpr::ToLocal, map(family))),
         );

@@ -2,10 +2,10 @@
 //! It stays until the last of them has released it; after a command, until a command removes it.
 
 pub use crate::object_usage::ownership::{
-    NetworkBridgeOrTunnel, ObjectUsage, ObjectUser, RecordedObjectUsers,
+    NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers,
 };
 pub use crate::object_usage::query::{
-    ObjectUsageQuery, objects_of_compose_service, objects_of_docker_network,
+    ObjectUsageReader, objects_of_compose_service, objects_of_docker_network,
 };
 
 use crate::ipam::network;
@@ -24,9 +24,9 @@ pub fn lock_object_users(ctx: &Context) -> Result<FileLock> {
 }
 
 /// Records that the context's topology, or else a command, needs these objects, whoever has created them.
-pub fn claim_objects(ctx: &Context, objects: &[NetworkBridgeOrTunnel]) -> Result<()> {
+pub fn claim_objects(ctx: &Context, objects: &[NetworkBridgeOrTunnelName]) -> Result<()> {
     let topology = ctx.origin.topology_name();
-    let mut query = ObjectUsageQuery::new(ctx);
+    let mut query = ObjectUsageReader::new(ctx);
 
     for object in objects {
         let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
@@ -41,7 +41,7 @@ pub fn claim_objects(ctx: &Context, objects: &[NetworkBridgeOrTunnel]) -> Result
         if let NetworkBridgeOrTunnelRecord::Tunnel(tunnel) = &record
             && let Some(bridge) = &tunnel.bridge
         {
-            claim_objects(ctx, &[NetworkBridgeOrTunnel::Bridge(bridge.clone())])?;
+            claim_objects(ctx, &[NetworkBridgeOrTunnelName::Bridge(bridge.clone())])?;
         }
         let _lock = lock_object_users(ctx)?;
         update_users(ctx, object, |usage| usage.users_after_claim(topology))?;
@@ -52,7 +52,7 @@ pub fn claim_objects(ctx: &Context, objects: &[NetworkBridgeOrTunnel]) -> Result
 /// Lets any user remove a temporary object as its last, not only its creator. The caller holds [`lock_object_users`].
 pub(crate) fn mark_removable_by_last_user(
     ctx: &Context,
-    object: &NetworkBridgeOrTunnel,
+    object: &NetworkBridgeOrTunnelName,
 ) -> Result<()> {
     if NetworkBridgeOrTunnelRecord::find(ctx, object)?.is_none() {
         return Ok(());
@@ -66,14 +66,14 @@ pub(crate) fn mark_removable_by_last_user(
 
 fn update_users(
     ctx: &Context,
-    object: &NetworkBridgeOrTunnel,
+    object: &NetworkBridgeOrTunnelName,
     update: impl Fn(&ObjectUsage) -> RecordedObjectUsers,
 ) -> Result<()> {
     for _ in 0..MAX_CAS_ATTEMPTS {
         let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
             break;
         };
-        let usage = ObjectUsageQuery::new(ctx).read_usage_for_record(object, Some(&record))?;
+        let usage = ObjectUsageReader::new(ctx).read_usage_for_record(object, Some(&record))?;
         if write_users(ctx, &record, update(&usage))? {
             return Ok(());
         }
@@ -89,11 +89,11 @@ fn update_users(
 /// A conflict if attachments, ports or addresses keep it from being removed.
 pub fn release_object(
     ctx: &Context,
-    object: &NetworkBridgeOrTunnel,
+    object: &NetworkBridgeOrTunnelName,
     user: &ObjectUser,
     is_creator: bool,
 ) -> Result<bool> {
-    if let NetworkBridgeOrTunnel::Network(name) = object
+    if let NetworkBridgeOrTunnelName::Network(name) = object
         && ctx.records.up_to_date_registry()?.is_none()
     {
         return Err(Error::conflict(format!(
@@ -110,7 +110,7 @@ pub fn release_object(
         if !is_creator && recorded.sharing.is_empty() {
             return Ok(false);
         }
-        let mut query = ObjectUsageQuery::new(ctx);
+        let mut query = ObjectUsageReader::new(ctx);
         let usage = query.read_usage_for_record(object, record.as_ref())?;
 
         if !usage.is_removed_when_released_by(user, is_creator) {
@@ -135,7 +135,7 @@ pub fn release_object(
                     return Ok(true);
                 }
             }
-            (NetworkBridgeOrTunnel::Network(_), None, _) => return Ok(false),
+            (NetworkBridgeOrTunnelName::Network(_), None, _) => return Ok(false),
             _ => return remove_object(ctx, object),
         }
     }
@@ -143,11 +143,11 @@ pub fn release_object(
 }
 
 /// Removes an object whoever has asked for it, and returns whether it existed.
-pub fn remove_object(ctx: &Context, object: &NetworkBridgeOrTunnel) -> Result<bool> {
+pub fn remove_object(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
     match object {
-        NetworkBridgeOrTunnel::Network(name) => network::delete(ctx, name),
-        NetworkBridgeOrTunnel::Tunnel(name) => crate::tunnel::delete(ctx, name),
-        NetworkBridgeOrTunnel::Bridge(name) => {
+        NetworkBridgeOrTunnelName::Network(name) => network::delete(ctx, name),
+        NetworkBridgeOrTunnelName::Tunnel(name) => crate::tunnel::delete(ctx, name),
+        NetworkBridgeOrTunnelName::Bridge(name) => {
             bridge::delete(ctx, name, ovs_bridge::exists(ctx, name)?)
         }
     }
@@ -200,6 +200,6 @@ fn write_users(
     }
 }
 
-fn concurrent_change_error(object: &NetworkBridgeOrTunnel) -> Error {
+fn concurrent_change_error(object: &NetworkBridgeOrTunnelName) -> Error {
     Error::failed(format!("another process has changed or removed {object}")).with_hint("try again")
 }

@@ -1,9 +1,9 @@
 //! One tenant's router, as a comparison sees it.
 
-use crate::managed_network::{ManagedNetworks, TenantNetworks};
+use crate::managed_network::{ManagedNetworks, ManagedTenantRef};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_lookup::router::{OpenRouter, RouterNetlinkDump};
+use netpipe_lookup::router::{RouterNetlinkDump, RouterNetnsHandle};
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::TenantName;
@@ -24,10 +24,10 @@ pub(crate) struct RouterSnapshot<'s> {
 /// the store may be the wrong one.
 pub(crate) fn with_snapshot<T: Default>(
     ctx: &Context,
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     compare: impl FnOnce(&RouterSnapshot<'_>) -> Result<T>,
 ) -> Result<T> {
-    let router = OpenRouter::open(&names::router_netns_name(tenant.name, ctx.store_id()?))?;
+    let router = RouterNetnsHandle::open(&names::router_netns_name(tenant.name, ctx.store_id()?))?;
     let Some(mut router) = router.filter(|_| tenant.served.tenants.contains_key(tenant.name))
     else {
         return Ok(T::default());
@@ -46,7 +46,7 @@ pub(crate) fn with_snapshot<T: Default>(
 /// The tenant's routed attachments on this host. A new tenant has none, and does not pay for a search.
 pub(crate) fn list_routed_attachments(
     ctx: &Context,
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     has_router: bool,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;

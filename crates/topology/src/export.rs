@@ -19,13 +19,13 @@ use netpipe_registry::record::{
     AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark,
 };
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::topology::{MappingBuilder, OutputNode, add_link_config_to_yaml};
+use netpipe_spec::topology::{MappingBuilder, YamlOutputNode, add_link_config_to_yaml};
 use netpipe_spec::{
-    AttachRequest, BridgeOptions, HOST_KEYWORD, HOST_NETNS_PATH, IfName, LinkConfig, LinkKind,
-    LinkMode, LinkSpec, LiteralOrHashedMac, Mtu, NetworkAddOptions, NetworkName, NetworkSpec,
-    NicMode, OvsDatapath, Target, TopologyName, TrafficShape, TunnelBridgeAndIpOptions,
-    TunnelEncapOptions, TunnelKey, TunnelKind, TunnelTos, TunnelTtl, UdpPort, VlanEdits,
-    VlanProtocol, Vni, has_ovs_prefix,
+    AttachLinkOptions, AttachRequest, BridgeOptions, HOST_KEYWORD, HOST_NETNS_PATH, IfName,
+    LinkKind, LinkMode, LinkSpec, LiteralOrHashedMac, Mtu, NetworkAddOptions, NetworkName,
+    NetworkSpec, NicSubinterfaceMode, OvsDatapath, Target, TopologyName, TrafficShape,
+    TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKey, TunnelKind, TunnelTos, TunnelTtl,
+    UdpPort, VlanEdits, VlanProtocol, Vni, has_ovs_prefix,
 };
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
@@ -40,7 +40,7 @@ struct Exporter<'a> {
 }
 
 /// Exports all objects, or those of one topology.
-pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<OutputNode> {
+pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<YamlOutputNode> {
     let mut export = Exporter {
         ctx,
         only,
@@ -218,7 +218,7 @@ impl Exporter<'_> {
             (link.name, if made { DEFAULT_MTU } else { link.mtu })
         });
         let mtus: HashMap<String, u32> = mtus.collect();
-        let mut targets: BTreeMap<String, Vec<OutputNode>> = BTreeMap::new();
+        let mut targets: BTreeMap<String, Vec<YamlOutputNode>> = BTreeMap::new();
         for record in found.records {
             let is_engines = record.engine_network.is_some();
             if record.detaching
@@ -233,7 +233,7 @@ impl Exporter<'_> {
         }
         let mut section = MappingBuilder::new();
         for (target, list) in targets {
-            section.add_node(target, OutputNode::List(list));
+            section.add_node(target, YamlOutputNode::List(list));
         }
         Ok(section)
     }
@@ -307,8 +307,8 @@ fn list_unrecorded_ports<'f>(found: &'f LinuxBridge, records: &[NicPortRecord]) 
 fn add_ports_to_yaml(out: &mut MappingBuilder, records: &[NicPortRecord], plain: Vec<&str>) {
     let plain = plain
         .into_iter()
-        .map(|name| OutputNode::Text(name.to_owned()));
-    let mut all: Vec<OutputNode> = plain.collect();
+        .map(|name| YamlOutputNode::Text(name.to_owned()));
+    let mut all: Vec<YamlOutputNode> = plain.collect();
     all.extend(records.iter().map(|record| {
         let mut port = MappingBuilder::new();
         port.add_value("name", &record.nic);
@@ -316,7 +316,7 @@ fn add_ports_to_yaml(out: &mut MappingBuilder, records: &[NicPortRecord], plain:
         port.into()
     }));
     if !all.is_empty() {
-        out.add_node("port", OutputNode::List(all));
+        out.add_node("port", YamlOutputNode::List(all));
     }
 }
 
@@ -351,7 +351,10 @@ fn ovs_bridge_to_yaml(
     Ok(out)
 }
 
-fn port_vlans_to_yaml(bridge: &IfName, VlanEdits { added, no_default }: &VlanEdits) -> OutputNode {
+fn port_vlans_to_yaml(
+    bridge: &IfName,
+    VlanEdits { added, no_default }: &VlanEdits,
+) -> YamlOutputNode {
     let mut out = MappingBuilder::new();
     out.add_value("bridge", bridge);
     out.add_values("tagged", added.tagged.range_strings());
@@ -468,14 +471,14 @@ fn format_link_arg(record: &AttachmentRecord) -> String {
 
 /// Leaves out the names, MACs, mode and MTU that netpipe would choose again.
 fn omit_defaults(
-    config: &mut LinkConfig,
+    config: &mut AttachLinkOptions,
     record: &AttachmentRecord,
     mtus: &HashMap<String, u32>,
 ) -> Result<()> {
     let host_ifname = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
     config.host_ifname.take_if(|name| *name == host_ifname);
     config.ifname.take_if(|_| record.is_host_target());
-    let mode = NicMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
+    let mode = NicSubinterfaceMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
     config.mode.take_if(|own| Some(*own) == mode);
     config.mac.take_if(|mac| match record.kind {
         LinkKind::Ipoib => true,

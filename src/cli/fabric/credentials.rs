@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::{Output, split_column_names};
+use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::StoreAccessMode;
 use netpipe_fabric::{CaRotationOutcome, FabricAdminClient, TokenId};
 use netpipe_spec::join_with_commas;
@@ -49,7 +49,7 @@ Examples:
 }
 
 impl JoinTokenCommand {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let admin = |what| {
             let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default())?;
             FabricAdminClient::open_for_command(&ctx, what)
@@ -86,7 +86,7 @@ impl JoinTokenCommand {
     }
 }
 
-fn print_join_tokens(admin: &FabricAdminClient, out: &Output) -> Result<()> {
+fn print_join_tokens(admin: &FabricAdminClient, out: &ConsolePrinter) -> Result<()> {
     let all = admin.list_valid_tokens()?;
     let view = all.iter().map(
         |(id, token)| json!({ "id": id.to_string(), "expires": token.expires, "uses": token.uses }),
@@ -104,7 +104,7 @@ fn print_join_tokens(admin: &FabricAdminClient, out: &Output) -> Result<()> {
     Ok(())
 }
 
-pub fn rotate_ca(global: &GlobalOptions, out: &Output) -> Result<()> {
+pub fn rotate_ca(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default())?;
     let rotated = FabricAdminClient::open_for_command(&ctx, "replace the CA")?.rotate_ca(&ctx)?;
     out.print_json(&print_ca_rotation(out, &rotated));
@@ -113,7 +113,7 @@ pub fn rotate_ca(global: &GlobalOptions, out: &Output) -> Result<()> {
 
 /// Prints the outcome for people, and returns it as JSON.
 pub fn print_ca_rotation(
-    out: &Output,
+    out: &ConsolePrinter,
     CaRotationOutcome { ca, behind }: &CaRotationOutcome,
 ) -> Value {
     out.print_line("replaced: the fabric's CA; all tokens are revoked");

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::cli::setup;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, seconds_parser};
 use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_install::deploy::{
@@ -43,7 +43,7 @@ pub struct FabricAddArgs {
 }
 
 impl FabricAddArgs {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let destinations = self.hosts.iter().map(|text| text.parse());
         let destinations: Vec<SshDestination> = destinations.collect::<Result<_>>()?;
         if self.advertise.is_some() && destinations.len() > 1 {
@@ -110,7 +110,7 @@ pub struct FabricUpgradeArgs {
 }
 
 impl FabricUpgradeArgs {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let mut destinations = BTreeMap::new();
         for text in &self.ssh {
             let example = "write, for example: --ssh h2=admin@192.0.2.2";

@@ -15,11 +15,11 @@ use serde_json::json;
 
 use super::setup;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging, seconds_parser};
 use netpipe_context::{Context, StoreAccessMode, agent};
 use netpipe_fabric::{
-    EnrolmentOutcome, FabricAdminClient, FabricOptions, FabricRequirements, JoinToken,
+    EnrolmentOutcome, FabricAdminClient, FabricInitOptions, FabricPreflightConfig, JoinToken,
     UnderlayOptions, not_in_fabric_error,
 };
 use netpipe_host::firewall_check;
@@ -27,7 +27,7 @@ use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_observe::{fabric as fabric_view, finding::Finding};
 use netpipe_spec::{FabricTransport, join_with_commas};
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::drain::{self, DrainWaiter};
+use netpipe_tenants::drain::{self, DrainWaitOptions};
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
@@ -221,7 +221,7 @@ impl From<UnderlayAddressAndMtuArgs> for UnderlayOptions {
 }
 
 impl FabricCommand {
-    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(global, out),
             Self::Upgrade(upgrade) => upgrade.run(global, out),
@@ -237,7 +237,7 @@ impl FabricCommand {
                 control_port,
                 recover,
             } => {
-                let fixed = FabricOptions {
+                let fixed = FabricInitOptions {
                     transport,
                     port,
                     control_port,
@@ -287,9 +287,9 @@ impl FabricCommand {
                 if !force && !yes && out.is_interactive() {
                     confirm_leave(global)?;
                 }
-                let wait = DrainWaiter {
+                let wait = DrainWaitOptions {
                     timeout: timeout.map_or(drain::DEFAULT_DRAIN_TIMEOUT, Duration::from_secs),
-                    progress: &Output::print_notice,
+                    progress: &ConsolePrinter::print_notice,
                 };
                 let (was_in, warnings) =
                     netpipe_fabric::leave(global, force, wait, &Interrupt::install_handlers()?)?;
@@ -308,8 +308,10 @@ impl FabricCommand {
             Self::Controller => {
                 netpipe_sys::heap::tune_malloc_for_low_memory();
                 match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
-                    Ok("text") => logging::init_server_log("warn", Output::print_json_log_line),
-                    _ => logging::init_json_log("warn", Output::print_json_log_line),
+                    Ok("text") => {
+                        logging::init_server_log("warn", ConsolePrinter::print_json_log_line);
+                    }
+                    _ => logging::init_json_log("warn", ConsolePrinter::print_json_log_line),
                 }
                 netpipe_fabric::controller::run(global, &Interrupt::install_handlers()?)
             }
@@ -330,7 +332,7 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
         ));
     }
     let anybody = firewall_check::sample_external_address(own.address.is_ipv6());
-    let rules = FabricRequirements::from_membership(own)
+    let rules = FabricPreflightConfig::from_membership(own)
         .check_firewall(ctx, &[anybody])
         .rules;
     if !rules.is_empty() {
@@ -343,7 +345,7 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
 
 /// Enters a fabric. The manual that `setup` brings is made meanwhile.
 fn enrol_and_install_man_pages(
-    out: &Output,
+    out: &ConsolePrinter,
     work: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
 ) -> Result<EnrolmentOutcome> {
     let (interrupt, host) = (Interrupt::install_handlers()?, SetupPaths::for_this_host);
@@ -356,7 +358,7 @@ fn enrol_and_install_man_pages(
     Ok(entered)
 }
 
-fn save_backup(global: &GlobalOptions, out: &Output, file: &Path) -> Result<()> {
+fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &Path) -> Result<()> {
     if file == Path::new("-") {
         return Err(
             Error::usage("a backup cannot be written to stdout").with_hint("specify a file name")
@@ -378,7 +380,7 @@ fn save_backup(global: &GlobalOptions, out: &Output, file: &Path) -> Result<()> 
 
 fn restore_from_backup(
     global: &GlobalOptions,
-    out: &Output,
+    out: &ConsolePrinter,
     file: &Path,
     asked: UnderlayOptions,
 ) -> Result<()> {
@@ -418,7 +420,7 @@ fn confirm_leave(global: &GlobalOptions) -> Result<()> {
     let question = format!(
         "Containers on this host ({count}) will no longer reach the other hosts. Leave the fabric?"
     );
-    if count == 0 || Output::prompt_yes_no(&question) {
+    if count == 0 || ConsolePrinter::prompt_yes_no(&question) {
         return Ok(());
     }
     Err(Error::failed("this host stays in the fabric")
@@ -435,7 +437,7 @@ fn read_join_token(word: &str) -> Result<JoinToken> {
 }
 
 fn probe_and_print_join_result(
-    out: &Output,
+    out: &ConsolePrinter,
     entered: &EnrolmentOutcome,
     verb: &str,
     token: Option<&JoinToken>,

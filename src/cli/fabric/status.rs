@@ -2,7 +2,7 @@
 
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::StoreAccessMode;
 use netpipe_fabric::not_in_fabric_error;
 use netpipe_host::setup::SetupPaths;
@@ -11,7 +11,7 @@ use netpipe_observe::health::HealthReport;
 use netpipe_spec::escape_truncated;
 use netpipe_sys::signal::Interrupt;
 
-pub fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
+pub fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let mut ctx = global.build_context(StoreAccessMode::Report, Interrupt::default())?;
     let own = &*ctx.membership.clone().ok_or_else(not_in_fabric_error)?;
     let found = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
@@ -67,7 +67,7 @@ pub fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
     }
 }
 
-fn format_host_row(out: &Output, host: &FabricHostStatus) -> Vec<String> {
+fn format_host_row(out: &ConsolePrinter, host: &FabricHostStatus) -> Vec<String> {
     let told = |is: Option<bool>, yes, no| match is {
         Some(true) => out.colourize(StatusColour::Good, yes),
         Some(false) => out.colourize(StatusColour::Bad, no),

@@ -20,9 +20,9 @@ use clap::{Args, ValueEnum};
 
 use super::RunCommand;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_observe::access::DeniedTraffic;
+use netpipe_observe::access::CollectedDenyLogs;
 use netpipe_observe::graph;
 use netpipe_observe::graph::model::{EdgeKind, GraphEdge, GraphNode, NetworkGraph, NodeKind};
 use netpipe_spec::TenantName;
@@ -79,7 +79,7 @@ enum OutputFormat {
 impl RunCommand for GraphCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         if self.access {
             return self.print_access_graph(ctx, out);
         }
@@ -99,8 +99,8 @@ impl RunCommand for GraphCommand {
 }
 
 impl GraphCommand {
-    fn print_access_graph(&self, ctx: &Context, out: &Output) -> Result<()> {
-        let survey = DeniedTraffic::collect_from_all_hosts(ctx)?;
+    fn print_access_graph(&self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        let survey = CollectedDenyLogs::collect_from_all_hosts(ctx)?;
         let all = survey.build_access_graphs(self.tenant.as_ref())?;
         if out.is_json() {
             out.print_json(&serde_json::json!({ "tenants": all, "gaps": survey.gaps }));

@@ -11,7 +11,7 @@ use super::screen_state::{
     CPU_HISTORY_SAMPLES, ContainerSortKey, ContainerTableRow, ScreenState,
     container_network_labels, total_traffic_rate,
 };
-use netpipe_observe::stats::{ContainerLoad, ContainerStats, HostStats, InterfaceStats};
+use netpipe_observe::stats::{ContainerResourceUsage, ContainerStats, HostStats, InterfaceStats};
 
 const TENANT_COLUMN: &str = "TENANT";
 const SERVICE_COLUMN: &str = "SERVICE";
@@ -166,7 +166,8 @@ fn colour_style_if_enabled(screen: &ScreenState, colour: Color) -> Style {
 /// All cells of a container, also of columns that are not shown.
 fn format_container_row(screen: &ScreenState, one: &ContainerStats) -> [String; 13] {
     let load = one.usage.as_ref();
-    let of = |value: &dyn Fn(&ContainerLoad) -> String| load.map(value).unwrap_or_default();
+    let of =
+        |value: &dyn Fn(&ContainerResourceUsage) -> String| load.map(value).unwrap_or_default();
     let sum = |of: fn(&InterfaceStats) -> f64| one.interfaces.iter().map(of).sum::<f64>();
     let name = match screen.grouped {
         true => format!("  {}", one.target),
@@ -269,7 +270,7 @@ mod tests {
     };
     use crate::cli::top::screen_state::KeyPressAction;
     use netpipe_observe::stats::{
-        ContainerLoad, ContainerStats, InterfaceStats, StatsReport, TrafficStats,
+        ContainerResourceUsage, ContainerStats, InterfaceStats, StatsReport, TrafficStats,
     };
 
     fn sample_container(name: &str, cpu: f64, vlan: &str) -> ContainerStats {
@@ -289,7 +290,7 @@ mod tests {
             engine_networks: Vec::new(),
             other_networks: Vec::new(),
             labels: BTreeMap::new(),
-            usage: Some(ContainerLoad {
+            usage: Some(ContainerResourceUsage {
                 cpu_percent: cpu,
                 cpu_seconds: 1.0,
                 memory_bytes: 1 << 20,

@@ -14,11 +14,11 @@ use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use super::RunCommand;
 use super::status::format_count_with_noun;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
-use netpipe_observe::service::ServiceOverview;
+use netpipe_observe::service::AllServicesStatus;
 use netpipe_observe::stats::StatsSampler;
 use netpipe_observe::trace::{self, TraceEndpointArg, TraceResult};
 use screen_state::{KeyPressAction, ScreenState};
@@ -57,8 +57,8 @@ pub struct TopCommand {
 impl RunCommand for TopCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        if out.is_json() || !Output::is_terminal() {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        if out.is_json() || !ConsolePrinter::is_terminal() {
             let error = Error::usage("`netpipe top` needs a terminal");
             return Err(error.with_hint("in a script, use: netpipe stats --watch --json"));
         }
@@ -80,7 +80,7 @@ impl RunCommand for TopCommand {
 /// Ends the program as SIGHUP would when its terminal goes, as with an ssh session: crossterm would read
 /// from that one for ever.
 fn exit_on_terminal_hangup() {
-    if Output::wait_for_hang_up() {
+    if ConsolePrinter::wait_for_hang_up() {
         std::process::exit(SIGHUP_EXIT_CODE);
     }
 }
@@ -125,7 +125,7 @@ impl TopCommand {
             // A change of health is no event of a link.
             if sampler.has_queried_engines() || !screen.services.is_empty() {
                 screen.set_services(
-                    ServiceOverview::read(ctx).unwrap_or_default().all,
+                    AllServicesStatus::read(ctx).unwrap_or_default().all,
                     &ctx.host,
                 );
             }

@@ -75,7 +75,7 @@ fn get(server: &str, patience: Duration) -> io::Result<String> {
 }
 
 /// The name of the backend behind a proxy. The request takes a kept connection, if one is free.
-fn get_kept(server: &str, kept: &Mutex<Vec<TcpStream>>) -> io::Result<String> {
+fn http_get_with_keepalive(server: &str, kept: &Mutex<Vec<TcpStream>>) -> io::Result<String> {
     let free = kept.lock().unwrap().pop();
     let mut stream = free.map_or_else(|| TcpStream::connect(server), Ok)?;
     stream.set_read_timeout(Some(ANSWER))?;
@@ -118,8 +118,10 @@ impl LoadClient {
             drop(requests);
             let kept = self.kept.clone();
             thread::spawn(move || {
-                let outcome =
-                    kept.map_or_else(|| get(&server, patience), |kept| get_kept(&server, &kept));
+                let outcome = kept.map_or_else(
+                    || get(&server, patience),
+                    |kept| http_get_with_keepalive(&server, &kept),
+                );
                 let outcome = outcome.map_err(|error| error.to_string());
                 all.lock().unwrap()[nth].outcome = Some(outcome);
             });

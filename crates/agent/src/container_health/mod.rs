@@ -22,7 +22,7 @@ use crate::queue::{
     EVENT_COALESCE_DELAY, RankedWorkKey, WorkHealthChange, WorkOutcome, WorkPriority,
 };
 use crate::status::REPAIR_HINT;
-use crate::work::AgentContext;
+use crate::work::AgentSharedResources;
 use netpipe_attach::record_update;
 use netpipe_base::{ErrorKind, Result, lock_ignoring_poison, unix_now_secs};
 use netpipe_containers::events::{EngineEvent, HealthEvent};
@@ -30,7 +30,7 @@ use netpipe_containers::runc_init::SHORT_ID_LEN;
 use netpipe_containers::{engine_socket, engine_status};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, AgentProblem};
-use netpipe_registry::discovery_listing::{ContainerDescription, DiscoveryListing};
+use netpipe_registry::discovery_listing::{ContainerDescription, ContainerDiscoveryRecord};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::record_change::{RecordCacheEvent, RecordChange};
 use netpipe_spec::{BackendHealth, escape_truncated};
@@ -71,7 +71,7 @@ impl RankedWorkKey for HealthJob {
 }
 
 pub struct HealthTracker {
-    work: Arc<AgentContext>,
+    work: Arc<AgentSharedResources>,
     containers: Mutex<BTreeMap<String, ContainerHealthState>>,
     links: attachment_index::AttachmentsByContainerId,
     /// The main container of each sidecar.
@@ -87,7 +87,7 @@ pub struct HealthTracker {
     questions: UnboundedSender<WorkQueueMessage<HealthJob>>,
 }
 
-pub fn start_tracker(work: Arc<AgentContext>) -> Result<Arc<HealthTracker>> {
+pub fn start_tracker(work: Arc<AgentSharedResources>) -> Result<Arc<HealthTracker>> {
     let ((writes, to_write), (questions, to_ask)) = (unbounded_channel(), unbounded_channel());
     let follower = Arc::new(HealthTracker {
         work,
@@ -291,17 +291,19 @@ impl HealthTracker {
         let described = state.description.as_ref().or(recorded);
         let described = described.filter(|_| is_listed);
         let ids = self.sidecars_of(record.short_container_id()?);
-        after.listing = described.cloned().map(|container| DiscoveryListing {
-            container,
-            health,
-            asks,
-            sidecars: sidecars::build_listing_entries(
-                &ids,
-                &containers,
-                record.listing.as_ref(),
-                is_in,
-            ),
-        });
+        after.listing = described
+            .cloned()
+            .map(|container| ContainerDiscoveryRecord {
+                container,
+                health,
+                asks,
+                sidecars: sidecars::build_listing_entries(
+                    &ids,
+                    &containers,
+                    record.listing.as_ref(),
+                    is_in,
+                ),
+            });
         after.set_health(health);
         Some(after)
     }
@@ -600,7 +602,7 @@ fn warn_if_too_large_for_discovery(
         .filter(|_| before.listing != after.listing);
     for (large, _) in new
         .into_iter()
-        .flat_map(DiscoveryListing::container_and_sidecars)
+        .flat_map(ContainerDiscoveryRecord::container_and_sidecars)
         .filter(|it| it.0.is_too_large)
     {
         ctx.warn(format!(

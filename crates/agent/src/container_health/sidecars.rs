@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::state::ContainerHealthState;
-use netpipe_registry::discovery_listing::{ContainerDescription, DiscoveryListing};
+use netpipe_registry::discovery_listing::{ContainerDescription, ContainerDiscoveryRecord};
 use netpipe_spec::BackendHealth;
 
 /// The most sidecars in a listing, which must fit into one value of the store.
@@ -14,7 +14,7 @@ const MAX_SIDECARS_PER_LISTING: usize = 12;
 pub(super) fn build_listing_entries(
     ids: &BTreeSet<String>,
     states: &BTreeMap<String, ContainerHealthState>,
-    recorded: Option<&DiscoveryListing>,
+    recorded: Option<&ContainerDiscoveryRecord>,
     is_in: impl Fn(u64) -> bool,
 ) -> Vec<(Arc<ContainerDescription>, BackendHealth)> {
     let now = ids.iter().filter_map(|id| {

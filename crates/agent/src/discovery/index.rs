@@ -9,7 +9,7 @@ use super::view::{
 };
 use crate::inbox::REMOVED_CONTAINER_GRACE;
 use netpipe_containers::runc_init::SHORT_ID_LEN;
-use netpipe_registry::discovery_listing::DiscoveryListing;
+use netpipe_registry::discovery_listing::ContainerDiscoveryRecord;
 use netpipe_registry::keys;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
@@ -23,7 +23,7 @@ pub const MISSING_LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 struct ListingEntry {
     link: Arc<DiscoveredLink>,
-    listing: DiscoveryListing,
+    listing: ContainerDiscoveryRecord,
     /// As far as the record tells.
     is_ready: bool,
     is_reachable: bool,
@@ -49,7 +49,7 @@ impl ListingEntry {
 }
 
 #[derive(Debug, Default)]
-pub struct ListingIndex {
+pub struct ContainerDiscoveryIndex {
     pub host: String,
     boot: String,
     pub in_fabric: bool,
@@ -76,7 +76,7 @@ fn attachment_tenant_network_key(record: &AttachmentRecord) -> Option<TenantNetw
     Some((record.tenant.clone(), record.network.clone()?))
 }
 
-impl ListingIndex {
+impl ContainerDiscoveryIndex {
     pub fn new(host: &str, boot: &str, in_fabric: bool) -> Self {
         Self {
             host: host.into(),

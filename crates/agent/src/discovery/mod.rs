@@ -1,7 +1,7 @@
 //! Discovery: the reading part of Docker's API for all hosts, inside each container that asks for it.
 //!
 //! The [health](crate::container_health) follower writes this host's listings into the records. This module reads those
-//! of all hosts into the [`ListingIndex`], from which [`api`] answers. docs/design/discovery.md has the reasons.
+//! of all hosts into the [`ContainerDiscoveryIndex`], from which [`api`] answers. docs/design/discovery.md has the reasons.
 
 mod api;
 mod index;
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use crate::inbox::{WorkInbox, WorkKey};
 use crate::mesh_sync::is_store_complete_for_host;
 use api::DiscoveryClientHandler;
-use index::ListingIndex;
+use index::ContainerDiscoveryIndex;
 use listeners::DiscoveryListeners;
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_containers::runc_init::SHORT_ID_LEN;
@@ -28,7 +28,7 @@ use netpipe_context::Context;
 use netpipe_dns::HostLiveness;
 use netpipe_plugins::docker::DockerDriver;
 use netpipe_registry::cache::RecordCache;
-use netpipe_registry::discovery_listing::DiscoveryListing;
+use netpipe_registry::discovery_listing::ContainerDiscoveryRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::record_change::{LazyRecord, RecordCacheEvent, RecordChange};
@@ -53,7 +53,7 @@ pub struct DiscoveryServer {
 
 #[derive(Default)]
 struct DiscoveryState {
-    index: ListingIndex,
+    index: ContainerDiscoveryIndex,
     drained: BTreeSet<String>,
     /// In a fabric, the hosts that do not answer the probes.
     unreachable: BTreeSet<String>,
@@ -128,7 +128,11 @@ impl DiscoveryState {
 impl DiscoveryServer {
     pub fn start(ctx: &Context, cache: &RecordCache, inbox: &Arc<WorkInbox>) -> Result<Arc<Self>> {
         let state = DiscoveryState {
-            index: ListingIndex::new(&ctx.host, ctx.boot_id()?, ctx.fabric_overlay().is_some()),
+            index: ContainerDiscoveryIndex::new(
+                &ctx.host,
+                ctx.boot_id()?,
+                ctx.fabric_overlay().is_some(),
+            ),
             unreachable: unreachable_hosts::read(&ctx.state_dir),
             liveness: HostLiveness::new(&ctx.host),
             ..DiscoveryState::default()
@@ -346,7 +350,7 @@ impl DiscoveryServer {
 
     /// Opens the port of an asker that a hook or a plugin has announced, and whose engine has yet to describe it.
     fn listen_for_starting_client(self: &Arc<Self>, record: &AttachmentRecord) -> Option<()> {
-        let is_announced = |it: &&DiscoveryListing| it.asks && it.container.name.is_empty();
+        let is_announced = |it: &&ContainerDiscoveryRecord| it.asks && it.container.name.is_empty();
         let id = &record.listing.as_ref().filter(is_announced)?.container.id;
         let (discovery, id, cookie) = (Arc::clone(self), id.clone(), record.netns_cookie);
         let named = record.sandbox.as_ref().and_then(Target::netns_path);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::index::{ListingIndex, MISSING_LISTING_TIMEOUT};
+use super::index::{ContainerDiscoveryIndex, MISSING_LISTING_TIMEOUT};
 use super::view::ContainerChangeKind;
 use crate::inbox::REMOVED_CONTAINER_GRACE;
 use netpipe_registry::keys;
@@ -29,10 +29,10 @@ fn parse_test_attachment(line: &str) -> AttachmentRecord {
     serde_json::from_value(record).unwrap()
 }
 
-pub(super) fn build_index(lines: &[&str]) -> ListingIndex {
+pub(super) fn build_index(lines: &[&str]) -> ContainerDiscoveryIndex {
     let pair = |it: AttachmentRecord| (keys::attachment_key(&it.owner), json!(it).to_string());
     let pairs = Vec::from_iter(lines.iter().map(|line| pair(parse_test_attachment(line))));
-    let mut index = ListingIndex::new("h1", "now", true);
+    let mut index = ContainerDiscoveryIndex::new("h1", "now", true);
     index.reload_records(
         || pairs.iter().map(|(key, value)| (&key[..], value)),
         |_| false,
@@ -41,14 +41,17 @@ pub(super) fn build_index(lines: &[&str]) -> ListingIndex {
     index
 }
 
-fn apply_record_change(index: &mut ListingIndex, line: &str, exists: bool) {
+fn apply_record_change(index: &mut ContainerDiscoveryIndex, line: &str, exists: bool) {
     let record = parse_test_attachment(line);
     let listed = Some(&record).filter(|it| exists && it.listing.is_some());
     index.apply_record_change(&keys::attachment_key(&record.owner), listed, exists);
 }
 
 /// Each listed container as `NAME:NETWORKS`.
-fn try_list_containers_after(index: &mut ListingIndex, later: Duration) -> Result<String, String> {
+fn try_list_containers_after(
+    index: &mut ContainerDiscoveryIndex,
+    later: Duration,
+) -> Result<String, String> {
     let all = index
         .try_mark_view_complete(CLIENT_ID, Instant::now() + later)?
         .listed
@@ -61,7 +64,7 @@ fn try_list_containers_after(index: &mut ListingIndex, later: Duration) -> Resul
 }
 
 #[track_caller]
-fn assert_view_incomplete(index: &mut ListingIndex, later: Duration, why: &str) {
+fn assert_view_incomplete(index: &mut ContainerDiscoveryIndex, later: Duration, why: &str) {
     let found = try_list_containers_after(index, later);
     assert!(
         found.as_ref().is_err_and(|it| it.contains(why)),
@@ -69,7 +72,7 @@ fn assert_view_incomplete(index: &mut ListingIndex, later: Duration, why: &str) 
     );
 }
 
-fn list_containers_now(index: &mut ListingIndex) -> String {
+fn list_containers_now(index: &mut ContainerDiscoveryIndex) -> String {
     try_list_containers_after(index, Duration::ZERO).unwrap()
 }
 
@@ -156,7 +159,7 @@ fn a_restarted_agent_does_not_wait_for_a_container_that_is_starting() {
 #[test]
 fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
     let mut index = build_index(&["h2 a shop healthy"]);
-    let asked = |index: &ListingIndex, later| {
+    let asked = |index: &ContainerDiscoveryIndex, later| {
         ["shop", "back"].map(|it| {
             index.network_has_client(
                 &parse_test_attachment(&format!("h1 b {it} healthy")),

@@ -13,7 +13,7 @@ use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, d
 use netpipe_registry::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
 use netpipe_spec::NetworkName;
 use netpipe_store::CacheContents;
-use netpipe_tenants::mesh::member::MeshMember;
+use netpipe_tenants::mesh::member::MeshAttachmentIdentity;
 use netpipe_tenants::mesh::model::{MeshChange, remote_host_of_address};
 use netpipe_tenants::mesh::services::MeshBackend;
 
@@ -237,7 +237,7 @@ fn plan_access_name_changes(
     let [before, now] = records.map(|it| {
         Some((
             it?.tenant.as_ref()?,
-            MeshMember::address_map_from_record(it?),
+            MeshAttachmentIdentity::address_map_from_record(it?),
         ))
     });
     let mut effects = Vec::new();

@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::inbox::{WorkInbox, WorkKey};
 use changes::{MeshChangePlanner, MeshSyncAction};
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, HostSettings, StoreAccessMode};
+use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_reconcile::ObjectKind;
 use netpipe_registry::cache::RecordCache;
 use netpipe_spec::TenantName;
@@ -48,7 +48,7 @@ pub(crate) enum RouterUpdateTask {
 /// On a host of a fabric, returns the sender by which the probes have the services compared, and what saves the mesh.
 pub(crate) fn start(
     ctx: &Context,
-    settings: &HostSettings,
+    settings: &ResolvedHostOptions,
     cache: &RecordCache,
     inbox: &Arc<WorkInbox>,
 ) -> Option<(Sender<RouterUpdateTask>, Arc<MeshSaver>)> {
@@ -143,7 +143,7 @@ struct FabricWorkerChannels {
 
 /// A context that never waits for the store. During an outage, only the local copy has this host's newest records.
 fn open_context_without_store_wait(
-    settings: &HostSettings,
+    settings: &ResolvedHostOptions,
     cache: &RecordCache,
 ) -> Result<Context> {
     let purpose = match cache.is_current() && !cache.is_store_unavailable() {

@@ -12,7 +12,7 @@ use super::changes::PendingSaveAndResyncFlags;
 use super::save::{MIN_SAVE_INTERVAL, MeshSaver};
 use super::{RouterUpdateTask, open_context_without_store_wait};
 use netpipe_base::Result;
-use netpipe_context::{Context, HostSettings, StoreAccessMode};
+use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_registry::applied_revision::{AppliedRevisions, AppliedRevisionsByHost};
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::fabric::FabricHosts;
@@ -28,7 +28,7 @@ const RETRY_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(5));
 
 pub(super) struct AppliedRevisionPublisher {
-    pub settings: HostSettings,
+    pub settings: ResolvedHostOptions,
     pub cache: RecordCache,
     pub shared: Arc<PendingSaveAndResyncFlags>,
     /// The threads that change names and backends.

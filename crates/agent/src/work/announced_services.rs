@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use super::heartbeat::AnnouncedServiceAddresses;
 use crate::inbox::WorkKey;
 use crate::queue::WorkOutcome;
@@ -15,7 +15,7 @@ use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{AnnouncedPort, ServiceLabel, Target};
+use netpipe_spec::{AnnouncedPort, ParsedServiceLabel, Target};
 
 /// The pause between two looks at what is left of an engine that does not answer.
 const ENGINE_DOWN_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,7 +52,7 @@ impl AnnouncedServiceCache {
         let has_port = |label: &String| label.contains(':');
         all.retain(|one| {
             one.labels
-                .get(ServiceLabel::LABEL_KEY)
+                .get(ParsedServiceLabel::LABEL_KEY)
                 .is_some_and(has_port)
         });
         all.iter()
@@ -75,7 +75,10 @@ impl AnnouncedServiceCache {
 }
 
 /// Lists the services of an engine's containers, and has them published if they have changed.
-pub(super) fn refresh_from_engine(work: &AgentContext, socket: &Path) -> Result<WorkOutcome> {
+pub(super) fn refresh_from_engine(
+    work: &AgentSharedResources,
+    socket: &Path,
+) -> Result<WorkOutcome> {
     let ctx = work.open_read_context(Some(socket))?;
     if !ctx.records.is_shared() {
         return Ok(WorkOutcome::Done);
@@ -132,11 +135,14 @@ fn container_label_services(
     let own = records.iter().filter(is_its);
     let addresses = own.flat_map(AttachmentRecord::static_and_leased_addresses);
     let address = addresses.map(|one| one.ip()).min_by_key(|ip| !ip.is_ipv4());
-    let (Some(address), Some(label)) = (address, container.labels.get(ServiceLabel::LABEL_KEY))
+    let (Some(address), Some(label)) =
+        (address, container.labels.get(ParsedServiceLabel::LABEL_KEY))
     else {
         return AnnouncedServiceAddresses::new();
     };
-    let services = label.parse::<ServiceLabel>().map(|label| label.announced);
+    let services = label
+        .parse::<ParsedServiceLabel>()
+        .map(|label| label.announced);
     // A mistake is reported with the other labels that have no effect.
     let services = services.unwrap_or_default();
     let at_address = |AnnouncedPort { name, port }| (name, SocketAddr::new(address, port));

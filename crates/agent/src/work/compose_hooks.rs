@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use crate::inbox::WorkKey;
 use crate::queue::WorkOutcome;
 use netpipe_base::{ErrorKind, Result};
@@ -10,7 +10,7 @@ use netpipe_context::undo::combine_errors;
 use netpipe_spec::ComposeName;
 use netpipe_topology::hooks;
 
-pub(super) fn queue_projects(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn queue_projects(work: &AgentSharedResources) -> Result<WorkOutcome> {
     let records = match work
         .open_read_context(None)
         .and_then(|ctx| ctx.registry()?.list_hooks())
@@ -33,7 +33,10 @@ pub(super) fn queue_projects(work: &AgentContext) -> Result<WorkOutcome> {
 }
 
 /// A project without hooks costs one look at the cache.
-pub(super) fn sync_project(work: &AgentContext, project: &ComposeName) -> Result<WorkOutcome> {
+pub(super) fn sync_project(
+    work: &AgentSharedResources,
+    project: &ComposeName,
+) -> Result<WorkOutcome> {
     let reader = work.open_read_context(None)?;
     let Some(record) = reader.registry()?.find_hooks(project)? else {
         return Ok(WorkOutcome::Done);

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use crate::inbox::WorkKey;
 use crate::queue::{EVENT_COALESCE_DELAY, WorkOutcome};
 use crate::status::WorkSubject;
@@ -55,7 +55,7 @@ impl RenewerThread {
 
 /// Adds the key for the leases of an object that asks for some, or did so.
 pub(super) fn queue_if_using_dhcp(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     id: &ObjectId,
     record: Option<&AttachmentRecord>,
 ) {
@@ -67,7 +67,7 @@ pub(super) fn queue_if_using_dhcp(
 
 /// Starts or ends the thread of an attachment. A pause does not count here: a lease would run out in it.
 pub(super) fn start_or_stop_renewer(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
 ) -> Result<WorkOutcome> {
@@ -96,7 +96,7 @@ pub(super) fn start_or_stop_renewer(
 
 /// The place of an attachment whose link is there. The repair of any other adds the key again.
 fn resolve_target_if_link_exists(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Option<ResolvedTarget>> {
@@ -122,7 +122,7 @@ fn resolve_target_if_link_exists(
 
 /// Returns once the thread's sockets are open, so that the queue backs off from a failure.
 fn spawn_renewer_thread(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     id: &ObjectId,
     place: ResolvedTarget,
     record: &AttachmentRecord,

@@ -2,13 +2,16 @@
 
 use std::path::Path;
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use crate::queue::WorkOutcome;
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::agent::{AgentProblem, replace_active_warnings};
 
 /// Finds an engine's askers. A wrong label, or one from the image, is reported with the other labels.
-pub(super) fn register_engine_clients(work: &AgentContext, socket: &Path) -> Result<WorkOutcome> {
+pub(super) fn register_engine_clients(
+    work: &AgentSharedResources,
+    socket: &Path,
+) -> Result<WorkOutcome> {
     if !work.probe_engine_or_queue_recheck(socket) {
         return Ok(WorkOutcome::Done);
     }
@@ -42,7 +45,7 @@ pub(super) fn register_engine_clients(work: &AgentContext, socket: &Path) -> Res
     Ok(WorkOutcome::Done)
 }
 
-pub(super) fn refresh_outage_state(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn refresh_outage_state(work: &AgentSharedResources) -> Result<WorkOutcome> {
     match work
         .discovery
         .refresh_outage_state(|| work.open_write_context(None))

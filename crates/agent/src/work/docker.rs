@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use crate::inbox::{ContainerStateHint, REMOVED_CONTAINER_GRACE, WorkKey};
 use crate::queue::WorkOutcome;
 use netpipe_attach::access::labels::find_ineffective_label_warnings;
@@ -31,7 +31,7 @@ const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Retries a failed call of Docker's. An unreachable store is reported by its own key.
 pub(super) fn retry_failed_cleanup(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     cleanup: &DockerCleanupTask,
 ) -> Result<WorkOutcome> {
     if work.cache.is_store_unavailable() {
@@ -59,7 +59,7 @@ pub(super) fn retry_failed_cleanup(
 }
 
 /// Asks an engine a question that locks no container, and remembers if it does not answer.
-pub(super) fn probe_and_mark_hung_engine(work: &AgentContext, socket: &Path) -> Result<()> {
+pub(super) fn probe_and_mark_hung_engine(work: &AgentSharedResources, socket: &Path) -> Result<()> {
     let ctx = work.open_write_context(Some(socket))?;
     match ctx
         .connect_engine()?
@@ -74,7 +74,10 @@ pub(super) fn probe_and_mark_hung_engine(work: &AgentContext, socket: &Path) -> 
 }
 
 /// Finds out whether an engine answers, and catches up with what it did while nobody listened.
-pub(super) fn probe_and_resync_engine(work: &AgentContext, socket: &Path) -> Result<WorkOutcome> {
+pub(super) fn probe_and_resync_engine(
+    work: &AgentSharedResources,
+    socket: &Path,
+) -> Result<WorkOutcome> {
     let is_there = engine_status::is_engine_running(socket);
     if is_there {
         probe_and_mark_hung_engine(work, socket)?;
@@ -91,7 +94,7 @@ pub(super) fn probe_and_resync_engine(work: &AgentContext, socket: &Path) -> Res
 }
 
 fn resync_and_free_unclaimed(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     ctx: &Context,
     socket: &Path,
 ) -> Result<WorkOutcome> {
@@ -111,13 +114,16 @@ fn resync_and_free_unclaimed(
 }
 
 /// The time for which removed containers still keep their addresses because of a reboot.
-pub(super) fn remaining_boot_address_grace(work: &AgentContext) -> Option<Duration> {
+pub(super) fn remaining_boot_address_grace(work: &AgentSharedResources) -> Option<Duration> {
     let is_new_boot = work.docker.boot.is_new.load(Ordering::Relaxed);
     work.memory.boot.remaining_grace(is_new_boot)
 }
 
 /// Frees what containers have kept that went while nobody listened, before others start.
-pub(super) fn handle_engine_connected(work: &AgentContext, socket: &Path) -> Result<WorkOutcome> {
+pub(super) fn handle_engine_connected(
+    work: &AgentSharedResources,
+    socket: &Path,
+) -> Result<WorkOutcome> {
     agent::send_dns_control_request(&work.settings.state_dir, &DnsControlRequest::FollowAll);
     for key in std::mem::take(&mut *lock_ignoring_poison(&work.memory.docker.postponed)) {
         work.inbox.add(key, Duration::ZERO);
@@ -135,7 +141,7 @@ pub(super) fn handle_engine_connected(work: &AgentContext, socket: &Path) -> Res
 
 /// Brings the records of a container's links and addresses to what Docker says.
 pub(super) fn sync_or_postpone_endpoints(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     socket: &Path,
     container: &str,
 ) -> Result<WorkOutcome> {
@@ -158,7 +164,7 @@ pub(super) fn sync_or_postpone_endpoints(
 }
 
 pub(super) fn sync_container_endpoints(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     ctx: &Context,
     container: &str,
     hint: ContainerStateHint,
@@ -195,7 +201,7 @@ pub(super) fn sync_container_endpoints(
 
 /// Warns of labels that have no effect. An engine or a store that fails is reported by its own key.
 pub(super) fn warn_of_ineffective_labels(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     socket: &Path,
     container: Option<&str>,
 ) -> WorkOutcome {
@@ -214,7 +220,7 @@ pub(super) fn warn_of_ineffective_labels(
 
 /// Frees the addresses that a removed container has kept in Docker's networks.
 pub(super) fn free_removed_container_ips(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     socket: &Path,
     container: &str,
 ) -> Result<WorkOutcome> {
@@ -236,7 +242,7 @@ pub(super) fn free_removed_container_ips(
 }
 
 /// The engines to keep networks in. One that is away starts a full pass when it returns.
-fn engines_for_mirrored_networks(work: &AgentContext) -> Vec<&PathBuf> {
+fn engines_for_mirrored_networks(work: &AgentSharedResources) -> Vec<&PathBuf> {
     if !work.docker.is_serving {
         return Vec::new();
     }
@@ -246,7 +252,7 @@ fn engines_for_mirrored_networks(work: &AgentContext) -> Vec<&PathBuf> {
         .collect()
 }
 
-pub(super) fn sync_docker_declared_networks(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn sync_docker_declared_networks(work: &AgentSharedResources) -> Result<WorkOutcome> {
     if engines_for_mirrored_networks(work).is_empty() {
         return Ok(WorkOutcome::Done);
     }
@@ -260,7 +266,7 @@ pub(super) fn sync_docker_declared_networks(work: &AgentContext) -> Result<WorkO
     })
 }
 
-pub(super) fn remove_unused_tenant_networks(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn remove_unused_tenant_networks(work: &AgentSharedResources) -> Result<WorkOutcome> {
     match work
         .open_read_context(None)
         .and_then(|ctx| docker_declared::find_unused_networks(&ctx))
@@ -275,7 +281,7 @@ pub(super) fn remove_unused_tenant_networks(work: &AgentContext) -> Result<WorkO
 
 /// Does work that needs the store itself. An unreachable engine or store is reported by its own key.
 fn run_store_write_unless_paused(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     change: fn(&Context) -> Result<()>,
 ) -> Result<WorkOutcome> {
     if let Some(paused) = work.retry_outcome_if_paused(&[])? {
@@ -293,7 +299,7 @@ fn run_store_write_unless_paused(
 }
 
 /// Adds the keys of the networks that differ.
-pub(super) fn queue_drifted_mirrored_networks(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn queue_drifted_mirrored_networks(work: &AgentSharedResources) -> Result<WorkOutcome> {
     for socket in engines_for_mirrored_networks(work) {
         let names = match mirrored_network::list_out_of_sync(&work.open_read_context(None)?, socket)
         {
@@ -311,7 +317,7 @@ pub(super) fn queue_drifted_mirrored_networks(work: &AgentContext) -> Result<Wor
 }
 
 pub(super) fn sync_mirrored_network(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     name: &NetworkName,
 ) -> Result<WorkOutcome> {
     let mut taken = None;

@@ -33,7 +33,7 @@ use crate::status::{AgentReporter, WorkSubject};
 use netpipe_base::{Result, lock_ignoring_poison, unix_now_secs};
 use netpipe_containers::engine_status;
 use netpipe_context::records::{ELECTION_TIMEOUT, host_query};
-use netpipe_context::{Context, HostSettings, StoreAccessMode, pause};
+use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode, pause};
 use netpipe_host::setup::cdi_devices;
 use netpipe_observe::{access, health};
 use netpipe_plugins::docker::DockerDriver;
@@ -47,8 +47,8 @@ use netpipe_tenants::{connections, flow_cleanup_journal};
 /// The interval of full passes. They find the changes for which the kernel sends no event.
 const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
 
-pub struct AgentContext {
-    pub settings: HostSettings,
+pub struct AgentSharedResources {
+    pub settings: ResolvedHostOptions,
     pub origin: SettingsFingerprint,
     pub started: Instant,
     pub cache: RecordCache,
@@ -61,12 +61,12 @@ pub struct AgentContext {
     pub docker: Arc<DockerDriver>,
     pub discovery: Arc<DiscoveryServer>,
     pub switches: OvsdbWatchers,
-    pub memory: AgentState,
+    pub memory: CrossRunWorkMemory,
 }
 
 /// What one run leaves for later ones. None of it is needed after a restart.
 #[derive(Default)]
-pub struct AgentState {
+pub struct CrossRunWorkMemory {
     /// Tells other processes that the shared store is unreachable.
     silence: Mutex<Option<PidFileLock>>,
     /// Since when the store answers while the cache's watch fails.
@@ -82,7 +82,7 @@ pub struct AgentState {
     presence: heartbeat::AgentHeartbeat,
 }
 
-impl WorkRunner<WorkKey> for Arc<AgentContext> {
+impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
     type Subject = WorkSubject;
 
     async fn run(&self, key: WorkKey) -> (WorkSubject, WorkOutcome) {
@@ -147,7 +147,7 @@ fn canonical_socket_path(socket: &Path) -> PathBuf {
     socket.canonicalize().unwrap_or_else(|_| socket.into())
 }
 
-impl AgentContext {
+impl AgentSharedResources {
     pub fn dispatch(&self, key: &WorkKey) -> (WorkSubject, WorkOutcome) {
         let mut subject = describe_work_key(key);
         let outcome = match key {
@@ -279,7 +279,7 @@ impl AgentContext {
             host_query::HostQueryKind::Denied => access::publish_deny_log(ctx),
             host_query::HostQueryKind::Health => health::publish_local_findings(ctx),
             host_query::HostQueryKind::Services | host_query::HostQueryKind::Close => {
-                connections::publish_connection_report(ctx, about)
+                connections::close_if_asked_and_publish_report(ctx, about)
             }
         };
         let ctx = self.open_context(StoreAccessMode::Report, None);

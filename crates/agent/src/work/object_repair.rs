@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::{AgentContext, canonical_socket_path, dhcp_renewal, docker};
+use super::{AgentSharedResources, canonical_socket_path, dhcp_renewal, docker};
 use crate::inbox::{ContainerStateHint, IDLE_ROUTER_TIMEOUT, REMOVED_CONTAINER_GRACE, WorkKey};
 use crate::queue::{EVENT_COALESCE_DELAY, WorkOutcome};
 use crate::status::WorkSubject;
@@ -97,7 +97,11 @@ fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<Pa
 }
 
 /// Has the namespaces of an attachment watched. If one cannot be entered, the comparison says why.
-fn watch_namespaces(work: &AgentContext, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+fn watch_namespaces(
+    work: &AgentSharedResources,
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<()> {
     for end in record.peer_view().iter().chain([record]) {
         if !end.is_host_target()
             && !work.watches.has_namespace(end.netns_cookie)
@@ -115,7 +119,7 @@ fn watch_namespaces(work: &AgentContext, ctx: &Context, record: &AttachmentRecor
 /// Marks a backend or a listed container as stopped whose namespace has ended, so that it is sent nothing. Its engine
 /// may not report that, and a namespace has no engine.
 fn mark_dead_backend_stopped(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     reader: &Context,
     record: &AttachmentRecord,
 ) -> Result<()> {
@@ -154,7 +158,7 @@ fn diff_and_choose_action(
 
 /// Brings one object to its record. The first look costs the store nothing, and mostly ends it.
 pub(super) fn reconcile(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
 ) -> Result<WorkOutcome> {
@@ -170,7 +174,7 @@ pub(super) fn reconcile(
 }
 
 fn reconcile_with_comparison_depth(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
     depth: ComparisonDepth,
@@ -315,7 +319,7 @@ fn has_live_peer_in_unnamed_netns(ctx: &Context, object: &dyn ReconciledObject) 
 
 /// Looks again, now that no command is at work, and acts if the action is still the same.
 fn recheck_and_apply_action(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     ctx: &Context,
     id: &ObjectId,
     depth: ComparisonDepth,
@@ -382,7 +386,7 @@ fn recheck_and_apply_action(
 /// Has a router repaired if a command was killed after it had recorded an attachment's new lists, names or health. If that
 /// cannot be told, the router's comparison reports why.
 pub(super) fn queue_routers_on_attachment_drift(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     owner: &AttachmentId,
 ) -> WorkOutcome {
     let differs = || -> Result<bool> {
@@ -405,7 +409,7 @@ pub(super) fn queue_routers_on_attachment_drift(
 
 /// Has a whole router compared, unless the link that has changed is as it should be.
 pub(super) fn queue_router_if_port_differs(
-    work: &AgentContext,
+    work: &AgentSharedResources,
     tenant: &TenantName,
     cookie: u64,
     index: u32,
@@ -423,12 +427,15 @@ pub(super) fn queue_router_if_port_differs(
 }
 
 /// It changes no list, so a pause does not hold it up.
-pub(super) fn recheck_open_connections(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn recheck_open_connections(work: &AgentSharedResources) -> Result<WorkOutcome> {
     access::recheck_open_connections(&work.open_read_context(None)?).map(|()| WorkOutcome::Done)
 }
 
 /// Removes a router that has had no container for a while. That is no repair, so it is not reported.
-pub(super) fn remove_idle_router(work: &AgentContext, tenant: &TenantName) -> Result<WorkOutcome> {
+pub(super) fn remove_idle_router(
+    work: &AgentSharedResources,
+    tenant: &TenantName,
+) -> Result<WorkOutcome> {
     if let Some(paused) = work.retry_outcome_if_paused(&[tenant.to_string()])? {
         return Ok(paused);
     }

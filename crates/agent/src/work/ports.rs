@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use crate::inbox::WorkKey;
 use crate::queue::WorkOutcome;
 use netpipe_attach::fabric_port;
@@ -16,7 +16,7 @@ use netpipe_tenants::{ConvergeScope, converge, host_member};
 const BUSY_PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves and binds the ports, keeps them out of the translation of `host-gateway`, and has those opened whose holder is gone.
-pub(super) fn save_and_bind_published_ports(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn save_and_bind_published_ports(work: &AgentSharedResources) -> Result<WorkOutcome> {
     let ctx = work.open_read_context(None)?;
     port_claims::save_to_disk(&ctx, &port_claims::read(&ctx)?)?;
     let share = LocalFabricPorts::read_for_host(&ctx)?;
@@ -55,7 +55,7 @@ pub(super) fn save_and_bind_published_ports(work: &AgentContext) -> Result<WorkO
 }
 
 /// Removes the ports that no backend has any more. Every host does so, because the last backend's host may be gone.
-pub(super) fn remove_ports_without_backends(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn remove_ports_without_backends(work: &AgentSharedResources) -> Result<WorkOutcome> {
     let reader = work.open_read_context(None)?;
     if reader.records.is_offline() || reader.registry()?.read_port_claims()?.0.is_empty() {
         return Ok(WorkOutcome::Done);

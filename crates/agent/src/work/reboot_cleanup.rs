@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use crate::queue::WorkOutcome;
 use netpipe_attach::services::backend;
 use netpipe_base::Result;
@@ -11,12 +11,12 @@ use netpipe_registry::service::HostDrainRecord;
 use netpipe_spec::BackendHealth;
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_tenants::services::readiness;
-use netpipe_tenants::{ConvergeComponent, ConvergeScope, drain, hub, lookup};
+use netpipe_tenants::{ConvergeComponentId, ConvergeScope, drain, hub, lookup};
 
 /// The time between two looks at the backends that start while the store is unreachable.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn clean_up_if_needed(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn clean_up_if_needed(work: &AgentSharedResources) -> Result<WorkOutcome> {
     if !needs_cleanup(&work.open_read_context(None)?)? {
         return Ok(WorkOutcome::Done);
     }
@@ -59,7 +59,7 @@ fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
         return Ok(WorkOutcome::Again(READINESS_POLL_INTERVAL));
     }
     if does_hub_tell_peers_not_ready(ctx)? {
-        netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?;
+        netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?;
     }
     // The store's return starts a full pass, which comes here again.
     if !ctx.records.is_offline() {

@@ -6,14 +6,14 @@ use std::path::PathBuf;
 
 use sha2::{Digest as _, Sha256};
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use crate::inbox::WorkKey;
 use crate::queue::WorkOutcome;
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::agent::{AgentEvent, AgentEventKind};
 use netpipe_context::records::ELECTION_TIMEOUT;
-use netpipe_context::records::membership::{self, FabricFile};
-use netpipe_context::{HostGlobalOptions, HostSettings, StoreAccessMode, settings_file};
+use netpipe_context::records::membership::{self, FabricFileName};
+use netpipe_context::{HostGlobalOptions, ResolvedHostOptions, StoreAccessMode, settings_file};
 use netpipe_host::setup;
 use netpipe_reconcile::WatchKey;
 use netpipe_sys::signal::Interrupt;
@@ -25,19 +25,19 @@ pub struct SettingsFingerprint {
 }
 
 impl SettingsFingerprint {
-    pub fn new(options: &HostGlobalOptions, settings: &HostSettings) -> Self {
+    pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
         let (options, digest) = (options.clone(), hash_settings(settings));
         Self { options, digest }
     }
 }
 
-fn tls_file_paths(settings: &HostSettings) -> impl Iterator<Item = &PathBuf> {
+fn tls_file_paths(settings: &ResolvedHostOptions) -> impl Iterator<Item = &PathBuf> {
     let all = settings.remote.iter().map(|remote| &remote.access.tls);
     all.flat_map(|tls| [&tls.ca, &tls.cert, &tls.key]).flatten()
 }
 
-fn hash_settings(settings: &HostSettings) -> Vec<u8> {
-    let settings = HostSettings {
+fn hash_settings(settings: &ResolvedHostOptions) -> Vec<u8> {
+    let settings = ResolvedHostOptions {
         cache: None,
         ..settings.clone()
     };
@@ -51,7 +51,7 @@ fn hash_settings(settings: &HostSettings) -> Vec<u8> {
 }
 
 /// Settings that cannot be used are a problem, and the agent goes on with those that it has.
-pub(super) fn restart_agent_if_changed(work: &AgentContext) -> Result<WorkOutcome> {
+pub(super) fn restart_agent_if_changed(work: &AgentSharedResources) -> Result<WorkOutcome> {
     let options = &work.origin.options;
     let root = settings_file::resolve_setup_root(options.custom_state_dir());
     // `fabric leave` deletes this directory, which ends the watches in it, and `fabric join` makes a new one.
@@ -59,7 +59,7 @@ pub(super) fn restart_agent_if_changed(work: &AgentContext) -> Result<WorkOutcom
     let directory = membership::fabric_dir_path(&work.settings.state_dir);
     work.subscribe_key_to_topics(WorkKey::Settings, vec![WatchKey::File(directory.clone())]);
     let mut files = vec![root.join(settings_file::SETTINGS_FILE), directory];
-    let of_fabric = [FabricFile::Membership, FabricFile::Certificate];
+    let of_fabric = [FabricFileName::Membership, FabricFileName::Certificate];
     files.extend(of_fabric.map(|file| file.path(&work.settings.state_dir)));
     if let Ok(HostGlobalOptions { remote, .. }) = options.with_settings_file_defaults() {
         let named = [

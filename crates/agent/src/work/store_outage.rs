@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::AgentContext;
+use super::AgentSharedResources;
 use crate::inbox::WorkKey;
 use crate::queue::WorkOutcome;
 use crate::status::DISK_WRITE_HINT;
@@ -20,7 +20,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time in which the cache connects again to a store that has returned.
 const WATCH_RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl AgentContext {
+impl AgentSharedResources {
     /// Opens the store, which gives a shared one the changes that were made while it was unreachable.
     pub fn resync_with_store(&self, timeout: Duration) -> Result<WorkOutcome> {
         let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;

@@ -11,7 +11,7 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
 use netpipe_spec::labels::{
-    ATTACH_LABEL, AttachEntryPoint, IN_LABEL, LabelDefinition, LabelValueKind, OPTIONAL_LABEL,
+    ATTACH_LABEL, AttachEntryPointKind, IN_LABEL, LabelDefinition, LabelValueKind, OPTIONAL_LABEL,
     OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL, check_known_name_and_bool_value, is_access_list_label,
     is_marked_as_image_label, is_netpipe_label,
 };
@@ -253,12 +253,12 @@ fn labels_not_in_force_warnings(
 }
 
 /// Podman is the only engine with an API that calls CNI plugins.
-fn classify_how_attached(link: &AttachmentRecord) -> AttachEntryPoint {
+fn classify_how_attached(link: &AttachmentRecord) -> AttachEntryPointKind {
     match link.engine_network.as_ref().map(|it| &it.name) {
-        Some(EngineNetworkName::Docker(_)) => AttachEntryPoint::DockerNetwork,
-        Some(_) => AttachEntryPoint::Podman,
-        None if link.at_start.is_some() => AttachEntryPoint::Device,
-        None => AttachEntryPoint::Attach,
+        Some(EngineNetworkName::Docker(_)) => AttachEntryPointKind::DockerNetwork,
+        Some(_) => AttachEntryPointKind::Podman,
+        None if link.at_start.is_some() => AttachEntryPointKind::Device,
+        None => AttachEntryPointKind::Attach,
     }
 }
 

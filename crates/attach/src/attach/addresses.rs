@@ -9,7 +9,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address::{
-    self, AddressRequest, AddressRequester, neighbour_probe, unrecorded_use,
+    self, AddressConflictQuery, AddressRequester, neighbour_probe, unrecorded_use,
 };
 use netpipe_host::ipam_warning;
 use netpipe_lookup::attach_point::AttachPoint;
@@ -75,10 +75,10 @@ pub fn choose_and_validate_ips(
         network,
     )?;
     let reserved = request.requested_reserved_ips();
-    let wanted = AddressRequest {
+    let wanted = AddressConflictQuery {
         // Without a record, no network has a say.
         networks: if request.no_register { &[] } else { networks },
-        ..AddressRequest::new(AddressRequester::Attachment(&reserved), &[], &spaces)
+        ..AddressConflictQuery::new(AddressRequester::Attachment(&reserved), &[], &spaces)
     };
     let mut addresses = missing.addresses.clone();
     if let Some(name) = network.filter(|_| missing.auto) {
@@ -109,7 +109,7 @@ pub fn choose_and_validate_ips(
             on,
         )?
     };
-    let wanted = AddressRequest {
+    let wanted = AddressConflictQuery {
         ips: &ips,
         near: unrecorded_use::find_host_link_on_segment(request, on).filter(|_| !request.no_probe),
         asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
@@ -133,7 +133,7 @@ fn choose_from_pool(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     request: &AttachRequest,
-    wanted: &AddressRequest<'_>,
+    wanted: &AddressConflictQuery<'_>,
     name: &NetworkName,
     record: &AttachmentRecord,
     unprobed: Option<Segment>,

@@ -21,14 +21,15 @@ use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{Step, default_routes, link_kind};
 use netpipe_registry::inherited_settings::InheritedAndOwnSettings;
-use netpipe_registry::lease::{AttachmentLeases, LeaseKind};
-use netpipe_registry::link_ends::{OriginalNicState, PeerEnd};
+use netpipe_registry::lease::{DhcpConfigAndLeases, LeaseKind};
+use netpipe_registry::link_ends::{OriginalNicState, VethPeerRecord};
 use netpipe_registry::nic_link::MacvlanOrIpvlanRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
-    AttachRequest, BridgeFlag, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec, NicMode,
+    AttachRequest, BridgeFlag, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec,
+    NicSubinterfaceMode,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_tenants::ipam::network;
@@ -423,7 +424,7 @@ impl AttachmentDraft {
         )?;
         self.record.saved = displaced_config::collect_from_steps(&self.record, &steps);
         if let Some(peer) = &mut self.record.peer {
-            peer.saved = displaced_config::collect_peer_sysctls(peer, &steps);
+            peer.saved = displaced_config::original_peer_sysctls_from_steps(peer, &steps);
         }
         Ok(steps)
     }
@@ -508,7 +509,7 @@ pub(super) fn build_base_record(
     netns_cookie: u64,
     attach_point: &AttachPoint,
     on_nic: Option<MacvlanOrIpvlanRecord>,
-    peer: Option<PeerEnd>,
+    peer: Option<VethPeerRecord>,
     networks: &NamedNetworkSpecs,
 ) -> Result<AttachmentRecord> {
     let kind = attach_point.kind();
@@ -596,7 +597,10 @@ fn check_options_for_kind(request: &AttachRequest, kind: LinkKind) -> Result<()>
 }
 
 /// The leases that the request needs, if this kind of link can get them.
-fn build_initial_lease_state(request: &AttachRequest, kind: LinkKind) -> Result<AttachmentLeases> {
+fn build_initial_lease_state(
+    request: &AttachRequest,
+    kind: LinkKind,
+) -> Result<DhcpConfigAndLeases> {
     let asks: Vec<LeaseKind> = request
         .addresses
         .iter()
@@ -607,19 +611,23 @@ fn build_initial_lease_state(request: &AttachRequest, kind: LinkKind) -> Result<
             Err(Error::usage(format!("`{first}` is for Ethernet links"))
                 .with_hint("specify a fixed address"))
         }
-        Some(first) if request.nic_mode().is_some_and(NicMode::is_routed) => {
+        Some(first)
+            if request
+                .nic_mode()
+                .is_some_and(NicSubinterfaceMode::is_routed) =>
+        {
             let why = format!(
                 "`{first}` needs broadcasts, which do not reach an ipvlan in mode l3 or l3s"
             );
             Err(Error::usage(why).with_hint("give it a fixed address, or --mode l2"))
         }
-        _ => Ok(AttachmentLeases {
+        _ => Ok(DhcpConfigAndLeases {
             told: request.dhcp_options(),
             unprobed: request.no_probe,
             // At a container's start no foreground process could renew the leases.
             held: request.at_start.is_some() && !asks.is_empty(),
             asks,
-            ..AttachmentLeases::default()
+            ..DhcpConfigAndLeases::default()
         }),
     }
 }

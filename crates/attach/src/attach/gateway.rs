@@ -11,7 +11,7 @@ use netpipe_context::links;
 use netpipe_host::address::neighbour_probe::is_host_in_vlan;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NicMode, PortVlanMode, escape_truncated};
+use netpipe_spec::{NicSubinterfaceMode, PortVlanMode, escape_truncated};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route;
@@ -60,7 +60,9 @@ pub fn find_for_default_route(
 fn link_needs_gateway(record: &AttachmentRecord, on: &AttachPoint) -> bool {
     match on {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
-        AttachPoint::OnNic(_) => !record.nic_mode().is_some_and(NicMode::is_routed),
+        AttachPoint::OnNic(_) => !record
+            .nic_mode()
+            .is_some_and(NicSubinterfaceMode::is_routed),
         // A moved virtual link is a veth pair or a tunnel.
         AttachPoint::Nic(_, link) => link.kind.is_none(),
         AttachPoint::Nothing | AttachPoint::Veth => false,

@@ -25,7 +25,7 @@ use netpipe_spec::{AttachRequest, Target, escape_truncated};
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::FileLock;
 use netpipe_tenants::services;
-use netpipe_tenants::services::allocate::CreatedServices;
+use netpipe_tenants::services::allocate::CreatedServiceIds;
 
 /// The maximum number of operations in a transaction (etcd's default of --max-txn-ops).
 pub const MAX_TXN_OPS: usize = 128;
@@ -138,7 +138,7 @@ pub fn create_attachments(
     if !alone && records.map(reservation_op_count).sum::<usize>() > MAX_TXN_OPS {
         return Err(not_batchable_error());
     }
-    let mut claimed = CreatedServices::default();
+    let mut claimed = CreatedServiceIds::default();
     let mut records = plans.iter_mut().flat_map(|plan| &mut plan.records);
     let claim = |record: &mut AttachmentRecord| {
         services::allocate::ensure_backend_services(ctx, record).map(|new| claimed.merge(new))

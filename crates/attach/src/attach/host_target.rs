@@ -8,7 +8,7 @@ use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
-    AddressSpec, AttachRequest, LinkConfig, LinkKind, NetworkName, NetworkSpec, Target,
+    AddressSpec, AttachLinkOptions, AttachRequest, LinkKind, NetworkName, NetworkSpec, Target,
     subnets_overlap,
 };
 use netpipe_tenants::{host_member, lookup};
@@ -71,14 +71,14 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
 }
 
 /// The first option that is set and is not among [`ALLOWED_OPTIONS`].
-fn find_unsupported_option(config: &LinkConfig) -> Result<Option<String>> {
+fn find_unsupported_option(config: &AttachLinkOptions) -> Result<Option<String>> {
     let fields = serde_json::to_value(config).or_fail_with(|| "cannot read the options".into())?;
     let is_set = |value: &Value| match value {
         Value::Null | Value::Bool(false) => false,
         Value::Array(values) => !values.is_empty(),
         _ => true,
     };
-    let command = LinkConfig::augment_args(Command::new("attach"));
+    let command = AttachLinkOptions::augment_args(Command::new("attach"));
     let all = command.get_arguments();
     let set = all.filter(|arg| is_set(&fields[arg.get_id().as_str()]));
     let mut names = set.filter_map(clap::Arg::get_long);

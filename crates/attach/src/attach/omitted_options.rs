@@ -15,7 +15,7 @@ use netpipe_plan::link_kind::{self, DEFAULT_MTU};
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_spec::{AttachRequest, AttachmentDiff, LinkKind, NetworkName, NicMode};
+use netpipe_spec::{AttachRequest, AttachmentDiff, LinkKind, NetworkName, NicSubinterfaceMode};
 use netpipe_tenants::ipam::network;
 
 /// Describes what an attachment has beyond a request and its network, apart from access lists, services and shaping.
@@ -222,7 +222,7 @@ fn describe_extras_needing_new_link(
         .filter(|name| !names::is_generated_host_ifname(name.as_str()));
     let mode = record
         .nic_mode()
-        .filter(|mode| Some(*mode) != NicMode::default_for_link_kind(record.kind));
+        .filter(|mode| Some(*mode) != NicSubinterfaceMode::default_for_link_kind(record.kind));
     let told = &record.leasing.told;
 
     // An attachment may be older than the registered network of its link.

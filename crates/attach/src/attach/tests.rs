@@ -17,7 +17,7 @@ use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_lookup::nic::ParentNic;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{
-    AttachRequest, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicMode, VethPeerSpec,
+    AttachRequest, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicSubinterfaceMode, VethPeerSpec,
     option_samples,
 };
 use netpipe_sys::link::Link;
@@ -105,7 +105,7 @@ fn what_is_not_requested_comes_from_the_owner_and_the_link() {
     assert_eq!(port.network, "br0.10".parse().ok());
     let ipvlan = draft_record("ipvlan:eth0 none --no-register").unwrap();
     assert_eq!((ipvlan.mac, ipvlan.mtu), (Mac::from_seed(b"NIC"), 9000));
-    assert_eq!(ipvlan.nic_mode(), Some(NicMode::L2));
+    assert_eq!(ipvlan.nic_mode(), Some(NicSubinterfaceMode::L2));
     assert_eq!((ipvlan.host_ifname, ipvlan.network), (None, None));
     assert!(port.announce && !draft_record("ipoib:ib0 none").unwrap().announce);
 }

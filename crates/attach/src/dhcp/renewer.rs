@@ -11,7 +11,7 @@ use super::{
 };
 use crate::inspect::find_attachment_link;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, SharedStoreConfig};
 use netpipe_exec::dhcp::{
@@ -374,7 +374,7 @@ fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T
         || now.as_ref().is_some_and(|own| own.etcd.is_none())
     {
         let remote =
-            now.map(|own| own.shared_store_config(&ctx.state_dir, FabricFile::Certificate));
+            now.map(|own| own.shared_store_config(&ctx.state_dir, FabricFileName::Certificate));
         config.remote = remote.transpose()?;
     }
     let records = netpipe_context::records::RecordStore::open(config, ctx.records.purpose());

@@ -9,7 +9,7 @@ use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BridgeFlag, IfName, PortVlans, Sysctl, TenantName, escape_truncated};
 use netpipe_sys::firewall::BridgeAcceptRule;
-use netpipe_sys::qdisc::{RootQdisc, ShapingQdiscs};
+use netpipe_sys::qdisc::{RootQdiscOwnership, ShapingQdiscs};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drift {
@@ -65,7 +65,7 @@ pub enum Drift {
     /// This default route takes precedence over the interface's own.
     Overtaken(String),
     /// The shape differs: interface, actual and wanted.
-    Shape(IfName, Box<(RootQdisc, ShapingQdiscs)>),
+    Shape(IfName, Box<(RootQdiscOwnership, ShapingQdiscs)>),
     /// A requested sysctl differs: wanted, actual.
     Sysctl(Sysctl, String),
     NoRule(Box<BridgeAcceptRule>),
@@ -158,9 +158,9 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
                 (_, wanted) if wanted.is_empty() => {
                     write!(f, "`{name}` has a shape that is not recorded")
                 }
-                (RootQdisc::Plain, _) => write!(f, "`{name}` has lost its shape"),
-                (RootQdisc::Ours(_), _) => write!(f, "the shape of `{name}` differs from the record"),
-                (root @ RootQdisc::Foreign(..), _) => {
+                (RootQdiscOwnership::Plain, _) => write!(f, "`{name}` has lost its shape"),
+                (RootQdiscOwnership::Ours(_), _) => write!(f, "the shape of `{name}` differs from the record"),
+                (root @ RootQdiscOwnership::Foreign(..), _) => {
                     write!(f, "the shape of `{name}` was replaced by `{root}`")
                 }
             },

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::drift::Drift;
 use netpipe_base::unix_now_secs;
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_plan::addressing::DefaultRoute;
+use netpipe_plan::addressing::DefaultRouteNextHop;
 use netpipe_plan::default_routes::{is_not_displaced, metrics_for_attachment};
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
@@ -38,8 +38,9 @@ fn describe_lease_drift(
         return Some(format!("address {address} is missing"));
     }
     let default = lease.default_via.filter(IpAddr::is_ipv4);
-    let has_default =
-        |via| is_default_route_satisfied(record, others, link, inside, DefaultRoute::Via(via));
+    let has_default = |via| {
+        is_default_route_satisfied(record, others, link, inside, DefaultRouteNextHop::Via(via))
+    };
     if default.is_some_and(|via| !has_default(via)) {
         return Some("its default route is missing".into());
     }
@@ -94,7 +95,7 @@ pub fn is_default_route_satisfied(
     others: &[AttachmentRecord],
     link: &Link,
     inside: &NetnsSnapshot,
-    default: DefaultRoute,
+    default: DefaultRouteNextHop,
 ) -> bool {
     let Ok(wanted) = default.to_route(metrics_for_attachment(record)) else {
         return true;

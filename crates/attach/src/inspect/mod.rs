@@ -16,7 +16,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::targets::target_state;
 use netpipe_context::{Context, links};
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_lookup::router::OpenRouter;
+use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::step::nic_subinterface_step::MacvlanOrIpvlanMode;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{NetnsSide, default_routes, shaping};
@@ -52,7 +52,7 @@ fn find_missing_router_port(ctx: &Context, record: &AttachmentRecord) -> Result<
     let (Some(tenant), Some(port)) = (&record.tenant, &record.router_port) else {
         return Ok(None);
     };
-    let router = OpenRouter::open(&netpipe_plan::router::names::router_netns_name(
+    let router = RouterNetnsHandle::open(&netpipe_plan::router::names::router_netns_name(
         tenant,
         ctx.store_id()?,
     ))?;

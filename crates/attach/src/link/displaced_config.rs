@@ -6,7 +6,7 @@ use netpipe_context::Context;
 use netpipe_exec::{Executor, FailedSteps};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{NetnsSide, RouteWithIfName, Step, VethStep, teardown};
-use netpipe_registry::link_ends::PeerEnd;
+use netpipe_registry::link_ends::VethPeerRecord;
 use netpipe_registry::record::{
     AttachmentId, AttachmentRecord, LO_DISABLE_IPV6_SYSCTL, SavedRoutesAndSysctls,
 };
@@ -34,7 +34,7 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
 }
 
 /// The namespace-wide sysctls that the steps change at the far end.
-pub fn collect_peer_sysctls(peer: &PeerEnd, steps: &[Step]) -> Vec<Sysctl> {
+pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -> Vec<Sysctl> {
     let changed = |step: &Step| match step {
         Step::Veth(VethStep::Far { step, .. }) => match &**step {
             Step::SetSysctl {

@@ -7,11 +7,12 @@ use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::port;
 use netpipe_lookup::attach_point::{self, AttachPoint};
-use netpipe_lookup::nic::{ParentNic, ShimState};
+use netpipe_lookup::nic::{HostShimKernelState, ParentNic};
 use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{
-    AttachRequest, IfName, LinkKind, LinkSpec, Mac, NicMode, PortVlanMode, VlanId, VlanProtocol,
+    AttachRequest, IfName, LinkKind, LinkSpec, Mac, NicSubinterfaceMode, PortVlanMode, VlanId,
+    VlanProtocol,
 };
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -198,7 +199,7 @@ pub fn validate_parent_and_load_shim(
         check_sibling_conflicts(ctx, netlink, &parent, record)?;
     }
     if let Some(shim) = record.host_shim()? {
-        nic.shim = Some(ShimState::read(netlink, shim)?);
+        nic.shim = Some(HostShimKernelState::read(netlink, shim)?);
     }
     Ok(())
 }
@@ -287,12 +288,12 @@ fn is_macvlan_or_ipvlan(link: &Link) -> bool {
 struct SiblingLink {
     who: String,
     kind: LinkKind,
-    mode: NicMode,
+    mode: NicSubinterfaceMode,
     hint: String,
 }
 
-fn describe_macvlan_or_ipvlan(kind: LinkKind, mode: NicMode) -> String {
-    match (kind, mode == NicMode::Passthru) {
+fn describe_macvlan_or_ipvlan(kind: LinkKind, mode: NicSubinterfaceMode) -> String {
+    match (kind, mode == NicSubinterfaceMode::Passthru) {
         (LinkKind::Ipvlan, _) => "an ipvlan".into(),
         (_, true) => "a macvlan in mode `passthru`".into(),
         (_, false) => "a macvlan".into(),
@@ -321,9 +322,9 @@ fn check_sibling_conflicts(
             format!(
                 "`{name}` has {what}, and a network interface can have either macvlans or ipvlans"
             )
-        } else if other.mode == NicMode::Passthru {
+        } else if other.mode == NicSubinterfaceMode::Passthru {
             format!("`{name}` has {what}, which uses the network interface alone")
-        } else if mode == NicMode::Passthru {
+        } else if mode == NicSubinterfaceMode::Passthru {
             format!("`{name}` has {what}, and mode `passthru` needs the network interface alone")
         } else if record.kind == LinkKind::Ipvlan && other.mode != mode {
             format!(
@@ -349,10 +350,10 @@ fn find_sibling_links(
 ) -> Result<Vec<SiblingLink>> {
     let mut found = Vec::new();
     let may_conflict = |other: &AttachmentRecord| {
-        let is_alike = |mode: NicMode| {
+        let is_alike = |mode: NicSubinterfaceMode| {
             mode.link_kind() == record.kind
                 && Some(mode) == record.nic_mode()
-                && mode != NicMode::Passthru
+                && mode != NicSubinterfaceMode::Passthru
         };
         other.owner != record.owner && !other.nic_mode().is_none_or(is_alike)
     };

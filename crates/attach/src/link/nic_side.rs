@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_lookup::nic::{ShimState, format_vlan_ifname};
+use netpipe_lookup::nic::{HostShimKernelState, format_vlan_ifname};
 use netpipe_plan::link_kind::macvlan_ipvlan as plan;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{Step, teardown};
@@ -25,7 +25,7 @@ pub fn plan_shim_routes(
     let Some(shim) = record.host_shim()?.filter(|_| !addresses.is_empty()) else {
         return Ok(Vec::new());
     };
-    let site = ShimState::read(netlink, shim)?;
+    let site = HostShimKernelState::read(netlink, shim)?;
     Ok(plan::add_host_route_steps(record, &site, addresses))
 }
 
@@ -35,7 +35,7 @@ pub struct NicSideState {
     pub parent: Option<Link>,
     /// The outer VLAN, with QinQ.
     pub outer: Option<Link>,
-    pub shim: Option<ShimState>,
+    pub shim: Option<HostShimKernelState>,
 }
 
 impl NicSideState {
@@ -52,7 +52,7 @@ impl NicSideState {
             parent,
             outer,
             shim: shim
-                .map(|shim| ShimState::read(netlink, shim))
+                .map(|shim| HostShimKernelState::read(netlink, shim))
                 .transpose()?,
         })
     }

@@ -75,7 +75,7 @@ pub fn read_state(
     let mark = record.owner_mark();
     let link = links::find(netlink, name)?
         .filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
-    let switch = match query_ovsdb(ctx, netlink, record, name) {
+    let switch = match query_ovs_bridge_and_port(ctx, netlink, record, name) {
         Ok(answer) => answer,
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
         Err(error) => OvsdbState::Silent(error.to_string()),
@@ -87,7 +87,7 @@ pub fn read_state(
     })
 }
 
-fn query_ovsdb(
+fn query_ovs_bridge_and_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,

@@ -7,7 +7,7 @@ use netpipe_base::{Error, Result};
 use netpipe_host::bridge::linux_bridge;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
-use netpipe_plan::addressing::{self, DefaultRoute, IpFamilySet};
+use netpipe_plan::addressing::{self, DefaultRouteNextHop, IpFamilySet};
 use netpipe_plan::link_kind::bridge::is_half_created;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{
@@ -64,7 +64,7 @@ fn insert_forwarding_wait_step(
 /// The steps that create an attachment from scratch, with these default routes.
 pub fn plan_attachment(
     record: &AttachmentRecord,
-    defaults: &[DefaultRoute],
+    defaults: &[DefaultRouteNextHop],
     attach_point: &AttachPoint,
     rules: &[BridgeAcceptRule],
     inside: &NetnsSnapshot,
@@ -118,7 +118,7 @@ fn find_announce_step_index(steps: &[Step]) -> Option<usize> {
 /// routes.
 pub fn plan_addresses_and_routes(
     record: &AttachmentRecord,
-    defaults: &[DefaultRoute],
+    defaults: &[DefaultRouteNextHop],
     addresses: &[IpNetwork],
     inside: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {

@@ -14,7 +14,7 @@ use netpipe_exec::{Executor, FailedSteps};
 use netpipe_lookup::ResolvedTarget;
 use netpipe_plan::step::veth_step;
 use netpipe_plan::{NetnsSide, Step, teardown};
-use netpipe_registry::link_ends::PeerEnd;
+use netpipe_registry::link_ends::VethPeerRecord;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IfName};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -88,7 +88,7 @@ pub fn draft_peer_end(
     site: &OpenTarget<'_>,
     near: &AttachmentId,
     request: &AttachRequest,
-) -> Result<PeerEnd> {
+) -> Result<VethPeerRecord> {
     let (Some(far), Some(spec)) = (&site.far, &request.peer) else {
         return Err(Error::failed("the other end is not known"));
     };
@@ -115,7 +115,7 @@ pub fn draft_peer_end(
             .check_address_free(*address, &ifname, false)
             .map_err(|error| error.with_prefix(&format!("in `{target}`")))?;
     }
-    Ok(PeerEnd {
+    Ok(VethPeerRecord {
         target: target.clone(),
         mac: match &request.peer_mac {
             Some(mac) => mac.0,
@@ -154,7 +154,7 @@ fn list_ifnames_taken_in_peer_target(
 }
 
 /// The name of a veth pair's link and network.
-pub fn derive_pair_name(near: &AttachmentId, peer: &PeerEnd) -> Result<IfName> {
+pub fn derive_pair_name(near: &AttachmentId, peer: &VethPeerRecord) -> Result<IfName> {
     names::derive_veth_pair_name(near, &peer.attachment_id(&near.host))
 }
 

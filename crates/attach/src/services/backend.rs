@@ -5,7 +5,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{BackendHealth, ServiceName};
-use netpipe_tenants::services::allocate::CreatedServices;
+use netpipe_tenants::services::allocate::CreatedServiceIds;
 use netpipe_tenants::{ConvergeScope, converge, services};
 
 /// Makes an attachment a backend of exactly these services, all or nothing. Its link stays. Returns the new record.
@@ -47,7 +47,7 @@ pub fn edit_record_and_sync_router(
     owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
 ) -> Result<AttachmentRecord> {
-    let mut claimed = CreatedServices::default();
+    let mut claimed = CreatedServiceIds::default();
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         edit(after)?;
         claimed = services::allocate::ensure_backend_services(ctx, after)?;

@@ -18,7 +18,7 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AddressRange, AttachRequest, Target};
 use netpipe_tenants::services;
-use netpipe_tenants::services::allocate::CreatedServices;
+use netpipe_tenants::services::allocate::CreatedServiceIds;
 
 /// Makes all attachments that the container requests, or none. Recorded attachments that were made
 /// by hand are restored if possible, but do not block the start.
@@ -129,7 +129,7 @@ fn attach_all_or_roll_back(
     records: &[AttachmentRecord],
 ) -> Result<Vec<AttachOutcome>> {
     let mut outcomes: Vec<AttachOutcome> = Vec::with_capacity(requests.len());
-    let mut new = CreatedServices::default();
+    let mut new = CreatedServiceIds::default();
     for request in &requests {
         new.merge(services::allocate::find_missing_services(
             ctx,

@@ -21,7 +21,7 @@ use config::{PodmanContainerConfig, PodmanLabels, find_container_configs};
 use netpipe_base::{Error, Result, file};
 use netpipe_spec::escape_truncated;
 use netpipe_spec::labels::{
-    ATTACH_LABEL, AttachEntryPoint, DISCOVERY_LABEL, IN_LABEL, OUT_LABEL, SERVICE_LABEL,
+    ATTACH_LABEL, AttachEntryPointKind, DISCOVERY_LABEL, IN_LABEL, OUT_LABEL, SERVICE_LABEL,
     is_access_list_label, is_distrusted_from_image, is_marked_as_image_label, is_netpipe_label,
     remove_unsupported_and_warn, strip_image_labels,
 };
@@ -242,10 +242,10 @@ impl ContainerSearch {
     ) -> Result<PodmanLabels> {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
-        remove_unsupported_and_warn(&mut labels, AttachEntryPoint::Podman, warn);
+        remove_unsupported_and_warn(&mut labels, AttachEntryPointKind::Podman, warn);
         annotations.retain(|name, _| is_netpipe_label(name));
         // The hook judges the other annotations.
-        remove_unsupported_and_warn(&mut annotations, AttachEntryPoint::Podman, &|_| ());
+        remove_unsupported_and_warn(&mut annotations, AttachEntryPointKind::Podman, &|_| ());
         let mut names = labels.keys().chain(annotations.keys());
         // A container of `--rootfs` has no image.
         if !config.image.is_empty() && names.clone().any(|name| is_distrusted_from_image(name)) {

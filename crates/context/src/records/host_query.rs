@@ -86,17 +86,17 @@ enum ResponseWatchEvent {
 impl RecordStore {
     /// The answers of those of these hosts that give one in time. Any answer that is written from now on counts, so
     /// one answer serves all who ask at the same time.
-    pub fn query_hosts(
+    pub fn publish_query_and_wait(
         &self,
         subject: HostQueryKind,
         hosts: &BTreeSet<String>,
         interrupt: &Interrupt,
     ) -> Result<BTreeMap<String, Vec<u8>>> {
-        self.query_hosts_skipping_lost(subject, hosts, interrupt, &|_| false)
+        self.publish_query_and_wait_unless_lost(subject, hosts, interrupt, &|_| false)
     }
 
     /// The same, but a host is no longer waited for once it `is_lost`.
-    pub fn query_hosts_skipping_lost(
+    pub fn publish_query_and_wait_unless_lost(
         &self,
         subject: HostQueryKind,
         hosts: &BTreeSet<String>,

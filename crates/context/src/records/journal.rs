@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
 
-use netpipe_registry::host_claim::StoredHostState;
+use netpipe_registry::host_claim::StoredHostRegistration;
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_spec::StoreId;
 use netpipe_store::{Op, Revision};
@@ -71,7 +71,7 @@ pub struct JournalPositionAndHeader {
 impl JournalPositionAndHeader {
     /// Whether a store at this position lacks changes. A store that is ahead usually has a change that
     /// is not in the journal yet. But while revisions are being reused, it may be another backup.
-    pub fn store_lacks_changes(&self, store: &StoredHostState) -> bool {
+    pub fn store_lacks_changes(&self, store: &StoredHostRegistration) -> bool {
         let position = store.position;
         position < self.position
             || position > self.position && position <= self.header.lost_at

@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::journal::{CHANGES_LOST_POSITION, JournalPositionAndHeader};
-use super::membership::{FabricFile, FabricMembership, remove_dir_with_retries};
+use super::membership::{FabricFileName, FabricMembership, remove_dir_with_retries};
 use super::offline::{PREVIOUS_VALUE_PREFIX, lock_local_copy};
 use super::{RecordStore, SharedStoreConfig, StoreConfig};
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_registry::host_claim::StoredHostState;
+use netpipe_registry::host_claim::StoredHostRegistration;
 use netpipe_registry::host_records::{self, KeyValueMap, LocalCopyDelta};
 use netpipe_registry::record::{AddressRecord, decode, encode};
 use netpipe_registry::{keys, restore_record};
@@ -26,13 +26,13 @@ use netpipe_store::{KeyValue, Kv, LocalKv, Op, Revision, Txn};
 
 const LOCAL_COPY_DIR: &str = "copy";
 
-/// The key of the [`SourceStoreInfo`]. Records have the same keys as in the shared store, which begin with a
+/// The key of the [`MirroredStoreCursor`]. Records have the same keys as in the shared store, which begin with a
 /// slash.
 pub(super) const COPY_SOURCE_KEY: &[u8] = b"source";
 
 /// The store that the copy mirrors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SourceStoreInfo {
+pub(super) struct MirroredStoreCursor {
     /// Its members' addresses, some of which may change.
     members: Vec<String>,
     prefix: String,
@@ -49,7 +49,7 @@ pub(super) struct SourceStoreInfo {
     pub fabric: Option<HexBytes32>,
 }
 
-impl SourceStoreInfo {
+impl MirroredStoreCursor {
     pub(super) fn last_complete_revision(&self) -> Revision {
         self.complete_at.unwrap_or(self.revision)
     }
@@ -78,7 +78,7 @@ pub(super) fn write_in_batches(kv: &LocalKv, ops: &[Op]) -> Result<()> {
 pub(super) struct LocalStoreCopy {
     pub state_dir: PathBuf,
     directory: PathBuf,
-    pub source: SourceStoreInfo,
+    pub source: MirroredStoreCursor,
     /// The time of the last restore that the host has given its records back to, if there is a journal.
     given_back: Option<u64>,
 }
@@ -89,7 +89,7 @@ impl LocalStoreCopy {
             state_dir: config.state_dir.clone(),
             directory: config.state_dir.join(LOCAL_COPY_DIR),
             given_back: None,
-            source: SourceStoreInfo {
+            source: MirroredStoreCursor {
                 members: remote.urls(),
                 prefix: remote.prefix.clone(),
                 host: config.host.clone(),
@@ -279,10 +279,12 @@ impl LocalStoreCopy {
         complete_at: Option<Revision>,
     ) -> Result<()> {
         // A copy without a setting that names its store would have all commands refuse to work.
-        if self.source.fabric.is_some() && !FabricFile::Membership.path(&self.state_dir).exists() {
+        if self.source.fabric.is_some()
+            && !FabricFileName::Membership.path(&self.state_dir).exists()
+        {
             return Ok(());
         }
-        let source = SourceStoreInfo {
+        let source = MirroredStoreCursor {
             revision,
             complete_at,
             ..self.source.clone()
@@ -372,14 +374,14 @@ impl LocalCopySnapshot {
     }
 
     /// Whether it has changes that the store has lost.
-    pub(super) fn is_ahead_of_store(&self, store: &StoredHostState) -> bool {
+    pub(super) fn is_ahead_of_store(&self, store: &StoredHostRegistration) -> bool {
         self.position > store.position
             || self.revision > store.revision
             || self.restore_time_and_revision().0 != store.restored_at()
     }
 }
 
-pub(super) fn read_source_store_info(kv: &LocalKv) -> Result<Option<SourceStoreInfo>> {
+pub(super) fn read_source_store_info(kv: &LocalKv) -> Result<Option<MirroredStoreCursor>> {
     let found = kv.get(COPY_SOURCE_KEY)?;
     Ok(found.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
 }
@@ -409,7 +411,7 @@ pub(super) mod tests {
     use super::*;
 
     pub fn local_copy_in(state_dir: &std::path::Path, in_fabric: bool) -> LocalStoreCopy {
-        let source = SourceStoreInfo {
+        let source = MirroredStoreCursor {
             members: vec!["http://a:1".into()],
             prefix: String::new(),
             host: "h".into(),

@@ -21,7 +21,7 @@ use super::{RecordStore, republish_networks};
 use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison, unix_now_secs};
 use netpipe_exec::dry_run;
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_registry::host_claim::{HostNameClaimant, StoredHostState};
+use netpipe_registry::host_claim::{HostNameClaimant, StoredHostRegistration};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::host_republish::{self, BackupFreshness, LocalRecordSnapshot};
 use netpipe_registry::{host, keys};
@@ -79,7 +79,7 @@ fn add_journal_error_context<T>(result: io::Result<T>) -> Result<T> {
 
 /// The revision and the backup of a restore that the host has not given its records back to.
 fn find_unhandled_restore(
-    store: &StoredHostState,
+    store: &StoredHostRegistration,
     head: Option<&JournalPositionAndHeader>,
     copied: Option<&LocalCopySnapshot>,
 ) -> Option<(Revision, BackupFreshness)> {
@@ -101,10 +101,10 @@ impl LossDetector {
         head.filter(|head| head.header.is_same_boot_and_store(&self.header))
     }
 
-    fn read_store_position(&self, kv: &dyn Kv) -> Result<StoredHostState> {
+    fn read_store_position(&self, kv: &dyn Kv) -> Result<StoredHostRegistration> {
         match self.header.prefix {
-            Some(_) => StoredHostState::read(kv, &self.host),
-            None => StoredHostState::read_embedded(kv, &self.host),
+            Some(_) => StoredHostRegistration::read(kv, &self.host),
+            None => StoredHostRegistration::read_embedded(kv, &self.host),
         }
     }
 
@@ -113,7 +113,7 @@ impl LossDetector {
     fn store_matches_journal(
         &self,
         before: Option<&JournalPositionAndHeader>,
-        store: &StoredHostState,
+        store: &StoredHostRegistration,
     ) -> bool {
         before.is_some_and(|head| !head.store_lacks_changes(store))
             && self
@@ -208,7 +208,7 @@ impl LossDetector {
     fn advance_store_revision(&self, kv: &dyn Kv, lost_at: Revision) -> Result<()> {
         let key = keys::revision_bump_key(&self.host);
         loop {
-            let StoredHostState {
+            let StoredHostRegistration {
                 position, revision, ..
             } = self.read_store_position(kv)?;
             if position >= lost_at || lost_at - revision > MAX_SKIPPED_REVISIONS {
@@ -357,13 +357,14 @@ impl RecordStore {
             prefix: &remote.prefix,
         };
         let noted = detector.as_ref().and_then(LossDetector::read_journal_head);
-        let entry = StoredHostState::read(kv, &self.config.host)?;
+        let entry = StoredHostRegistration::read(kv, &self.config.host)?;
         let is_own = entry.is_claimed_by(&claimant)?;
         match &detector {
             Some(detector) if is_own && detector.store_matches_journal(noted.as_ref(), &entry) => {}
             Some(detector) => {
                 detector.recover_lost_changes(kv, || {
-                    StoredHostState::read(kv, &self.config.host)?.claim_host_name(kv, &claimant)
+                    StoredHostRegistration::read(kv, &self.config.host)?
+                        .claim_host_name(kv, &claimant)
                 })?;
             }
             None => entry.claim_host_name(kv, &claimant)?,
@@ -387,7 +388,7 @@ impl RecordStore {
             }
             (_, remote) => {
                 let copied = LocalStoreCopy::new(&self.config, remote.as_ref()?).read_all()?;
-                let entry = StoredHostState::read(kv, &self.config.host).ok()?;
+                let entry = StoredHostRegistration::read(kv, &self.config.host).ok()?;
                 Some(copied.is_ahead_of_store(&entry))
             }
         };

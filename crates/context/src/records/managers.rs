@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::membership::{FabricFile, FabricMembership};
+use super::membership::{FabricFileName, FabricMembership};
 use netpipe_store::KvUrl;
 use netpipe_store::client_config::MemberUrlSource;
 
@@ -21,7 +21,7 @@ impl MemberUrlSource for ManagerEndpointSource {
         let now = FabricMembership::read(&self.state_dir).ok().flatten();
         let now = now.filter(|now| store_of(now) == store_of(&self.first));
         let remote = now.and_then(|now| {
-            now.shared_store_config(&self.state_dir, FabricFile::Certificate)
+            now.shared_store_config(&self.state_dir, FabricFileName::Certificate)
                 .ok()
         });
         remote.map(|it| it.access.endpoints).unwrap_or_default()

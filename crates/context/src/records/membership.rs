@@ -32,7 +32,7 @@ pub const STORE_SWITCH_LOCK: (&str, &str) = ("switch", "the host's records");
 
 /// The files of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FabricFile {
+pub enum FabricFileName {
     /// A host is in a fabric while this file exists.
     Membership,
     /// The membership of a host that has begun to leave, until the fabric has removed it.
@@ -121,7 +121,7 @@ pub fn remove_dir_with_retries(directory: &Path) -> Result<()> {
     }
 }
 
-impl FabricFile {
+impl FabricFileName {
     pub fn path(self, state_dir: &Path) -> PathBuf {
         fabric_dir_path(state_dir).join(match self {
             Self::Membership => "membership.json",
@@ -280,18 +280,18 @@ impl FabricMembership {
     }
 
     pub fn read(state_dir: &Path) -> Result<Option<Self>> {
-        let path = FabricFile::Membership.path(state_dir);
+        let path = FabricFileName::Membership.path(state_dir);
         // Other users have no store here either, and are told so.
         if !path.exists() {
             return Ok(None);
         }
-        let text = FabricFile::Membership.read_if_exists(state_dir)?;
+        let text = FabricFileName::Membership.read_if_exists(state_dir)?;
         let read = |text: String| decode(path.as_os_str().as_encoded_bytes(), text.as_bytes());
         text.map(read).transpose()
     }
 
     pub fn write(&self, state_dir: &Path) -> Result<()> {
-        FabricFile::Membership.write(state_dir, encode(self)?)
+        FabricFileName::Membership.write(state_dir, encode(self)?)
     }
 
     /// Changes the file, if the host is in a fabric. Returns it as it is afterwards.
@@ -311,7 +311,7 @@ impl FabricMembership {
     /// Removes the file, so that no change brings it back.
     pub fn remove_file(state_dir: &Path) -> Result<()> {
         let _lock = Self::lock(state_dir)?;
-        FabricFile::Membership.remove(state_dir)
+        FabricFileName::Membership.remove(state_dir)
     }
 
     fn lock(state_dir: &Path) -> Result<lock::FileLock> {
@@ -367,7 +367,7 @@ impl FabricMembership {
     pub fn probe_store_member(
         &self,
         state_dir: &Path,
-        certificate: FabricFile,
+        certificate: FabricFileName,
         ip: IpAddr,
     ) -> bool {
         let mut single = self.clone();
@@ -386,7 +386,7 @@ impl FabricMembership {
     pub fn probe_store_members(
         &self,
         state_dir: &Path,
-        certificate: FabricFile,
+        certificate: FabricFileName,
         all: &[IpAddr],
     ) -> Vec<bool> {
         std::thread::scope(|scope| {
@@ -405,18 +405,18 @@ impl FabricMembership {
     pub fn shared_store_config(
         &self,
         state_dir: &Path,
-        certificate: FabricFile,
+        certificate: FabricFileName,
     ) -> Result<SharedStoreConfig> {
         let state_dir = &std::path::absolute(state_dir).or_file_error("find", state_dir)?;
-        let there = |file: FabricFile| Some(file.path(state_dir)).filter(|path| path.exists());
+        let there = |file: FabricFileName| Some(file.path(state_dir)).filter(|path| path.exists());
         let Some(etcd) = &self.etcd else {
             let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
             let urls: Vec<_> = self.manager_addresses().into_iter().map(url).collect();
             let mut access = KvClientConfig::parse_endpoints(&urls.join(","))?;
             access.tls = ClientTlsFiles {
-                ca: Some(FabricFile::Ca.path(state_dir)),
+                ca: Some(FabricFileName::Ca.path(state_dir)),
                 cert: Some(certificate.path(state_dir)),
-                key: Some(FabricFile::Key.path(state_dir)),
+                key: Some(FabricFileName::Key.path(state_dir)),
                 server_name: Some(MANAGER_TLS_NAME.into()),
             };
             let prefix = String::new();
@@ -424,13 +424,13 @@ impl FabricMembership {
         };
         let mut access = KvClientConfig::parse_endpoints(&etcd.urls)?;
         access.tls = ClientTlsFiles {
-            ca: there(FabricFile::EtcdCa),
-            cert: there(FabricFile::EtcdCertificate),
-            key: there(FabricFile::EtcdKey),
+            ca: there(FabricFileName::EtcdCa),
+            cert: there(FabricFileName::EtcdCertificate),
+            key: there(FabricFileName::EtcdKey),
             server_name: etcd.server_name.clone(),
         };
         if let Some(name) = etcd.user.clone() {
-            let password = FabricFile::EtcdPassword.read(state_dir)?;
+            let password = FabricFileName::EtcdPassword.read(state_dir)?;
             access.user = Some(UserCredentials { name, password });
         }
         let prefix = etcd.prefix.clone();

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use super::RecordStore;
-use super::membership::FabricFile;
+use super::membership::FabricFileName;
 use netpipe_base::{Error, Result};
 use netpipe_registry::keys;
 use netpipe_registry::record::{decode, encode};
@@ -24,7 +24,7 @@ pub fn host_removed_error() -> Error {
 
 /// The removals that this host has learned of.
 pub fn read_removed_hosts_file(state_dir: &Path) -> Result<RemovedHosts> {
-    Ok(FabricFile::Removed
+    Ok(FabricFileName::Removed
         .read_json(state_dir)?
         .unwrap_or_default())
 }
@@ -40,15 +40,15 @@ pub fn add_to_removed_hosts_file(state_dir: &Path, news: &RemovedHosts) -> Resul
     let mut after = before.clone();
     after.0.extend(news.0.clone());
     after.evict_oldest();
-    if after == before || !FabricFile::Membership.path(state_dir).exists() {
+    if after == before || !FabricFileName::Membership.path(state_dir).exists() {
         return Ok(());
     }
-    FabricFile::Removed.write(state_dir, encode(&after)?)
+    FabricFileName::Removed.write(state_dir, encode(&after)?)
 }
 
 /// Whether this host has learned of its own removal.
 pub fn is_this_host_removed(state_dir: &Path) -> bool {
-    let Ok(Some(text)) = FabricFile::Removed.read_if_exists(state_dir) else {
+    let Ok(Some(text)) = FabricFileName::Removed.read_if_exists(state_dir) else {
         return false;
     };
     // Every command asks this, and digests are the only text of that length in the file.
@@ -60,7 +60,7 @@ pub fn is_this_host_removed(state_dir: &Path) -> bool {
 #[cfg(feature = "etcd")]
 pub fn read_own_public_key_digest(state_dir: &Path) -> Option<HexBytes32> {
     use base64::Engine as _;
-    let pem = FabricFile::Key.read(state_dir).ok()?;
+    let pem = FabricFileName::Key.read(state_dir).ok()?;
     let body: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
     let der = base64::engine::general_purpose::STANDARD
         .decode(body)

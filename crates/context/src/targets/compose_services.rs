@@ -8,12 +8,12 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{Target, join_with_commas};
 
 /// The names of the containers of each service.
-pub type ServiceContainers = BTreeMap<String, Vec<String>>;
+pub type ContainerNamesByService = BTreeMap<String, Vec<String>>;
 
 impl Context {
     /// The context for a command that runs in a hook of a project with these services.
     #[must_use]
-    pub fn with_compose_services(&self, services: ServiceContainers) -> Self {
+    pub fn with_compose_services(&self, services: ContainerNamesByService) -> Self {
         Self {
             services: Rc::new(services),
             ..self.clone()

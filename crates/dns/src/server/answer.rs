@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::DnsServer;
-use super::forward::ForwardingContext;
-use super::name_cache::NameCacheState;
+use super::forward::ClientUpstreamRoute;
+use super::name_cache::CachedNamesAndAttachments;
 use super::query_histories::read_host_search_domains;
-use super::restricted_query::RestrictedQuery;
+use super::restricted_query::OutboundFilteredQuery;
 use super::serve::{ListenerNetns, ListenerNetnsAndAddress};
 use crate::{
-    ClientNameView, ClientQuotaKey, DnsClient, DnsContainer, DnsMessage, LocalLookupOutcome,
-    NamePolicyVerdict, NameTable, OutboundDnsPolicy, response,
+    AnswerOrForwardDecision, ClientQuotaKey, ContainerDnsAttachments, DnsClient, DnsMessage,
+    NamePolicyVerdict, NameTable, NamesVisibleToClient, OutboundDnsPolicy, response,
 };
 use netpipe_base::lock_ignoring_poison;
 use netpipe_spec::TenantName;
@@ -21,11 +21,11 @@ use netpipe_spec::TenantName;
 enum QueryAction {
     Send(Vec<u8>),
     /// With the answer to give if the engine's server does not know the name.
-    Forward(ForwardingContext, Option<Vec<u8>>),
+    Forward(ClientUpstreamRoute, Option<Vec<u8>>),
     /// Sends the answer, unless Docker has one in these subnets.
-    Compare(ForwardingContext, Vec<u8>, Vec<IpNetwork>),
+    Compare(ClientUpstreamRoute, Vec<u8>, Vec<IpNetwork>),
     /// Forwards the query if the client's lists `out` allow that.
-    Judge(RestrictedQuery),
+    Judge(OutboundFilteredQuery),
 }
 
 impl DnsServer {
@@ -84,7 +84,7 @@ impl DnsServer {
         &self,
         query: &DnsMessage<'_>,
         asker: DnsClient,
-        client: &ForwardingContext,
+        client: &ClientUpstreamRoute,
         own: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
         let own = own.or_else(|| {
@@ -114,8 +114,8 @@ impl DnsServer {
             None => OutboundDnsPolicy::for_client_address(&known, at.tenant(), address),
         };
         let view = match &container {
-            Some(container) => ClientNameView::for_container(&known, container),
-            None => ClientNameView::for_address(names, address, asker.server),
+            Some(container) => NamesVisibleToClient::for_container(&known, container),
+            None => NamesVisibleToClient::for_address(names, address, asker.server),
         };
         let view = view
             .with_host_liveness(&known.liveness, &known.withheld)
@@ -124,7 +124,7 @@ impl DnsServer {
         let reply = match account == ClientQuotaKey::Host
             && self.others.is_looped_back_tenant_query(question)
         {
-            true => LocalLookupOutcome::Forward,
+            true => AnswerOrForwardDecision::Forward,
             false => self.answer_locally_and_record_name(
                 &known,
                 &view,
@@ -136,37 +136,43 @@ impl DnsServer {
         let name = (!policy.exits.is_empty()).then(|| crate::lowercase_qname(question));
         if let Some(name) = name
             .as_ref()
-            .filter(|_| reply != LocalLookupOutcome::Forward)
+            .filter(|_| reply != AnswerOrForwardDecision::Forward)
         {
             self.histories.record_query(&known, &policy, name, false);
         }
         let (own, rivals) = match reply {
-            LocalLookupOutcome::Answer(answer) => return Some(QueryAction::Send(answer)),
-            LocalLookupOutcome::AfterDocker(answer)
-            | LocalLookupOutcome::UnlessDocker(answer, _)
+            AnswerOrForwardDecision::Answer(answer) => return Some(QueryAction::Send(answer)),
+            AnswerOrForwardDecision::AfterDocker(answer)
+            | AnswerOrForwardDecision::UnlessDocker(answer, _)
                 if policy.blocks_docker_dns() =>
             {
                 return Some(QueryAction::Send(answer));
             }
             // The missing record may have a list.
-            LocalLookupOutcome::Forward if known.is_client_record_missing(at.tenant(), address) => {
+            AnswerOrForwardDecision::Forward
+                if known.is_client_record_missing(at.tenant(), address) =>
+            {
                 return crate::build_servfail_response(question).map(QueryAction::Send);
             }
-            LocalLookupOutcome::Nothing => return None,
-            LocalLookupOutcome::AfterDocker(answer) => (Some(answer), None),
-            LocalLookupOutcome::UnlessDocker(answer, subnets) => (None, Some((answer, subnets))),
-            LocalLookupOutcome::Forward => (None, None),
+            AnswerOrForwardDecision::Nothing => return None,
+            AnswerOrForwardDecision::AfterDocker(answer) => (Some(answer), None),
+            AnswerOrForwardDecision::UnlessDocker(answer, subnets) => {
+                (None, Some((answer, subnets)))
+            }
+            AnswerOrForwardDecision::Forward => (None, None),
         };
         // A container's own server may be netpipe, which then gets its own query back.
         let has_own_servers = container
             .as_ref()
-            .is_some_and(DnsContainer::has_custom_dns_servers)
+            .is_some_and(ContainerDnsAttachments::has_custom_dns_servers)
             && !self.others.is_looped_back_query(question);
         let is_internal = container.is_none() && names.is_client_on_internal_network(address);
-        let client = ForwardingContext {
+        let client = ClientUpstreamRoute {
             address,
             account,
-            sandbox: container.as_ref().and_then(DnsContainer::netns_upstreams),
+            sandbox: container
+                .as_ref()
+                .and_then(ContainerDnsAttachments::netns_upstreams),
             server: view.bridge_listen_address(),
             is_tenants: view.has_tenant_network(),
             asks_host: view.may_use_host_resolvers() && !is_internal && !has_own_servers,
@@ -178,7 +184,7 @@ impl DnsServer {
         };
         Some(match (rivals, name.filter(|_| own.is_none())) {
             (Some((answer, subnets)), _) => QueryAction::Compare(client, answer, subnets),
-            (None, Some(name)) => QueryAction::Judge(RestrictedQuery::new(
+            (None, Some(name)) => QueryAction::Judge(OutboundFilteredQuery::new(
                 policy,
                 name,
                 client,
@@ -191,30 +197,32 @@ impl DnsServer {
     /// The server's own reply. For a reserved name, only the host's /etc/hosts and the client's engine have a say.
     fn answer_locally_and_record_name(
         &self,
-        known: &NameCacheState,
-        view: &ClientNameView<'_>,
-        container: Option<&DnsContainer>,
+        known: &CachedNamesAndAttachments,
+        view: &NamesVisibleToClient<'_>,
+        container: Option<&ContainerDnsAttachments>,
         question: &[u8],
         asker: DnsClient,
-    ) -> LocalLookupOutcome {
+    ) -> AnswerOrForwardDecision {
         let (reply, name) = (
             crate::answer_from_local_names(view, question, asker),
             crate::lowercase_qname(question),
         );
         let mut reserved = lock_ignoring_poison(&self.reserved);
-        if reply != LocalLookupOutcome::Forward {
+        if reply != AnswerOrForwardDecision::Forward {
             reserved.record_answered_name(view, &name);
             return match (reply, container.filter(|_| view.has_tenant_network())) {
                 // An answer outside the client's networks is that of a public server.
-                (LocalLookupOutcome::AfterDocker(own), Some(it)) => {
-                    LocalLookupOutcome::UnlessDocker(own, it.read_connected_subnets(true))
+                (AnswerOrForwardDecision::AfterDocker(own), Some(it)) => {
+                    AnswerOrForwardDecision::UnlessDocker(own, it.read_connected_subnets(true))
                 }
                 (reply, _) => reply,
             };
         }
         if !known.has_networks && reserved.may_be_reserved(&name) {
-            return crate::build_servfail_response(question)
-                .map_or(LocalLookupOutcome::Nothing, LocalLookupOutcome::Answer);
+            return crate::build_servfail_response(question).map_or(
+                AnswerOrForwardDecision::Nothing,
+                AnswerOrForwardDecision::Answer,
+            );
         }
         let Some(query) = DnsMessage::parse(question)
             .filter(|_| reserved.is_reserved_for_client(view, &name, read_host_search_domains))
@@ -231,8 +239,8 @@ impl DnsServer {
         let is_starting = known.starting > 0 && !name.starts_with("tasks.");
         let subnets = container.map(|it| it.read_connected_subnets(is_starting));
         match subnets.filter(|all| !all.is_empty()) {
-            Some(subnets) => LocalLookupOutcome::UnlessDocker(own, subnets),
-            None => LocalLookupOutcome::Answer(own),
+            Some(subnets) => AnswerOrForwardDecision::UnlessDocker(own, subnets),
+            None => AnswerOrForwardDecision::Answer(own),
         }
     }
 
@@ -247,12 +255,12 @@ impl DnsServer {
     fn forwarding_context_via_exit(
         &self,
         tenant: &TenantName,
-        client: &ForwardingContext,
-        container: Option<&DnsContainer>,
-    ) -> ForwardingContext {
+        client: &ClientUpstreamRoute,
+        container: Option<&ContainerDnsAttachments>,
+    ) -> ClientUpstreamRoute {
         let router = lock_ignoring_poison(&self.routers).get(tenant).cloned();
-        ForwardingContext {
-            sandbox: container.and_then(DnsContainer::custom_dns_upstreams),
+        ClientUpstreamRoute {
+            sandbox: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
             server: None,
             asks_host: client.asks_host && router.is_some(),
             router,
@@ -263,11 +271,11 @@ impl DnsServer {
 
 /// The client's account, and its container if that is one of this host's.
 fn identify_client(
-    known: &NameCacheState,
+    known: &CachedNamesAndAttachments,
     names: &NameTable,
     address: IpAddr,
     at: &ListenerNetnsAndAddress,
-) -> (ClientQuotaKey, Option<DnsContainer>) {
+) -> (ClientQuotaKey, Option<ContainerDnsAttachments>) {
     if let ListenerNetns::Container(cookie) = at.place {
         return (
             ClientQuotaKey::Container(cookie),

@@ -18,7 +18,7 @@ use super::sockets::{
     SYSTEMD_FD_CLOSE_DELAY, UdpAndTcpSockets, close_in_background, close_unused_inherited_sockets,
 };
 use crate::netns_upstreams::{ManagedResolvConf, NetnsUpstreamServers};
-use crate::{ClientNameView, ContainerChangeNotice};
+use crate::{ContainerChangeNotice, NamesVisibleToClient};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::agent::{AgentProblem, replace_active_warnings};
 use netpipe_exec::dns::divert::{self, DOCKER_DNS_IP};
@@ -97,7 +97,7 @@ pub(super) async fn maintain_listeners(
         // A client whose queries are not forwarded needs its other servers.
         let hides = |_: &&ManagedResolvConf| {
             !is_served
-                && ClientNameView::for_container(&server.names.read_lock(), &container)
+                && NamesVisibleToClient::for_container(&server.names.read_lock(), &container)
                     .may_use_host_resolvers()
         };
         let file = container

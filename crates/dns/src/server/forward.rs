@@ -35,7 +35,7 @@ const UNRESPONSIVE_SERVER_WAIT: Duration = Duration::from_millis(200);
 
 /// A client whose question is passed on.
 #[derive(Clone)]
-pub struct ForwardingContext {
+pub struct ClientUpstreamRoute {
     pub address: IpAddr,
     /// The host's address on its bridge, where another server may listen too.
     pub server: Option<IpAddr>,
@@ -112,7 +112,7 @@ impl DnsForwarder {
     pub async fn forward(
         &self,
         query: &DnsMessage<'_>,
-        client: &ForwardingContext,
+        client: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
         let told = self
             .forward_deduplicated(query, client, client.asks_host)
@@ -124,7 +124,7 @@ impl DnsForwarder {
     pub async fn query_docker_dns(
         &self,
         query: &DnsMessage<'_>,
-        client: &ForwardingContext,
+        client: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
         let asked = async {
             let (verdict, answer) = self.forward_deduplicated(query, client, false).await?;
@@ -146,7 +146,7 @@ impl DnsForwarder {
         &self,
         subnets: &[IpNetwork],
         query: &DnsMessage<'_>,
-        client: &ForwardingContext,
+        client: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
         let asked = async {
             let for_ipv4 = crate::copy_as_type_a_query(query);
@@ -167,7 +167,7 @@ impl DnsForwarder {
     async fn forward_deduplicated(
         &self,
         query: &DnsMessage<'_>,
-        client: &ForwardingContext,
+        client: &ClientUpstreamRoute,
         host: bool,
     ) -> Option<UpstreamResponse> {
         let docker = client.sandbox.is_some();
@@ -242,7 +242,7 @@ impl DnsForwarder {
     fn join_or_add_in_flight_query(
         &self,
         query: &DnsMessage<'_>,
-        client: &ForwardingContext,
+        client: &ClientUpstreamRoute,
         mut route: UpstreamSelection,
     ) -> Option<InFlightWaiter<'_>> {
         let (is_tenants, client) = (client.is_tenants, (client.account, client.address));

@@ -33,10 +33,10 @@ use crate::{DockerEndpointFiles, JoinedDockerEndpoints};
 use container_listeners::ContainerListeners;
 use forward::DnsForwarder;
 use host_listeners::HostListeners;
-use name_cache::{NameCache, NameCacheState};
+use name_cache::{CachedNamesAndAttachments, NameCache};
 use netpipe_base::{Error, Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::agent::{self, DnsControlRequest};
-use netpipe_context::{HostSettings, StoreAccessMode};
+use netpipe_context::{ResolvedHostOptions, StoreAccessMode};
 use netpipe_exec::dns::docker;
 use netpipe_host::dns::fallback::FallbackDnsBlocker;
 use netpipe_spec::TenantName;
@@ -57,7 +57,7 @@ const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 struct DnsServer {
-    settings: HostSettings,
+    settings: ResolvedHostOptions,
     names: NameCache,
     questions: PerClientQuota<crate::ClientQuotaKey>,
     connections: PerClientQuota<crate::ClientQuotaKey>,
@@ -78,7 +78,11 @@ struct DnsServer {
 }
 
 /// Serves until a request or a signal ends that. `identity` is the answer to [`DnsControlRequest::Identity`].
-pub fn run(mut settings: HostSettings, identity: Vec<u8>, interrupt: &Interrupt) -> Result<()> {
+pub fn run(
+    mut settings: ResolvedHostOptions,
+    identity: Vec<u8>,
+    interrupt: &Interrupt,
+) -> Result<()> {
     let cannot = || "cannot answer by DNS".to_owned();
     let state_dir = settings.state_dir.clone();
     let only = lock::try_acquire_pid_lock(&state_dir, agent::DNS_LOCK, "")?
@@ -110,7 +114,7 @@ pub fn run(mut settings: HostSettings, identity: Vec<u8>, interrupt: &Interrupt)
         ctx.boot_id()?.to_owned(),
         crate::ExcludedBackendHosts::new(&ctx),
     );
-    let mut known = NameCacheState::new(ctx.host, boot, joined, withheld);
+    let mut known = CachedNamesAndAttachments::new(ctx.host, boot, joined, withheld);
     known.owners = NameOwnerHistory::load(state_dir.join("dns-owners"));
     let cache = settings.start_cache()?;
     let names = NameCache::subscribe_to_records(cache, settings.clone(), known, changed.clone());

@@ -14,11 +14,11 @@ use crate::joined_endpoints::MAX_REMEMBERED_STOPPED;
 use crate::name_owners::NameOwnerHistory;
 use crate::netns_upstreams::NetnsUpstreamServers;
 use crate::{
-    AttachmentsByNetns, BoundedMap, ClientQuotaKey, DnsContainer, ExcludedBackendHosts,
+    AttachmentsByNetns, BoundedMap, ClientQuotaKey, ContainerDnsAttachments, ExcludedBackendHosts,
     HostLiveness, JoinedDockerEndpoints, MapEditKind, NameTable, NameTablesByTenant,
     OutboundDnsPolicy,
 };
-use netpipe_context::{HostSettings, StoreAccessMode};
+use netpipe_context::{ResolvedHostOptions, StoreAccessMode};
 use netpipe_plan::router::names::UPLINK_IFNAME_PATTERN;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::keys;
@@ -45,9 +45,9 @@ const LOCAL_COPY_READ_INTERVAL: Duration = Duration::from_millis(200);
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct NameCache {
-    names: Arc<RwLock<NameCacheState>>,
+    names: Arc<RwLock<CachedNamesAndAttachments>>,
     pub cache: RecordCache,
-    settings: HostSettings,
+    settings: ResolvedHostOptions,
     /// When the last wait for the cache began. Locked during a wait.
     synced: Arc<Mutex<Option<Instant>>>,
     /// When the local copy was last read; `None` while all names come from the cache.
@@ -57,7 +57,7 @@ pub struct NameCache {
 
 /// The names, and this host's records, which come from the cache or from the local copy.
 #[derive(Default)]
-pub struct NameCacheState {
+pub struct CachedNamesAndAttachments {
     names: NameTablesByTenant,
     pub liveness: HostLiveness,
     pub containers: AttachmentsByNetns,
@@ -81,7 +81,7 @@ pub struct NameCacheState {
     pub tenants_changed: Arc<Notify>,
 }
 
-impl Deref for NameCacheState {
+impl Deref for CachedNamesAndAttachments {
     type Target = NameTablesByTenant;
 
     fn deref(&self) -> &NameTablesByTenant {
@@ -89,7 +89,7 @@ impl Deref for NameCacheState {
     }
 }
 
-impl NameCacheState {
+impl CachedNamesAndAttachments {
     pub fn new(
         host: String,
         boot: String,
@@ -108,7 +108,7 @@ impl NameCacheState {
         }
     }
 
-    pub fn container_by_netns_cookie(&self, cookie: u64) -> DnsContainer {
+    pub fn container_by_netns_cookie(&self, cookie: u64) -> ContainerDnsAttachments {
         self.joined.merged_container_view(&self.containers, cookie)
     }
 
@@ -285,8 +285,8 @@ impl NameCache {
     /// Follows the cache. `bridges_changed` is notified when the bridges in use may have changed.
     pub fn subscribe_to_records(
         cache: RecordCache,
-        settings: HostSettings,
-        known: NameCacheState,
+        settings: ResolvedHostOptions,
+        known: CachedNamesAndAttachments,
         bridges_changed: mpsc::Sender<()>,
     ) -> Self {
         let host = known.host.clone();
@@ -313,7 +313,9 @@ impl NameCache {
                 RecordCacheEvent::Changed(key, change) => {
                     return write_lock(&shared).apply_record_change(key, change);
                 }
-                RecordCacheEvent::Listed => NameCacheState::replace_all_records(&shared, contents),
+                RecordCacheEvent::Listed => {
+                    CachedNamesAndAttachments::replace_all_records(&shared, contents);
+                }
                 _ => return,
             }
             // A pending notification covers this change too.
@@ -341,7 +343,7 @@ impl NameCache {
         self.reload_from_copy_or_cache(Duration::ZERO).await;
     }
 
-    pub fn read_lock(&self) -> RwLockReadGuard<'_, NameCacheState> {
+    pub fn read_lock(&self) -> RwLockReadGuard<'_, CachedNamesAndAttachments> {
         read_lock(&self.names)
     }
 
@@ -483,10 +485,14 @@ fn record_versions_to_edits<'v, T>(
     both.filter_map(|(edit, record)| Some((edit, record?)))
 }
 
-fn read_lock(names: &RwLock<NameCacheState>) -> RwLockReadGuard<'_, NameCacheState> {
+fn read_lock(
+    names: &RwLock<CachedNamesAndAttachments>,
+) -> RwLockReadGuard<'_, CachedNamesAndAttachments> {
     names.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn write_lock(names: &RwLock<NameCacheState>) -> RwLockWriteGuard<'_, NameCacheState> {
+fn write_lock(
+    names: &RwLock<CachedNamesAndAttachments>,
+) -> RwLockWriteGuard<'_, CachedNamesAndAttachments> {
     names.write().unwrap_or_else(PoisonError::into_inner)
 }

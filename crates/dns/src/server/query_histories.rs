@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use ipnetwork::IpNetwork;
 
-use super::name_cache::NameCacheState;
+use super::name_cache::CachedNamesAndAttachments;
 use crate::lookup_report::DnsLookupReport;
 use crate::outbound_policy::{build_resolved_ip_entries, domain_matches_query};
 use crate::{DnsQueryHistory, NamePolicyVerdict, OutboundDnsPolicy};
@@ -15,7 +15,7 @@ use netpipe_base::lock_ignoring_poison;
 use netpipe_exec::dns::resolv_conf;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{OutboundList, TenantName};
-use netpipe_tenants::access::desired::{ResolvedIpEntry, ResolvedIpOrTargetName};
+use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrTargetName};
 
 /// A link by its tenant and its addresses.
 type AttachmentKey = (TenantName, Vec<IpAddr>);
@@ -31,13 +31,16 @@ pub(super) fn read_host_search_domains() -> Vec<String> {
         .collect()
 }
 
-fn find_netns_cookie(known: &NameCacheState, (tenant, clients): &AttachmentKey) -> Option<u64> {
+fn find_netns_cookie(
+    known: &CachedNamesAndAttachments,
+    (tenant, clients): &AttachmentKey,
+) -> Option<u64> {
     let names = known.names_for_tenant(Some(tenant))?;
     names.netns_cookie_by_address(*clients.first()?, &known.joined)
 }
 
 fn find_removed_attachment<'k>(
-    known: &'k NameCacheState,
+    known: &'k CachedNamesAndAttachments,
     (tenant, clients): &AttachmentKey,
 ) -> Option<&'k AttachmentRecord> {
     known.ended.get(&(tenant.clone(), *clients.first()?))
@@ -45,7 +48,7 @@ fn find_removed_attachment<'k>(
 
 /// Whether a link is still the last one that has had its addresses.
 fn is_latest_address_owner(
-    known: &NameCacheState,
+    known: &CachedNamesAndAttachments,
     key: &AttachmentKey,
     cookie: Option<u64>,
 ) -> bool {
@@ -67,7 +70,7 @@ fn is_latest_address_owner(
 impl DnsQueryHistories {
     pub(super) fn record_query(
         &self,
-        known: &NameCacheState,
+        known: &CachedNamesAndAttachments,
         policy: &OutboundDnsPolicy,
         name: &str,
         is_refused: bool,
@@ -79,7 +82,7 @@ impl DnsQueryHistories {
 
     pub(super) fn update_client_histories(
         &self,
-        known: &NameCacheState,
+        known: &CachedNamesAndAttachments,
         policy: &OutboundDnsPolicy,
         edit: impl Fn(&mut DnsQueryHistory),
     ) {
@@ -105,7 +108,7 @@ impl DnsQueryHistories {
         tenant: &TenantName,
         subnets: &[IpNetwork],
         list: &OutboundList,
-    ) -> Vec<Vec<ResolvedIpEntry>> {
+    ) -> Vec<Vec<AllowedDnsAnswer>> {
         let is_meant = |client: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*client));
         let all = lock_ignoring_poison(&self.0);
         let meant = all
@@ -127,7 +130,10 @@ impl DnsQueryHistories {
         each.collect()
     }
 
-    pub(super) fn build_lookup_reports(&self, known: &NameCacheState) -> Vec<DnsLookupReport> {
+    pub(super) fn build_lookup_reports(
+        &self,
+        known: &CachedNamesAndAttachments,
+    ) -> Vec<DnsLookupReport> {
         let all = lock_ignoring_poison(&self.0);
         let each = all.iter().filter_map(|(key, (cookie, history))| {
             let policy = match find_removed_attachment(known, key) {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::DnsContainer;
+use crate::ContainerDnsAttachments;
 use crate::netns_upstreams::ManagedResolvConf;
 use netpipe_containers::starting;
 use netpipe_exec::dns::resolv_conf::{self, NetpipeNameserver, ResolvConf};
@@ -33,7 +33,7 @@ impl ResolvConfUpdater {
     pub(super) fn update_container_files(
         &mut self,
         servers: &BridgeListenAddresses,
-        containers: &[(u64, DnsContainer)],
+        containers: &[(u64, ContainerDnsAttachments)],
     ) -> Vec<u64> {
         let before = self.servers.replace(servers.to_vec()).unwrap_or_default();
         self.former.extend(before.iter().map(|(_, it)| it.ip()));
@@ -72,7 +72,7 @@ impl ResolvConfUpdater {
         &mut self,
         conf: &mut ResolvConf,
         cookie: u64,
-        container: &DnsContainer,
+        container: &ContainerDnsAttachments,
         servers: &BridgeListenAddresses,
     ) -> bool {
         let next = find_nameserver_for_container(servers, container);
@@ -106,7 +106,7 @@ impl ResolvConfUpdater {
 /// The first address at which netpipe answers on a bridge of the container, and in its subnet there.
 fn find_nameserver_for_container(
     servers: &BridgeListenAddresses,
-    container: &DnsContainer,
+    container: &ContainerDnsAttachments,
 ) -> Option<IpAddr> {
     let is_near = |(bridge, server): &&(IfName, IpNetwork)| {
         let links = container.links.iter();

@@ -9,19 +9,19 @@ use tokio::task::spawn_blocking;
 
 use crate::BoundedMap;
 use netpipe_base::{Result, lock_ignoring_poison};
-use netpipe_context::{HostSettings, StoreAccessMode};
+use netpipe_context::{ResolvedHostOptions, StoreAccessMode};
 use netpipe_plan::router::names;
 use netpipe_spec::access::DomainPattern;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::access::desired::{RESOLVED_IP_TIMEOUT, ResolvedIpEntry};
+use netpipe_tenants::access::desired::{AllowedDnsAnswer, RESOLVED_IP_TIMEOUT};
 use netpipe_tenants::access::{find_in_resolved_ips_set, update_resolved_ips};
 
 /// The most unused addresses of one listed name, for one address of a container. docs/access.md states this number.
 const MAX_ADDRESSES_PER_DOMAIN: usize = 1024;
 
 /// The learnt addresses of one client and name, and the time of its last answer.
-type ClientDomainEntries = (Instant, BoundedMap<ResolvedIpEntry, ()>);
+type ClientDomainEntries = (Instant, BoundedMap<AllowedDnsAnswer, ()>);
 
 #[derive(Default)]
 struct ResolvedIpsLru(BTreeMap<(TenantName, IpAddr, DomainPattern), ClientDomainEntries>);
@@ -31,8 +31,8 @@ impl ResolvedIpsLru {
     fn insert_and_evict(
         &mut self,
         tenant: &TenantName,
-        all: Vec<ResolvedIpEntry>,
-    ) -> (Vec<ResolvedIpEntry>, Vec<ResolvedIpEntry>) {
+        all: Vec<AllowedDnsAnswer>,
+    ) -> (Vec<AllowedDnsAnswer>, Vec<AllowedDnsAnswer>) {
         let (mut new, mut gone) = (BTreeSet::new(), Vec::new());
         // Clients try an answer's first addresses, so those are the last to go.
         for learnt in all.into_iter().take(MAX_ADDRESSES_PER_DOMAIN).rev() {
@@ -53,7 +53,7 @@ impl ResolvedIpsLru {
 }
 
 struct WriterState {
-    settings: HostSettings,
+    settings: ResolvedHostOptions,
     /// None until the first answer.
     store: Option<StoreId>,
     ledger: ResolvedIpsLru,
@@ -72,7 +72,7 @@ impl WriterState {
         Ok(names::router_netns_name(tenant, store))
     }
 
-    fn write_entries(&mut self, tenant: &TenantName, all: Vec<ResolvedIpEntry>) -> Result<()> {
+    fn write_entries(&mut self, tenant: &TenantName, all: Vec<AllowedDnsAnswer>) -> Result<()> {
         let (new, gone) = self.ledger.insert_and_evict(tenant, all);
         update_resolved_ips(&self.router_netns_name(tenant)?, &new, &gone)
     }
@@ -82,7 +82,7 @@ impl WriterState {
 pub(super) struct ResolvedIpsNftWriter(Arc<Mutex<WriterState>>);
 
 impl ResolvedIpsNftWriter {
-    pub(super) fn new(settings: HostSettings) -> Self {
+    pub(super) fn new(settings: ResolvedHostOptions) -> Self {
         Self(Arc::new(Mutex::new(WriterState {
             settings,
             store: None,
@@ -94,8 +94,8 @@ impl ResolvedIpsNftWriter {
     pub(super) async fn find_existing_entries(
         &self,
         tenant: &TenantName,
-        all: Vec<ResolvedIpEntry>,
-    ) -> Vec<ResolvedIpEntry> {
+        all: Vec<AllowedDnsAnswer>,
+    ) -> Vec<AllowedDnsAnswer> {
         if all.is_empty() {
             return all;
         }
@@ -111,7 +111,7 @@ impl ResolvedIpsNftWriter {
     pub(super) async fn write_entries(
         &self,
         tenant: &TenantName,
-        all: Vec<ResolvedIpEntry>,
+        all: Vec<AllowedDnsAnswer>,
     ) -> Option<()> {
         if all.is_empty() {
             return Some(());
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn a_client_past_the_limit_loses_only_its_own_oldest_address() {
         let list: OutboundList = "api.test".parse().unwrap();
-        let learnt = |client: u8, nth: usize| ResolvedIpEntry {
+        let learnt = |client: u8, nth: usize| AllowedDnsAnswer {
             domain: list.domains().next().unwrap().clone(),
             client: [10, 0, 0, client].into(),
             told: netpipe_tenants::access::desired::ResolvedIpOrTargetName::Address(

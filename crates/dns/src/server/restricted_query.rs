@@ -3,32 +3,32 @@
 use std::net::IpAddr;
 
 use super::DnsServer;
-use super::forward::ForwardingContext;
+use super::forward::ClientUpstreamRoute;
 use crate::netns_upstreams::NetnsUpstreamServers;
 use crate::outbound_policy::{build_resolved_ip_entries, domain_matches_query};
 use crate::{
-    DnsClient, DnsContainer, DnsMessage, DnsQueryKind, NamePolicyVerdict, OutboundDnsPolicy,
-    UpstreamResponseQuality,
+    ContainerDnsAttachments, DnsClient, DnsMessage, DnsQueryKind, NamePolicyVerdict,
+    OutboundDnsPolicy, UpstreamResponseQuality,
 };
 use netpipe_tenants::access::desired::ResolvedIpOrTargetName;
 use netpipe_tenants::access::read_host_lan;
 
 /// A query that netpipe has no own answer for.
-pub(super) struct RestrictedQuery {
+pub(super) struct OutboundFilteredQuery {
     policy: OutboundDnsPolicy,
     /// In lower case; empty if no list could have it.
     name: String,
     pub(super) resolves: NamePolicyVerdict,
     /// The routes to try, in turn.
-    routes: Vec<ForwardingContext>,
+    routes: Vec<ClientUpstreamRoute>,
 }
 
-impl RestrictedQuery {
+impl OutboundFilteredQuery {
     pub(super) fn new(
         policy: OutboundDnsPolicy,
         name: String,
-        client: ForwardingContext,
-        container: Option<&DnsContainer>,
+        client: ClientUpstreamRoute,
+        container: Option<&ContainerDnsAttachments>,
     ) -> Self {
         // Docker's server asks the host's servers from the container's address, where the list would stop or note
         // each query. It comes first only for names that may be its own.
@@ -39,8 +39,8 @@ impl RestrictedQuery {
         let is_outside = || {
             name.contains('.') && container.is_some_and(|it| it.cached_foreign_subnets().is_empty())
         };
-        let direct = ForwardingContext {
-            sandbox: container.and_then(DnsContainer::custom_dns_upstreams),
+        let direct = ClientUpstreamRoute {
+            sandbox: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
             ..client.clone()
         };
         let routes = if policy.blocks_docker_dns() {
@@ -76,11 +76,11 @@ impl DnsServer {
     /// The answer's addresses are in the router before the client has them.
     pub(super) async fn resolve_and_allow_ips(
         &self,
-        outside: &RestrictedQuery,
+        outside: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
         asker: DnsClient,
     ) -> Option<Vec<u8>> {
-        let RestrictedQuery { policy, name, .. } = outside;
+        let OutboundFilteredQuery { policy, name, .. } = outside;
         let refuse = |may_exist: bool| {
             self.histories
                 .record_query(&self.names.read_lock(), policy, name, !may_exist);

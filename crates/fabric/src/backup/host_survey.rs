@@ -61,7 +61,7 @@ impl HostListSnapshot {
 pub type HostListResponses = BTreeMap<HexBytes32, HostListSnapshot>;
 
 /// Asks all hosts that the backup or another host knows. `stage` has a manager's certificate of `ca`.
-pub fn query_all_hosts(
+pub fn fetch_all_host_lists(
     stage: &Path,
     ca: &FabricCa,
     backup: &HostListSnapshot,
@@ -83,7 +83,8 @@ pub fn query_all_hosts(
             break;
         }
         let found: Vec<_> = std::thread::scope(|scope| {
-            let start = |ip| scope.spawn(move || query_host(stage, ca, &backup.fabric, ip));
+            let start =
+                |ip| scope.spawn(move || fetch_host_list_from_host(stage, ca, &backup.fabric, ip));
             let all: Vec<_> = due.into_iter().map(start).collect();
             all.into_iter()
                 .filter_map(|thread| thread.join().ok()?)
@@ -97,7 +98,7 @@ pub fn query_all_hosts(
 }
 
 /// None if no host of this fabric answers there. An error if the host would refuse the restored manager.
-fn query_host(
+fn fetch_host_list_from_host(
     stage: &Path,
     ca: &FabricCa,
     fabric: &FabricRecord,

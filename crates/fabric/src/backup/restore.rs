@@ -22,7 +22,7 @@ use crate::{
 };
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
 use netpipe_context::HostGlobalOptions;
-use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
+use netpipe_context::records::membership::{self, FabricFileName, FabricMembership};
 use netpipe_context::records::removed_hosts;
 use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::host;
@@ -66,7 +66,7 @@ pub fn restore(
     let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
     let stage = RestoreStagingDir::create(&host, &backup).map_err(unchanged)?;
     print("asking the other hosts, and building the store from the backup");
-    let prepared = stage.build_restored_store(asked).map_err(unchanged)?;
+    let prepared = stage.import_backup_into_store(asked).map_err(unchanged)?;
     print("switching this host to the restored store");
     let entered = match &host.membership {
         Some(_) => stage.switch_to_restored_store(&prepared.own)?,
@@ -129,9 +129,9 @@ impl<'a> RestoreStagingDir<'a> {
         let no_key = || Error::failed("the backup is damaged: it does not have the CA's key");
         let authority = stage.ca.signer()?.ok_or_else(no_key)?;
         let (directory, key) = (&stage.directory, PublicKey::from_pair(&stage.key));
-        FabricFile::Key.write(directory, stage.key.serialize_pem())?;
+        FabricFileName::Key.write(directory, stage.key.serialize_pem())?;
         stage.ca.install(directory)?;
-        FabricFile::ManagerCertificate.write(
+        FabricFileName::ManagerCertificate.write(
             directory,
             authority.issue_manager_certificate(&key, [127, 0, 0, 1].into())?,
         )?;
@@ -145,7 +145,7 @@ impl<'a> RestoreStagingDir<'a> {
         PublicKey::from_pair(&self.key).digest()
     }
 
-    fn build_restored_store(&self, asked: UnderlayOptions) -> Result<StagedStore> {
+    fn import_backup_into_store(&self, asked: UnderlayOptions) -> Result<StagedStore> {
         let (host, backup, state_dir) = (self.host, self.backup, self.host.state_dir());
         let known = HostListSnapshot {
             fabric: backup.fabric.clone(),
@@ -160,7 +160,7 @@ impl<'a> RestoreStagingDir<'a> {
             )
         });
         let answers =
-            host_survey::query_all_hosts(&self.directory, &self.ca, &known, own.collect())?;
+            host_survey::fetch_all_host_lists(&self.directory, &self.ca, &known, own.collect())?;
         let (hosts, removed) = host_survey::merge_host_lists(&known, &answers);
         let answered = answers
             .keys()
@@ -172,7 +172,7 @@ impl<'a> RestoreStagingDir<'a> {
         };
         join::require_same_store(host, &own)?;
         if own.etcd.is_none() {
-            self.require_store_down(&own, &hosts)?;
+            self.start_controller_require_store_down(&own, &hosts)?;
         }
         let generations = answers.values().map(|answer| answer.fabric.generation);
         own.fabric.generation = generations.fold(own.fabric.generation, u64::max);
@@ -266,11 +266,16 @@ impl<'a> RestoreStagingDir<'a> {
     }
 
     /// A store that works has later data than any backup.
-    fn require_store_down(&self, own: &FabricMembership, hosts: &FabricHosts) -> Result<()> {
+    fn start_controller_require_store_down(
+        &self,
+        own: &FabricMembership,
+        hosts: &FabricHosts,
+    ) -> Result<()> {
         let others = hosts.0.values().filter(|(_, vtep)| !vtep.behind_nat);
         let others: Vec<_> = others.map(|(_, vtep)| vtep.address).collect();
-        let answers =
-            |some| own.probe_store_members(&self.directory, FabricFile::ManagerCertificate, some);
+        let answers = |some| {
+            own.probe_store_members(&self.directory, FabricFileName::ManagerCertificate, some)
+        };
         if others.chunks(64).flat_map(answers).any(|does| does)
             || self.host.membership.is_some()
                 && recover::start_controller_and_probe_store(self.host)?
@@ -373,7 +378,7 @@ impl<'a> RestoreStagingDir<'a> {
         // An interrupted restore leaves this host a manager without the CA's key.
         let runs = |name: &String, node: &NodeRecord| {
             if node.key == self.host_key_digest() {
-                FabricFile::CaKey.path(self.host.state_dir()).exists()
+                FabricFileName::CaKey.path(self.host.state_dir()).exists()
             } else {
                 answers.contains_key(&node.key) || agents.contains_key(name)
             }
@@ -402,8 +407,8 @@ impl<'a> RestoreStagingDir<'a> {
         }
     }
 
-    fn move_member_data_dir(&self, to: FabricFile) -> Result<()> {
-        let from = FabricFile::Member.path(&self.directory);
+    fn move_member_data_dir(&self, to: FabricFileName) -> Result<()> {
+        let from = FabricFileName::Member.path(&self.directory);
         let to = to.path(self.host.state_dir());
         std::fs::rename(from, &to).or_file_error("create", &to)
     }
@@ -412,8 +417,8 @@ impl<'a> RestoreStagingDir<'a> {
     fn switch_to_restored_store(&self, own: &FabricMembership) -> Result<EnrolmentOutcome> {
         let state_dir = self.host.state_dir();
         if own.votes {
-            FabricFile::RestoredMember.remove(state_dir)?;
-            self.move_member_data_dir(FabricFile::RestoredMember)?;
+            FabricFileName::RestoredMember.remove(state_dir)?;
+            self.move_member_data_dir(FabricFileName::RestoredMember)?;
         }
         self.ca.install(state_dir)?;
         FabricMembership::update_file(state_dir, |stored| {
@@ -439,26 +444,26 @@ impl<'a> RestoreStagingDir<'a> {
         let (host, state_dir) = (self.host, self.host.state_dir());
         let work = || {
             let setup = host.plan_setup()?;
-            FabricFile::Key.write(state_dir, self.key.serialize_pem())?;
+            FabricFileName::Key.write(state_dir, self.key.serialize_pem())?;
             self.ca.install(state_dir)?;
             let authority = self.ca.signer()?;
             authority.map_or(Ok(()), |authority| {
                 LockedCaFiles::lock_and_recover(state_dir)?.renew_due_certificates(&authority, own)
             })?;
             wireguard.map_or(Ok(()), |key| {
-                FabricFile::WireguardKey.write(state_dir, key.to_string())
+                FabricFileName::WireguardKey.write(state_dir, key.to_string())
             })?;
             if let Some(credentials) = self.backup.etcd.clone() {
                 credentials.save(state_dir)?;
             } else {
                 member_process::archive_data_dir(state_dir)?;
-                self.move_member_data_dir(FabricFile::Member)?;
+                self.move_member_data_dir(FabricFileName::Member)?;
             }
             host.switch_to_fabric_store(own, setup, prepared.brought)
         };
         let failed = |error: Error| {
             // Other hosts may follow the new store already, so it must stay.
-            if FabricFile::Membership.path(state_dir).exists() {
+            if FabricFileName::Membership.path(state_dir).exists() {
                 error.with_hint(FINISH_RESTORE_HINT)
             } else if own.etcd.is_some() {
                 let _ = host.delete_membership();

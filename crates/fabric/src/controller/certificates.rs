@@ -6,7 +6,7 @@ use crate::ca::{self, LockedCaFiles};
 use crate::pki;
 use crate::protocol::{self, CertRenewalResponse, ControlRequest};
 use netpipe_base::Result;
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::records::removed_hosts;
 use netpipe_registry::fabric::VtepRecord;
 use netpipe_registry::keys;
@@ -22,7 +22,7 @@ impl Controller {
             return files.renew_due_certificates(&authority, own);
         }
         drop(files);
-        if !pki::needs_renewal(FabricFile::Certificate, state_dir, None) {
+        if !pki::needs_renewal(FabricFileName::Certificate, state_dir, None) {
             return Ok(());
         }
         let renewed = protocol::call_known_managers::<CertRenewalResponse>(
@@ -33,7 +33,7 @@ impl Controller {
         let renewed = renewed.map_err(|error| error.with_prefix("cannot renew the certificate"))?;
         let files = LockedCaFiles::lock_and_recover(state_dir)?;
         pki::require_half_lifetime_left(&renewed.certificate, &files.read()?.certificate)?;
-        FabricFile::Certificate.write(state_dir, &renewed.certificate)
+        FabricFileName::Certificate.write(state_dir, &renewed.certificate)
     }
 
     /// Gets the CA's key for a new manager. The key of another CA than this host's is refused.

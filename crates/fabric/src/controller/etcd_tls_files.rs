@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use netpipe_base::Result;
 use netpipe_context::SharedStoreConfig;
 use netpipe_context::records::ELECTION_TIMEOUT;
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::fabric;
 
 /// An attempt takes seconds, in which the controller does nothing else.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 pub(super) struct RejectedTlsFiles {
-    changes: Vec<(FabricFile, String)>,
+    changes: Vec<(FabricFileName, String)>,
     at: Instant,
 }
 
@@ -29,14 +29,14 @@ pub(super) fn copy_renewed_files(
     let Some(etcd) = &own.etcd else {
         return Ok(());
     };
-    let mut renewed = own.shared_store_config(state_dir, FabricFile::Certificate)?;
+    let mut renewed = own.shared_store_config(state_dir, FabricFileName::Certificate)?;
     let tls = &mut renewed.access.tls;
     let mut changes = Vec::new();
     for (copy, source, used) in [
-        (FabricFile::EtcdCa, &etcd.sources.ca, &mut tls.ca),
-        (FabricFile::EtcdKey, &etcd.sources.key, &mut tls.key),
+        (FabricFileName::EtcdCa, &etcd.sources.ca, &mut tls.ca),
+        (FabricFileName::EtcdKey, &etcd.sources.key, &mut tls.key),
         (
-            FabricFile::EtcdCertificate,
+            FabricFileName::EtcdCertificate,
             &etcd.sources.certificate,
             &mut tls.cert,
         ),

@@ -8,7 +8,7 @@ use super::{Controller, FAILURE_RETRY_INTERVAL, MANAGER_ROUND_INTERVAL};
 use crate::admin::FabricAdminClient;
 use crate::member_process::{self, MemberProcess};
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_sys::{watch, watchdog};
@@ -33,7 +33,7 @@ pub(super) struct LocalMemberHealth {
     lags_since: Option<Instant>,
     /// Whether the member was stopped because it lags. Its clients then move to the other voters.
     is_held: bool,
-    /// Whether the member was restarted as the only one, because of [`FabricFile::Recover`].
+    /// Whether the member was restarted as the only one, because of [`FabricFileName::Recover`].
     is_recovering: bool,
 }
 
@@ -75,7 +75,7 @@ impl LocalMemberHealth {
 }
 
 fn probe_voters(state_dir: &Path, own: &FabricMembership) -> RespondingVoters {
-    let answers = |ip| own.probe_store_member(state_dir, FabricFile::Certificate, ip);
+    let answers = |ip| own.probe_store_member(state_dir, FabricFileName::Certificate, ip);
     if answers(own.loopback_address()) {
         RespondingVoters::Own
     } else if own.other_manager_addresses().any(answers) {
@@ -91,7 +91,7 @@ impl Controller {
         if own.is_member_superseded {
             self.replace_superseded_member(own)?;
         }
-        let is_asked = FabricFile::Recover.path(&self.state_dir).exists();
+        let is_asked = FabricFileName::Recover.path(&self.state_dir).exists();
         if is_asked && !self.health.is_recovering {
             (self.member, self.health) = (None, LocalMemberHealth::default());
         }
@@ -158,7 +158,7 @@ impl Controller {
     /// Each step can be repeated after a crash.
     fn replace_superseded_member(&mut self, own: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
-        if !own.votes || FabricFile::RestoredMember.path(&state_dir).exists() {
+        if !own.votes || FabricFileName::RestoredMember.path(&state_dir).exists() {
             self.stop_and_archive_member("the fabric has a newer store")?;
         }
         if own.votes {
@@ -171,7 +171,7 @@ impl Controller {
     /// Stops the member, and moves its data aside.
     pub(super) fn stop_and_archive_member(&mut self, why: &str) -> Result<()> {
         self.member = None;
-        FabricFile::Recover.remove(&self.state_dir)?;
+        FabricFileName::Recover.remove(&self.state_dir)?;
         if let Some(path) = member_process::archive_data_dir(&self.state_dir)? {
             tracing::warn!(
                 "this host's member of the store has stopped, because {why}; its data is now in `{}`",
@@ -191,7 +191,7 @@ impl Controller {
         own: &mut FabricMembership,
     ) -> Result<bool> {
         let state_dir = self.state_dir.clone();
-        let has_key = FabricFile::CaKey.path(&state_dir).exists();
+        let has_key = FabricFileName::CaKey.path(&state_dir).exists();
         let Some(id) = member_process::read_member_id(&state_dir).filter(|_| has_key) else {
             return Ok(false);
         };
@@ -216,7 +216,7 @@ impl Controller {
         admin.update_record(&keys::node_key(&own.name), |node: &mut NodeRecord| {
             (node.manager, node.member) = (true, Some(id));
         })?;
-        FabricFile::Recover.remove(&state_dir).map(|()| true)
+        FabricFileName::Recover.remove(&state_dir).map(|()| true)
     }
 
     pub(super) fn is_recovering(&self) -> bool {

@@ -26,7 +26,7 @@ use crate::membership_check::RemovalAndCaPoller;
 use crate::underlay::VtepPublisher;
 use crate::{controller_process, listener};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::records::removed_hosts;
 use netpipe_context::{HostGlobalOptions, SharedStoreConfig};
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
@@ -295,10 +295,10 @@ impl Controller {
     /// next round.
     fn reconcile_with_store(&mut self, own: &mut FabricMembership) -> Result<Duration> {
         let remote = self.etcd.clone().map_or_else(
-            || own.shared_store_config(&self.state_dir, FabricFile::Certificate),
+            || own.shared_store_config(&self.state_dir, FabricFileName::Certificate),
             Ok,
         )?;
-        let certificate = FabricFile::Certificate.read(&self.state_dir)?;
+        let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
         let kept = self.view.take().filter(|view| {
             view.remote.access.endpoints == remote.access.endpoints
                 && view.certificate == certificate
@@ -375,7 +375,7 @@ impl Controller {
     /// host. The store rejects a removed host, so another manager has to be asked.
     fn resign_if_removed(&mut self, own: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
-        let is_manager = own.etcd.is_none() && FabricFile::CaKey.path(&state_dir).exists();
+        let is_manager = own.etcd.is_none() && FabricFileName::CaKey.path(&state_dir).exists();
         // Nobody can have removed the only manager, which may just be waiting for its own member.
         let has_others = own.fabric.managers.iter().any(|ip| *ip != own.address);
         if !is_manager || !has_others || !self.has_watched_for(MANAGER_ROUND_INTERVAL) {
@@ -397,8 +397,8 @@ impl Controller {
 
     /// Deletes the CA's key and the certificate of a manager.
     fn delete_manager_credentials(&self) -> Result<()> {
-        FabricFile::ManagerCertificate.remove(&self.state_dir)?;
-        FabricFile::CaKey.remove(&self.state_dir)
+        FabricFileName::ManagerCertificate.remove(&self.state_dir)?;
+        FabricFileName::CaKey.remove(&self.state_dir)
     }
 
     fn open_admin(&mut self, own: &FabricMembership) -> Result<FabricAdminClient> {
@@ -416,9 +416,9 @@ impl Controller {
         cache: &KvCache,
     ) -> Result<Duration> {
         let state_dir = self.state_dir.clone();
-        let has_key = FabricFile::CaKey.path(&state_dir).exists();
+        let has_key = FabricFileName::CaKey.path(&state_dir).exists();
         let is_obsolete = match node.member {
-            None => FabricFile::Member.path(&state_dir).exists() || has_key && !node.manager,
+            None => FabricFileName::Member.path(&state_dir).exists() || has_key && !node.manager,
             Some(id) => member_process::read_member_id(&state_dir).is_some_and(|old| old != id),
         };
         if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(own)? {

@@ -11,7 +11,7 @@ use crate::etcd_credentials::EtcdCredentials;
 use crate::pki::{CaSigner, PublicKey};
 use crate::protocol::{
     self, CertRenewalResponse, ControlChannel, ControlRequest, JoinConfirmation, JoinHello,
-    JoinOffer, JoinResponse, MembershipStatus,
+    JoinOffer, JoinResponse, RemovalOrCaChangeReply,
 };
 use crate::tls;
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
@@ -75,7 +75,7 @@ impl ControlRequestHandler {
         match (removals.0.get(&caller.digest()), &request) {
             (Some(record), ControlRequest::Standing { .. }) => {
                 return channel
-                    .reply(Ok(MembershipStatus::Removed(record.clone())))
+                    .reply(Ok(RemovalOrCaChangeReply::Removed(record.clone())))
                     .map(drop);
             }
             (None, _) => {}
@@ -102,7 +102,7 @@ impl ControlRequestHandler {
         channel.extend_deadline();
         if let ControlRequest::Standing { ca } = request {
             return channel
-                .reply(self.build_membership_status(&own, caller, ca))
+                .reply(self.reissue_certificate_if_ca_rotated(&own, caller, ca))
                 .map(drop);
         }
         let manager = match self.open_manager_session(&own, caller) {
@@ -143,15 +143,15 @@ impl ControlRequestHandler {
     }
 
     /// The standing of a caller that is not removed, and trusts the CA `theirs`.
-    fn build_membership_status(
+    fn reissue_certificate_if_ca_rotated(
         &self,
         own: &FabricMembership,
         caller: PublicKey,
         theirs: HexBytes32,
-    ) -> Result<MembershipStatus> {
+    ) -> Result<RemovalOrCaChangeReply> {
         let mut ca = FabricCa::recover_and_read(&self.state_dir)?;
         let Some(authority) = ca.signer()?.filter(|_| ca.is_successor_of(theirs)) else {
-            return Ok(MembershipStatus::Unchanged);
+            return Ok(RemovalOrCaChangeReply::Unchanged);
         };
         let certificate = authority.issue_host_certificate(&caller)?;
         if !ca.was_manager_at_rotation(caller.digest())
@@ -163,7 +163,7 @@ impl ControlRequestHandler {
         {
             ca.key = None;
         }
-        Ok(MembershipStatus::Replaced { ca, certificate })
+        Ok(RemovalOrCaChangeReply::Replaced { ca, certificate })
     }
 
     fn open_manager_session(

@@ -1,6 +1,6 @@
 //! The recorded holders that stand in the way of a request for addresses.
 
-use super::{AddressCheckStage, AddressRequest, AddressRequester};
+use super::{AddressCheckStage, AddressConflictQuery, AddressRequester};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -13,7 +13,7 @@ use netpipe_spec::escape_truncated;
 /// The entries of the wanted addresses, without those that an earlier release has left over.
 pub(super) fn find_owners_and_prune_stale(
     ctx: &Context,
-    wanted: &AddressRequest<'_>,
+    wanted: &AddressConflictQuery<'_>,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
     let ips = wanted.ips.iter();
@@ -32,7 +32,10 @@ pub(super) fn find_owners_and_prune_stale(
     Ok(all)
 }
 
-pub(super) fn reject_or_reclaim_used_ips(ctx: &Context, wanted: &AddressRequest<'_>) -> Result<()> {
+pub(super) fn reject_or_reclaim_used_ips(
+    ctx: &Context,
+    wanted: &AddressConflictQuery<'_>,
+) -> Result<()> {
     let mut all = find_owners_and_prune_stale(ctx, wanted)?;
     if let AddressRequester::Link(link, _) = wanted.taker {
         all.extend(find_owners_outside_address_spaces(ctx, wanted, link)?);
@@ -63,7 +66,7 @@ pub(super) fn reject_or_reclaim_used_ips(ctx: &Context, wanted: &AddressRequest<
 /// `--no-register`, and those of other hosts in a network that names no bridge.
 fn find_owners_outside_address_spaces(
     ctx: &Context,
-    wanted: &AddressRequest<'_>,
+    wanted: &AddressConflictQuery<'_>,
     link: &HostLinkId,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;

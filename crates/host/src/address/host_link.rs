@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 pub use super::AddressCheckStage;
 use super::{
-    AddressRequest, AddressRequester, conflicts, list_address_spaces, neighbour_probe,
+    AddressConflictQuery, AddressRequester, conflicts, list_address_spaces, neighbour_probe,
     reclaim_probe_and_check_free,
 };
 use netpipe_base::Result;
@@ -33,16 +33,16 @@ pub fn reclaim_and_check_addresses(
         .for_each(|found| ctx.records.link_names.insert_link(found));
     let networks = ctx.registry()?.readable_networks()?;
     let spaces = list_address_spaces(ctx, &networks, Some(&link.segment()), None)?;
-    let wanted = AddressRequest {
+    let wanted = AddressConflictQuery {
         networks: &networks,
-        ..AddressRequest::new(AddressRequester::Link(link, stage), ips, &spaces)
+        ..AddressConflictQuery::new(AddressRequester::Link(link, stage), ips, &spaces)
     };
     let asked_by = match stage {
         AddressCheckStage::Planned => Vec::new(),
         _ => find_probe_links(ctx, &mut host, &wanted, found, ports)?,
     };
     let asked_by = &asked_by;
-    reclaim_probe_and_check_free(ctx, &mut host, &AddressRequest { asked_by, ..wanted })
+    reclaim_probe_and_check_free(ctx, &mut host, &AddressConflictQuery { asked_by, ..wanted })
 }
 
 /// The same for the addresses that one record lists.
@@ -63,7 +63,7 @@ pub fn reclaim_and_check_record_ips(
 fn find_probe_links(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &AddressRequest<'_>,
+    wanted: &AddressConflictQuery<'_>,
     found: Option<Link>,
     ports: &[IfName],
 ) -> Result<Vec<Link>> {

@@ -53,7 +53,7 @@ pub enum AddressCheckStage {
 }
 
 /// A request for addresses.
-pub struct AddressRequest<'a> {
+pub struct AddressConflictQuery<'a> {
     pub taker: AddressRequester<'a>,
     pub ips: &'a [IpAddr],
     /// The address spaces in which a holder would be recorded.
@@ -65,7 +65,7 @@ pub struct AddressRequest<'a> {
     pub asked_by: &'a [Link],
 }
 
-impl<'a> AddressRequest<'a> {
+impl<'a> AddressConflictQuery<'a> {
     /// A request that only the records decide.
     pub fn new(taker: AddressRequester<'a>, ips: &'a [IpAddr], spaces: &'a [NetworkName]) -> Self {
         Self {
@@ -108,7 +108,7 @@ pub fn list_address_spaces(
 pub fn reclaim_check_and_queue_probes(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &AddressRequest<'_>,
+    wanted: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     if wanted.ips.is_empty() {
         return Ok(());
@@ -127,7 +127,7 @@ pub fn reclaim_check_and_queue_probes(
 pub fn reclaim_probe_and_check_free(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &AddressRequest<'_>,
+    wanted: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     loop {
         reclaim_check_and_queue_probes(ctx, host, wanted)?;
@@ -160,7 +160,7 @@ pub fn check_attachment_ips_for_dry_run(
         .iter()
         .map(|own| own.ip())
         .collect();
-    let wanted = AddressRequest::new(
+    let wanted = AddressConflictQuery::new(
         AddressRequester::Attachment(&record.reserved),
         &ips,
         &spaces,
@@ -183,7 +183,7 @@ pub fn check_attachment_ips_for_dry_run(
     Ok(())
 }
 
-fn reject_gateway_addresses(wanted: &AddressRequest<'_>) -> Result<()> {
+fn reject_gateway_addresses(wanted: &AddressConflictQuery<'_>) -> Result<()> {
     let meant: &[IpAddr] = match wanted.taker {
         AddressRequester::Attachment(reserved) => reserved,
         AddressRequester::Container(_) => &[],

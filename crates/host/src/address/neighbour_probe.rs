@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{AddressRequest, AddressRequester, conflicts};
+use super::{AddressConflictQuery, AddressRequester, conflicts};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
@@ -16,7 +16,7 @@ use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::NetnsSide;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::{AddressConflict, tunnel};
-use netpipe_spec::{IfName, LinkKind, Mac, NicMode, PortVlanMode, StoreId};
+use netpipe_spec::{IfName, LinkKind, Mac, NicSubinterfaceMode, PortVlanMode, StoreId};
 use netpipe_sys::arp_probe::{self, ProbeSourceInterface};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -145,7 +145,7 @@ fn find_default_gateway(host: &mut NetlinkSocket, link: u32) -> Option<IpAddr> {
 /// Refuses addresses that a neighbour uses, and queues probes for those not yet probed.
 pub(super) fn reject_used_or_queue_probes(
     ctx: &Context,
-    wanted: &AddressRequest<'_>,
+    wanted: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     let running = wanted
         .asked_by
@@ -223,12 +223,12 @@ fn address_in_use_error(ip: IpAddr, holder: Mac, link: &Link) -> Error {
 pub fn find_probe_link<'l>(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    mode: Option<NicMode>,
+    mode: Option<NicSubinterfaceMode>,
     vlan: Option<&PortVlanMode>,
     on: &'l AttachPoint,
 ) -> Result<Option<(&'l Link, Mac)>> {
     let link = match on {
-        AttachPoint::OnNic(nic) if mode.is_some_and(NicMode::is_routed) => {
+        AttachPoint::OnNic(nic) if mode.is_some_and(NicSubinterfaceMode::is_routed) => {
             tracing::debug!(
                 link = nic.link.name,
                 "no broadcasts, so no neighbour is asked"

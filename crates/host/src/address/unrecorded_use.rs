@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use super::neighbour_probe::is_host_in_vlan;
-use super::{AddressRequest, AddressRequester, conflicts};
+use super::{AddressConflictQuery, AddressRequester, conflicts};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
@@ -53,7 +53,7 @@ pub fn list_host_and_gateway_ips<'c>(
 pub(super) fn reject_host_or_gateway_ip(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &AddressRequest<'_>,
+    wanted: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     let Some(near) = wanted.near else {
         return Ok(());

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{BridgeRequest, bridge_record};
+use super::{DesiredBridgeConfig, bridge_record};
 use crate::address::host_link::{self, AddressCheckStage};
 use netpipe_base::Result;
 use netpipe_context::messages::with_error_context;
@@ -27,7 +27,7 @@ pub(super) fn ip_added_by_step(step: &Step) -> Option<IpAddr> {
 /// The wanted addresses that the bridge lacks in its record, or gets by these steps.
 pub(super) fn find_new_addresses(
     ctx: &Context,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
     steps: &[Step],
 ) -> Result<Vec<IpAddr>> {
     if wanted.addresses.is_empty() {
@@ -51,7 +51,7 @@ pub(super) fn find_new_addresses(
 
 pub(super) fn reclaim_and_check_addresses(
     ctx: &Context,
-    bridge: &BridgeRequest,
+    bridge: &DesiredBridgeConfig,
     ips: &[IpAddr],
     stage: AddressCheckStage,
 ) -> Result<()> {

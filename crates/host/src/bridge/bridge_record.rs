@@ -3,7 +3,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::BridgeRequest;
+use super::DesiredBridgeConfig;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::fault_injection;
@@ -15,7 +15,7 @@ use netpipe_spec::IfName;
 /// recorded ones.
 pub fn record_then_create<T>(
     ctx: &Context,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
     is_new: bool,
     make: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
@@ -60,7 +60,7 @@ pub(super) fn draft_record(
 
 pub(super) fn build_settings(
     ctx: &Context,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
 ) -> Result<RecordedBridgeConfig> {
     Ok(RecordedBridgeConfig {
         boot_id: ctx.boot_id()?.to_owned(),

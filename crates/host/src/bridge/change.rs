@@ -4,7 +4,7 @@ use ipnetwork::IpNetwork;
 
 use super::mtu::{self, BridgeAndPortMtus};
 use super::{
-    BridgeAddOutcome, BridgeRequest, addresses, bridge_record, change_steps, loop_detection,
+    BridgeAddOutcome, DesiredBridgeConfig, addresses, bridge_record, change_steps, loop_detection,
     ovs_bridge, port, recorded_vlans, repair,
 };
 use crate::address::host_link::AddressCheckStage;
@@ -20,7 +20,7 @@ use netpipe_spec::IfName;
 
 /// A checked change of a bridge.
 #[derive(Debug)]
-pub struct BridgeChange {
+pub struct PlannedBridgeChange {
     before: Option<BridgeRecord>,
     after: RecordedBridgeConfig,
     steps: Vec<Step>,
@@ -31,20 +31,23 @@ pub struct BridgeChange {
 
 /// Creates a bridge, or changes it so that it has only these options. It keeps its owner, the gateways of networks,
 /// and the NICs of `bridge port add`. The caller holds no lock.
-pub fn apply_exact_options(ctx: &Context, wanted: &BridgeRequest) -> Result<BridgeAddOutcome> {
+pub fn apply_exact_options(
+    ctx: &Context,
+    wanted: &DesiredBridgeConfig,
+) -> Result<BridgeAddOutcome> {
     apply_exact_options_then(ctx, wanted, || Ok(()))
 }
 
 /// The same with further work, whose failure undoes the change of an existing bridge.
 pub fn apply_exact_options_then(
     ctx: &Context,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
     further_work: impl FnOnce() -> Result<()>,
 ) -> Result<BridgeAddOutcome> {
     let name = &wanted.name;
     let change_lock = ctx.lock_link_changes()?;
     let lock = ctx.lock_bridge(name)?;
-    let Some(change) = plan_change(ctx, wanted)? else {
+    let Some(change) = reclaim_ips_and_plan_change(ctx, wanted)? else {
         drop((lock, change_lock));
         let added = create_or_complete_bridge(ctx, wanted)?;
         return further_work().map(|()| added);
@@ -118,9 +121,12 @@ pub fn apply_exact_options_then(
     })
 }
 
-fn create_or_complete_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<BridgeAddOutcome> {
+fn create_or_complete_bridge(
+    ctx: &Context,
+    wanted: &DesiredBridgeConfig,
+) -> Result<BridgeAddOutcome> {
     // A tunnel or a NIC may have given a permanent bridge another MTU or MAC than its record has.
-    let rest = BridgeRequest {
+    let rest = DesiredBridgeConfig {
         mtu: None,
         mac: None,
         ..wanted.clone()
@@ -132,7 +138,10 @@ fn create_or_complete_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<Br
 }
 
 /// Plans [`apply_exact_options`]; none if the bridge is missing, or has only these options.
-pub fn plan_change(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<BridgeChange>> {
+pub fn reclaim_ips_and_plan_change(
+    ctx: &Context,
+    wanted: &DesiredBridgeConfig,
+) -> Result<Option<PlannedBridgeChange>> {
     let name = &wanted.name;
     with_error_context(&format!("cannot change bridge `{name}`"), || {
         let before = bridge_record::find(ctx, name)?;
@@ -169,7 +178,7 @@ pub fn plan_change(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<Bridg
             more.retain(|command| !commands.contains(command));
             commands.extend(more);
         }
-        Ok(Some(BridgeChange {
+        Ok(Some(PlannedBridgeChange {
             before,
             after,
             steps,
@@ -180,7 +189,7 @@ pub fn plan_change(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<Bridg
 }
 
 /// Warns about the options that the bridge has kept although a plain `bridge add` did not name them.
-pub fn warn_of_kept_options(ctx: &Context, wanted: &BridgeRequest) -> Result<()> {
+pub fn warn_of_kept_options(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<()> {
     let Some(made) = bridge_record::find(ctx, &wanted.name)?.and_then(|record| record.made) else {
         return Ok(());
     };
@@ -193,7 +202,7 @@ pub fn warn_of_kept_options(ctx: &Context, wanted: &BridgeRequest) -> Result<()>
 }
 
 /// The recorded options that a request does not name.
-pub fn list_kept_options(made: &RecordedBridgeConfig, wanted: &BridgeRequest) -> Vec<String> {
+pub fn list_kept_options(made: &RecordedBridgeConfig, wanted: &DesiredBridgeConfig) -> Vec<String> {
     let addresses = made
         .addresses
         .iter()
@@ -223,7 +232,7 @@ pub fn list_kept_options(made: &RecordedBridgeConfig, wanted: &BridgeRequest) ->
 /// The recorded settings of an existing bridge, with STP as it runs.
 fn read_recorded_settings_and_stp(
     ctx: &Context,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
 ) -> Result<Option<RecordedBridgeConfig>> {
     let name = &wanted.name;
@@ -247,7 +256,7 @@ fn read_recorded_settings_and_stp(
         Some(made) => made,
         None => RecordedBridgeConfig {
             compose: wanted.compose,
-            ..bridge_record::build_settings(ctx, &BridgeRequest::with_defaults(name))?
+            ..bridge_record::build_settings(ctx, &DesiredBridgeConfig::with_defaults(name))?
         },
     };
     present.stp |= runs_stp && !wanted.stp;
@@ -456,7 +465,7 @@ fn dry_run_mtu_changes(
     limits.dry_run_commands(ctx, earlier)
 }
 
-impl BridgeChange {
+impl PlannedBridgeChange {
     /// A new port may close a loop, and so may a port that STP has blocked.
     fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
         let before = self.before.as_ref().and_then(|record| record.made.as_ref());
@@ -486,7 +495,7 @@ impl BridgeChange {
 #[cfg(test)]
 mod tests {
     use super::{
-        BridgeRequest, RecordedBridgeConfig, ReplacedBridgeSettings, describe_changes,
+        DesiredBridgeConfig, RecordedBridgeConfig, ReplacedBridgeSettings, describe_changes,
         list_kept_options,
     };
 
@@ -497,9 +506,9 @@ mod tests {
     #[test]
     fn a_repeat_keeps_only_what_it_omits() {
         let made = parse_settings(r#""mtu":1400,"stp":true,"ports":["eth0"]"#);
-        let wanted = BridgeRequest {
+        let wanted = DesiredBridgeConfig {
             stp: true,
-            ..BridgeRequest::with_defaults(&"br0".parse().unwrap())
+            ..DesiredBridgeConfig::with_defaults(&"br0".parse().unwrap())
         };
         assert_eq!(
             list_kept_options(&made, &wanted),

@@ -6,7 +6,7 @@ use super::linux_bridge::{self, default_mac};
 use super::mtu::{self, BridgeAndPortMtus};
 use super::ovs_port_owner::PORT_OWNER_MARK;
 use super::{
-    BridgeRequest, addresses, bridge_record, ovs_bridge, plan_linux_bridge_add, port,
+    DesiredBridgeConfig, addresses, bridge_record, ovs_bridge, plan_linux_bridge_add, port,
     recorded_vlans, vlan_filtering,
 };
 use crate::lifecycle::require_same_host_netns;
@@ -37,11 +37,11 @@ pub(super) fn plan_steps(
     };
     let replaced = made.replaces.clone().unwrap_or_default();
 
-    let mut parts = BridgeRequest {
+    let mut parts = DesiredBridgeConfig {
         addresses: made.addresses.clone(),
         vlans: made.vlans,
         datapath: made.datapath,
-        ..BridgeRequest::with_defaults(name)
+        ..DesiredBridgeConfig::with_defaults(name)
     };
     // A NIC that has been unplugged does not block a change; `check` reports it.
     for nic in &made.ports {
@@ -99,7 +99,7 @@ pub(super) fn plan_steps(
 /// What a bridge of either kind is to become.
 struct DesiredBridge<'a> {
     /// The options that a plain `bridge add` can give it.
-    parts: &'a BridgeRequest,
+    parts: &'a DesiredBridgeConfig,
     made: &'a RecordedBridgeConfig,
     replaced: &'a ReplacedBridgeSettings,
     /// The new MAC and the present one, if they differ.

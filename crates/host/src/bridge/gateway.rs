@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{BridgeRequest, addresses};
+use super::{DesiredBridgeConfig, addresses};
 use crate::address::AddressCheckStage;
 use netpipe_base::{Error, Result};
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
@@ -78,9 +78,9 @@ fn add_bridge_addresses(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -
     if missing.is_empty() {
         return Ok(());
     }
-    let wanted = BridgeRequest {
+    let wanted = DesiredBridgeConfig {
         addresses: missing,
-        ..BridgeRequest::with_defaults(name)
+        ..DesiredBridgeConfig::with_defaults(name)
     };
     let mut netlink = ctx.open_host_netlink()?;
     let bridge = links::require_link(&mut netlink, name)?;

@@ -39,7 +39,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{firewall, sysctl};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BridgeRequest {
+pub struct DesiredBridgeConfig {
     pub name: IfName,
     pub addresses: Vec<IpNetwork>,
     pub mtu: Option<u32>,
@@ -56,7 +56,7 @@ pub struct BridgeRequest {
     pub compose: bool,
 }
 
-impl From<&BridgeItem> for BridgeRequest {
+impl From<&BridgeItem> for DesiredBridgeConfig {
     /// Leaves out the ports that need `bridge port add`.
     fn from(item: &BridgeItem) -> Self {
         let plain = item.ports.iter().filter(|port| port.take.is_none());
@@ -75,7 +75,7 @@ impl From<&BridgeItem> for BridgeRequest {
     }
 }
 
-impl BridgeRequest {
+impl DesiredBridgeConfig {
     /// A Linux bridge without addresses, ports or options.
     pub fn with_defaults(name: &IfName) -> Self {
         Self {
@@ -103,7 +103,7 @@ pub struct BridgeAddOutcome {
 
 /// Creates a bridge. An existing bridge of netpipe's is accepted if it matches the request, and gets
 /// what it lacks; an automatic one becomes permanent.
-pub fn add(ctx: &Context, wanted: &BridgeRequest) -> Result<BridgeAddOutcome> {
+pub fn add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     with_error_context(&format!("cannot add bridge `{}`", wanted.name), || {
         let _lock = ctx.lock_bridge(&wanted.name)?;
         let (mark, steps) = plan_add(ctx, wanted)?;
@@ -142,7 +142,7 @@ pub(crate) fn apply_bridge_steps(
     keep_or_roll_back_steps(executor, done, || Ok(()))
 }
 
-fn warn_of_network_managers(ctx: &Context, wanted: &BridgeRequest, is_new: bool) {
+fn warn_of_network_managers(ctx: &Context, wanted: &DesiredBridgeConfig, is_new: bool) {
     // An older bridge may have the host's addresses from that very file.
     let own = [
         (wanted.name.as_str(), "bridge"),
@@ -163,12 +163,12 @@ fn has_permanent_bridge_mark(mark: &Option<Option<String>>) -> bool {
 }
 
 /// Whether [`add`] would merge this request with the bridge's record, and not replace that.
-pub fn is_existing_permanent_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<bool> {
+pub fn is_existing_permanent_bridge(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<bool> {
     Ok(has_permanent_bridge_mark(&plan_add(ctx, wanted)?.0))
 }
 
 /// The steps [`add`] would run, as commands. Nothing is changed.
-pub fn dry_run_add(ctx: &Context, wanted: &BridgeRequest) -> Result<Vec<String>> {
+pub fn dry_run_add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<Vec<String>> {
     let steps = plan_add(ctx, wanted)?.1;
     with_error_context(&format!("cannot add bridge `{}`", wanted.name), || {
         let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
@@ -178,7 +178,10 @@ pub fn dry_run_add(ctx: &Context, wanted: &BridgeRequest) -> Result<Vec<String>>
 }
 
 /// The existing bridge's mark, if any, and the steps.
-fn plan_add(ctx: &Context, wanted: &BridgeRequest) -> Result<(Option<Option<String>>, Vec<Step>)> {
+fn plan_add(
+    ctx: &Context,
+    wanted: &DesiredBridgeConfig,
+) -> Result<(Option<Option<String>>, Vec<Step>)> {
     if wanted.ovs {
         let found = ovs_bridge::find(ctx, &wanted.name)?;
         let steps = ovs_bridge::plan_add(ctx, found.as_ref(), wanted)?;
@@ -191,7 +194,10 @@ fn plan_add(ctx: &Context, wanted: &BridgeRequest) -> Result<(Option<Option<Stri
 }
 
 /// Looks up the bridge, with as much detail as `plan_add` needs.
-pub fn find_existing_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<LinuxBridge>> {
+pub fn find_existing_bridge(
+    ctx: &Context,
+    wanted: &DesiredBridgeConfig,
+) -> Result<Option<LinuxBridge>> {
     match wanted.vlans {
         Some(_) => find(ctx, &wanted.name),
         None => linux_bridge::find_without_ports(ctx, &wanted.name),
@@ -200,7 +206,7 @@ pub fn find_existing_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<Opt
 
 /// The steps that add a bridge's missing addresses and set it up.
 pub fn plan_addresses_and_link_up(
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
     held: &[InterfaceAddress],
     is_up: bool,
 ) -> Vec<Step> {
@@ -245,7 +251,7 @@ pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
 pub(crate) fn plan_linux_bridge_add(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut netlink = ctx.open_host_netlink()?;
     let mut steps = plan_creation_and_settings(ctx, existing, wanted)?;
@@ -288,7 +294,7 @@ pub(crate) fn plan_linux_bridge_add(
 fn plan_creation_and_settings(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mac = wanted.mac.unwrap_or_else(|| default_mac(ctx, &wanted.name));
@@ -352,7 +358,7 @@ fn plan_enslave_port(
 /// (`is_newborn`).
 fn check_matches_request(
     found: &LinuxBridge,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
     mac: Mac,
     is_newborn: bool,
 ) -> Result<()> {

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use super::linux_bridge::{self, global_addresses_of_link};
 use super::ovs_port_owner::{OvsPortOwner, PORT_OWNER_MARK, TUNNEL_OWNER_MARK, is_netpipe_bridge};
 use super::{
-    BridgeRequest, already_enslaved_error, bridge_record, plan_addresses_and_link_up,
+    DesiredBridgeConfig, already_enslaved_error, bridge_record, plan_addresses_and_link_up,
     reject_differing_options,
 };
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -39,7 +39,7 @@ fn plan_create_or_make_permanent(
     ctx: &Context,
     client: &mut OvsdbClient,
     existing: Option<&OvsBridgeState>,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
 ) -> Result<Option<OvsStep>> {
     let (db, name) = (ctx.ovsdb_address(), wanted.name.clone());
     if let Some(found) = existing {
@@ -72,7 +72,7 @@ fn plan_create_or_make_permanent(
 pub(crate) fn plan_add(
     ctx: &Context,
     existing: Option<&OvsBridgeState>,
-    wanted: &BridgeRequest,
+    wanted: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut client = ctx.connect_ovsdb()?;
     let name = &wanted.name;
@@ -134,7 +134,7 @@ fn is_new_port(
     }
 }
 
-fn check_matches_request(found: &OvsBridgeState, wanted: &BridgeRequest) -> Result<()> {
+fn check_matches_request(found: &OvsBridgeState, wanted: &DesiredBridgeConfig) -> Result<()> {
     let name = &wanted.name;
     if !is_netpipe_bridge(&found.bridge) {
         return Err(Error::conflict(format!(

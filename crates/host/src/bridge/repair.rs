@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::addresses::ip_added_by_step;
 use super::linux_bridge::default_mac;
 use super::{
-    BridgeRequest, bridge_record, change_steps, ovs_bridge, plan_linux_bridge_add, port,
+    DesiredBridgeConfig, bridge_record, change_steps, ovs_bridge, plan_linux_bridge_add, port,
     recorded_vlans,
 };
 use crate::address::host_link::{self, AddressCheckStage};
@@ -182,7 +182,7 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
     };
     require_same_host_netns(ctx, &made.boot_id, made.host_cookie)?;
     let (ports, mut lost) = find_restorable_ports(ctx, name, made)?;
-    let wanted = BridgeRequest {
+    let wanted = DesiredBridgeConfig {
         name: name.clone(),
         addresses: made.addresses.clone(),
         mtu: made.mtu,
@@ -254,7 +254,7 @@ fn find_restorable_ports(
     Ok((ports, lost))
 }
 
-fn plan_ovs_repair(ctx: &Context, mut wanted: BridgeRequest) -> Result<Vec<Step>> {
+fn plan_ovs_repair(ctx: &Context, mut wanted: DesiredBridgeConfig) -> Result<Vec<Step>> {
     let found = ovs_bridge::find(ctx, &wanted.name)?;
     if found.is_some() {
         // Open vSwitch persists these settings itself.
@@ -264,7 +264,7 @@ fn plan_ovs_repair(ctx: &Context, mut wanted: BridgeRequest) -> Result<Vec<Step>
     ovs_bridge::plan_add(ctx, found.as_ref(), &wanted)
 }
 
-fn plan_linux_repair(ctx: &Context, mut wanted: BridgeRequest) -> Result<Vec<Step>> {
+fn plan_linux_repair(ctx: &Context, mut wanted: DesiredBridgeConfig) -> Result<Vec<Step>> {
     let Some(mut found) = bridge::find_existing_bridge(ctx, &wanted)? else {
         return plan_linux_bridge_add(ctx, None, &wanted);
     };
@@ -314,7 +314,7 @@ fn plan_linux_repair(ctx: &Context, mut wanted: BridgeRequest) -> Result<Vec<Ste
 
 /// The MTU that a bridge should have now. A tunnel lowers it; none if the bridge took over a port's
 /// addresses, since that port then determines it.
-fn compute_expected_mtu(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<u32>> {
+fn compute_expected_mtu(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<Option<u32>> {
     let Some(mtu) = wanted.mtu else {
         return Ok(None);
     };

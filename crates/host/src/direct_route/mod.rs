@@ -22,7 +22,7 @@ use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_exec::{Executor, FailedSteps};
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::keys;
-use netpipe_registry::lifecycle::Lifecycle;
+use netpipe_registry::lifecycle::RecordLifecycle;
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::{self, RouteAcceptRule, RuleSubnet};
@@ -254,11 +254,11 @@ fn find_record(ctx: &Context, subnet: IpNetwork) -> Result<Option<DirectRouteRec
 impl RecordedPortRouteOrTunnel for DirectRouteRecord {
     const REMOVED_MESSAGE: &'static str = "removed";
 
-    fn lifecycle(&self) -> Lifecycle {
+    fn lifecycle(&self) -> RecordLifecycle {
         self.lifecycle.clone()
     }
 
-    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self {
+    fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self {
         Self {
             lifecycle,
             ..self.clone()

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::config_files::{self, shell_join, shell_quote};
-use super::{BridgeAdviceRequest, LinkManagementState, LinkManager};
+use super::{LinkManagementState, LinkManagerConfig, NicToBridgeAddressMove};
 use netpipe_spec::IfName;
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
@@ -69,7 +69,7 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
         paths.extend(said.gives_addresses.then_some(path));
     }
     match is_started && !paths.is_empty() {
-        true => LinkManagementState::Addressed(LinkManager::Ifupdown(IfupdownLinkFiles {
+        true => LinkManagementState::Addressed(LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
             paths,
             is_plain,
         })),
@@ -124,8 +124,11 @@ impl IfupdownLinkFiles {
     }
 
     /// The commands are a group, so that a remote shell has read all before the first cuts it off.
-    pub(super) fn format_bridge_commands(&self, wanted: &BridgeAdviceRequest<'_>) -> Vec<String> {
-        let BridgeAdviceRequest {
+    pub(super) fn format_bridge_commands(
+        &self,
+        wanted: &NicToBridgeAddressMove<'_>,
+    ) -> Vec<String> {
+        let NicToBridgeAddressMove {
             bridge, nic, mac, ..
         } = wanted;
         // Stanzas of one link run in their order, so this one comes before all others.
@@ -161,7 +164,7 @@ impl IfupdownLinkFiles {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Link, LinkManager, format_commands_for_test_bridge};
+    use super::super::{Link, LinkManagerConfig, format_commands_for_test_bridge};
     use super::{IfupdownLinkFiles, ParsedLinkConfig, parse_link_from_interfaces_file};
 
     #[test]
@@ -192,7 +195,7 @@ mod tests {
                 ..Link::default()
             };
             let paths = vec!["/etc/network/interfaces.d/a".into()];
-            let manager = LinkManager::Ifupdown(IfupdownLinkFiles { paths, is_plain });
+            let manager = LinkManagerConfig::Ifupdown(IfupdownLinkFiles { paths, is_plain });
             format_commands_for_test_bridge(|wanted| manager.format_bridge_commands(&link, wanted))
         };
         let saved = "interfaces.d/a /etc/network/interfaces /var/backups &&\n(ifdown eth0\n";

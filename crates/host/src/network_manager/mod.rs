@@ -58,12 +58,12 @@ pub enum LinkManagementState {
     Undecided,
     /// A manager configures it, but as a port or without addresses.
     Plain,
-    Addressed(LinkManager),
+    Addressed(LinkManagerConfig),
 }
 
 /// A manager, with its configuration of one link.
 #[derive(Debug, Clone)]
-pub enum LinkManager {
+pub enum LinkManagerConfig {
     Networkd(networkd::NetworkdConfig),
     NetworkManager(nm::NmProfile),
     Ifupdown(ifupdown::IfupdownLinkFiles),
@@ -71,7 +71,7 @@ pub enum LinkManager {
 
 /// A bridge that is to get the addresses of its port from a manager.
 #[derive(Debug)]
-pub struct BridgeAdviceRequest<'a> {
+pub struct NicToBridgeAddressMove<'a> {
     pub bridge: &'a IfName,
     pub nic: &'a IfName,
     pub mac: Mac,
@@ -108,7 +108,7 @@ fn is_ethernet(link: &Link) -> bool {
 }
 
 impl LinkManagementState {
-    pub fn manager(&self) -> Option<&LinkManager> {
+    pub fn manager(&self) -> Option<&LinkManagerConfig> {
         match self {
             Self::Addressed(manager) => Some(manager),
             _ => None,
@@ -116,7 +116,7 @@ impl LinkManagementState {
     }
 }
 
-impl LinkManager {
+impl LinkManagerConfig {
     pub fn name(&self) -> &'static str {
         match self {
             _ if self.netplan_id().is_some() => "netplan",
@@ -157,7 +157,7 @@ impl LinkManager {
     pub fn format_bridge_commands(
         &self,
         link: &Link,
-        wanted: &BridgeAdviceRequest<'_>,
+        wanted: &NicToBridgeAddressMove<'_>,
     ) -> Vec<String> {
         if !self.can_suggest_commands(link) {
             return Vec::new();
@@ -192,9 +192,9 @@ impl LinkManager {
 
 #[cfg(test)]
 fn format_commands_for_test_bridge(
-    lines: impl FnOnce(&BridgeAdviceRequest<'_>) -> Vec<String>,
+    lines: impl FnOnce(&NicToBridgeAddressMove<'_>) -> Vec<String>,
 ) -> String {
-    let all = lines(&BridgeAdviceRequest {
+    let all = lines(&NicToBridgeAddressMove {
         bridge: &"br0".parse().unwrap(),
         nic: &"eth0".parse().unwrap(),
         mac: "02:00:00:00:00:10".parse().unwrap(),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::BridgeAdviceRequest;
+use super::NicToBridgeAddressMove;
 use super::config_files::{self, shell_join, shell_quote};
 
 /// The keys that move from a link to its bridge.
@@ -47,8 +47,8 @@ fn format_clear_addressing_command(entry: &str) -> String {
     ])
 }
 
-pub fn format_bridge_commands(entry: &str, wanted: &BridgeAdviceRequest<'_>) -> Vec<String> {
-    let BridgeAdviceRequest { bridge, mac, .. } = wanted;
+pub fn format_bridge_commands(entry: &str, wanted: &NicToBridgeAddressMove<'_>) -> Vec<String> {
+    let NicToBridgeAddressMove { bridge, mac, .. } = wanted;
     let path = format!("/etc/netplan/90-netpipe-{bridge}.yaml");
     let lines = [
         "network:".to_owned(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::config_files::{self, IniFile, format_write_file_command, shell_quote};
-use super::{BridgeAdviceRequest, LinkManagementState, LinkManager, NetworkManagerAdvice};
+use super::{LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, NicToBridgeAddressMove};
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
 
@@ -46,7 +46,7 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     match phase {
         Some("unmanaged") => LinkManagementState::Free,
         _ if !has_address_config(&settings) => LinkManagementState::Plain,
-        _ => LinkManagementState::Addressed(LinkManager::Networkd(NetworkdConfig {
+        _ => LinkManagementState::Addressed(LinkManagerConfig::Networkd(NetworkdConfig {
             path,
             is_busy: !matches!(phase, Some("configured" | "failed")),
             settings,
@@ -67,8 +67,11 @@ fn has_address_config(settings: &IniFile) -> bool {
 }
 
 impl NetworkdConfig {
-    pub(super) fn format_bridge_commands(&self, wanted: &BridgeAdviceRequest<'_>) -> Vec<String> {
-        let BridgeAdviceRequest {
+    pub(super) fn format_bridge_commands(
+        &self,
+        wanted: &NicToBridgeAddressMove<'_>,
+    ) -> Vec<String> {
+        let NicToBridgeAddressMove {
             bridge, nic, mac, ..
         } = wanted;
         let Some(start) = path_prefix_sorting_before(&self.path) else {
@@ -221,7 +224,7 @@ fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Link, LinkManager, format_commands_for_test_bridge};
+    use super::super::{Link, LinkManagerConfig, format_commands_for_test_bridge};
     use super::{
         IniFile, NetworkdConfig, has_address_config, match_section_applies,
         path_prefix_sorting_before,
@@ -256,7 +259,7 @@ mod tests {
 
     #[test]
     fn netplan_gets_commands_only_for_ethernet() {
-        let manager = LinkManager::Networkd(NetworkdConfig {
+        let manager = LinkManagerConfig::Networkd(NetworkdConfig {
             path: "/run/systemd/network/10-netplan-id0.network".into(),
             is_busy: false,
             settings: IniFile::default(),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::config_files::{self, IniFile, format_write_file_command, shell_join};
-use super::{BridgeAdviceRequest, LinkManagementState, LinkManager};
+use super::{LinkManagementState, LinkManagerConfig, NicToBridgeAddressMove};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
@@ -32,13 +32,13 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     let found = all.iter().find(|one| is_bridges(one));
     match found.or_else(|| all.iter().find(|one| is_active(one))) {
         None if uuid.is_some() => {
-            LinkManagementState::Addressed(LinkManager::NetworkManager(NmProfile::default()))
+            LinkManagementState::Addressed(LinkManagerConfig::NetworkManager(NmProfile::default()))
         }
         None => LinkManagementState::Undecided,
         Some(profile) if profile.is_external() => LinkManagementState::Undecided,
         Some(profile) if !profile.configures_addresses() => LinkManagementState::Plain,
         Some(profile) => {
-            LinkManagementState::Addressed(LinkManager::NetworkManager(profile.clone()))
+            LinkManagementState::Addressed(LinkManagerConfig::NetworkManager(profile.clone()))
         }
     }
 }
@@ -115,7 +115,10 @@ impl NmProfile {
         all
     }
 
-    pub(super) fn format_bridge_commands(&self, wanted: &BridgeAdviceRequest<'_>) -> Vec<String> {
+    pub(super) fn format_bridge_commands(
+        &self,
+        wanted: &NicToBridgeAddressMove<'_>,
+    ) -> Vec<String> {
         let (bridge, nic) = (wanted.bridge.as_str(), wanted.nic.as_str());
         let mut own = [self.nmcli_ip_args("ipv4"), self.nmcli_ip_args("ipv6")].concat();
         if let Some(zone) = self.connection_setting("zone") {

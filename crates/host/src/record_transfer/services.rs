@@ -6,7 +6,9 @@ use netpipe_base::Result;
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord, decode, encode};
-use netpipe_registry::service::{FabricPort, FabricPortsRecord, ServiceId, ServiceRecord};
+use netpipe_registry::service::{
+    FabricPortsRecord, FabricServicePortRange, ServiceId, ServiceRecord,
+};
 use netpipe_spec::{ServiceName, join_with_commas};
 
 /// The name of the first service among these keys.
@@ -58,7 +60,11 @@ pub(super) fn build_merged_value(
 }
 
 /// Describes the conflict if two services want the same port on every host.
-fn describe_port_conflict(own: &FabricPort, other: &FabricPort, place: &str) -> Option<String> {
+fn describe_port_conflict(
+    own: &FabricServicePortRange,
+    other: &FabricServicePortRange,
+    place: &str,
+) -> Option<String> {
     let port = own.ports.start().max(other.ports.start());
     let is_shared = own.ports.contains(port) && other.ports.contains(port);
     let [here, there] =
@@ -124,7 +130,7 @@ mod tests {
     fn encode_fabric_ports(text: &str) -> Vec<u8> {
         let port = |word: &str| {
             let parts = Vec::from_iter(word.split(':'));
-            FabricPort {
+            FabricServicePortRange {
                 tenant: "acme".parse().unwrap(),
                 service: parts[0].parse().unwrap(),
                 protocol: "tcp".parse().unwrap(),

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::SetupPaths;
 use super::files::{read_if_exists, remove_if_exists, write_atomically};
-use super::podman::PodmanInstall;
+use super::podman::PodmanNetworkDirs;
 use super::runc_wrapper::HOOK_TIMEOUT_SECS;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -104,8 +104,8 @@ pub fn find_spec_path(ctx: &Context) -> Option<PathBuf> {
 }
 
 /// The Podman beside those devices.
-pub fn find_podman_install(ctx: &Context) -> Option<PodmanInstall> {
-    read_saved_setup_root(&ctx.state_dir).map(|root| PodmanInstall::detect_under_root(&root))
+pub fn find_podman_install(ctx: &Context) -> Option<PodmanNetworkDirs> {
+    read_saved_setup_root(&ctx.state_dir).map(|root| PodmanNetworkDirs::detect_under_root(&root))
 }
 
 /// Keeps others from writing the file: two at once would each leave out the network of the other.

@@ -8,7 +8,7 @@ use std::path::Path;
 use super::SetupPaths;
 use netpipe_context::settings_file::SettingsFile;
 
-pub struct InsecureFile {
+pub struct InsecureFileWarning {
     pub what: String,
     pub fix: String,
 }
@@ -27,7 +27,7 @@ pub fn find_insecure_files(
     file: &SettingsFile,
     places: &SetupPaths,
     program: &Path,
-) -> Vec<InsecureFile> {
+) -> Vec<InsecureFileWarning> {
     let remote = &file.options.remote;
     let member = file.member.iter().flatten();
     let of_member = member.filter(|(key, _)| key.ends_with("key-file"));
@@ -37,7 +37,7 @@ pub fn find_insecure_files(
         .chain(of_member.map(|(_, it)| Path::new(it)));
     let keys = keys
         .filter(|path| non_root_has_permission(path, 0o4))
-        .map(|path| InsecureFile {
+        .map(|path| InsecureFileWarning {
             what: format!("other users can read the secret `{}`", path.display()),
             fix: format!("chmod go-rwx {}", path.display()),
         });
@@ -53,7 +53,7 @@ pub fn find_insecure_files(
         .chain([program, &file.path]);
     let run = run
         .filter(|path| non_root_has_permission(path, 0o2))
-        .map(|path| InsecureFile {
+        .map(|path| InsecureFileWarning {
             what: format!(
                 "other users can write `{}`, and so become root",
                 path.display()

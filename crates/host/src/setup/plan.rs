@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::files::{list_missing_parent_dirs, read_if_exists, remove_if_exists, write_atomically};
-use super::podman::PodmanInstall;
+use super::podman::PodmanNetworkDirs;
 use super::store_move::{StoreMove, open_former_store};
 use super::systemd::{self, UnitStatus};
 use super::units::{self, AGENT_UNIT, BOOT_UNIT, DNS_UNIT, MEMBER_UNIT, UNIT_TEMPLATES};
@@ -18,7 +18,7 @@ use crate::dns::fallback::{self, FallbackDnsBlocker};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::engine_socket;
 use netpipe_context::settings_file::{self, KvServeSettings, SettingsFile};
-use netpipe_context::{Context, HostGlobalOptions, HostSettings, StoreAccessMode, agent};
+use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAccessMode, agent};
 use netpipe_registry::host;
 use netpipe_spec::{NetworkName, escape_truncated};
 use netpipe_store::local::takeover::is_taken_over_by_member;
@@ -146,11 +146,11 @@ impl SetupPlan {
             .as_ref()
             .map(|file| given.with_defaults_from(&file.options));
         let options = known.as_ref().unwrap_or(given);
-        let settings = HostSettings {
+        let settings = ResolvedHostOptions {
             state_dir: options.state_dir_or_default(),
             engine: options.engine.clone(),
             host_name: Some(netpipe_sys::boot::read_hostname()?),
-            ..HostSettings::default()
+            ..ResolvedHostOptions::default()
         };
         let ctx = settings.build_context(StoreAccessMode::Claim, interrupt)?;
         let path = places.root.join(settings_file::SETTINGS_FILE);
@@ -164,7 +164,7 @@ impl SetupPlan {
             SetupFileStep::plan_remove(places.cdi_spec_file()),
             SetupFileStep::plan_remove(places.oci_hook_file()),
         ];
-        let podman = PodmanInstall::detect_under_root(&places.root);
+        let podman = PodmanNetworkDirs::detect_under_root(&places.root);
         // Podman cannot stop a container without its network and that network's plugin.
         let is_idle =
             |link: &PathBuf| link.is_symlink() && podman.read_netpipe_networks().is_empty();
@@ -207,7 +207,7 @@ impl SetupPlan {
         let mut plan = Self::plan_undo(given, places, interrupt)?;
         let (places, podman) = (
             &plan.places,
-            PodmanInstall::detect_under_root(&plan.places.root),
+            PodmanNetworkDirs::detect_under_root(&plan.places.root),
         );
         let mut paths = vec![places.root.join(settings_file::SETTINGS_FILE)];
         paths.extend(podman.read_netpipe_networks().into_keys());

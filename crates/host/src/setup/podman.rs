@@ -39,7 +39,7 @@ const RESERVED_NETWORK_NAMES: &str =
     "bridge container default host none ns pasta podman private slirp4netns";
 
 /// The directories of a host's Podman.
-pub struct PodmanInstall {
+pub struct PodmanNetworkDirs {
     networks: PathBuf,
     plugins: Vec<PathBuf>,
     is_installed: bool,
@@ -86,7 +86,7 @@ fn is_valid_network_name(name: &NetworkName) -> bool {
         && RESERVED_NETWORK_NAMES.split(' ').all(|word| word != name)
 }
 
-impl PodmanInstall {
+impl PodmanNetworkDirs {
     /// The directories that netpipe's first network would create.
     pub(super) fn missing_directories(&self) -> Vec<PathBuf> {
         let all = self.plugins.iter().take(1).chain([&self.networks]);
@@ -253,7 +253,7 @@ impl PodmanInstall {
 
 #[cfg(test)]
 mod tests {
-    use super::{PodmanInstall, fs};
+    use super::{PodmanNetworkDirs, fs};
 
     #[test]
     fn each_further_file_of_settings_wins() {
@@ -273,7 +273,7 @@ mod tests {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, format!("[network]\nnetwork_config_dir = '/{nth}'")).unwrap();
-            let found = PodmanInstall::detect_under_root(root.path()).networks;
+            let found = PodmanNetworkDirs::detect_under_root(root.path()).networks;
             assert_eq!(found, root.path().join(nth.to_string()), "{file}");
         }
     }

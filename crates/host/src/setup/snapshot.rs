@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::{list_missing_parent_dirs, remove_if_exists, write_atomically};
 use super::man_pages::{MAN_PAGES_DIR, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
-use super::podman::PodmanInstall;
+use super::podman::PodmanNetworkDirs;
 use super::systemd::{self, UnitStatus};
 use super::units::UNIT_TEMPLATES;
 use super::{SetupPaths, cdi_devices, compose_sidecar, docker_plugin_stub};
@@ -47,7 +47,7 @@ impl SetupSnapshot {
         paths.retain(|path| !path.is_symlink() || path.is_file());
         let mut missing =
             Vec::from_iter(paths.iter().flat_map(|path| list_missing_parent_dirs(path)));
-        missing.extend(PodmanInstall::detect_under_root(&places.root).missing_directories());
+        missing.extend(PodmanNetworkDirs::detect_under_root(&places.root).missing_directories());
         missing.sort_by(|one, other| other.cmp(one));
         let save = |path: PathBuf| {
             let contents = path.exists().then(|| fs::read(&path)).transpose();

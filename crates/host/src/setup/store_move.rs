@@ -12,7 +12,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::settings_file::{KvServeSettings, SettingsFile};
 use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
 use netpipe_exec::fault_injection;
-use netpipe_registry::host_claim::{HostNameClaimant, StoredHostState};
+use netpipe_registry::host_claim::{HostNameClaimant, StoredHostRegistration};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::record::{AddressRecord, decode};
 use netpipe_registry::{host, host_republish, keys};
@@ -173,7 +173,7 @@ impl StoreMove {
 
         if let Some(remote) = ctx.records.shared_store_config() {
             // This fails if another machine has the name.
-            StoredHostState::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
+            StoredHostRegistration::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
                 host: &ctx.host,
                 machine: boot::hashed_machine_id(),
                 boot: ctx.boot_id()?,

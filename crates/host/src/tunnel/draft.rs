@@ -57,7 +57,7 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
 ///
 /// # Errors
 /// As [`underlay::resolve_for_tunnel_spec`]; a conflict if name, key or VNI is taken.
-pub fn plan_new_tunnel(
+pub fn reclaim_ips_and_plan_tunnel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     spec: &TunnelSpec,

@@ -17,7 +17,7 @@ use netpipe_spec::{TunnelSpec, VlanEdits};
 
 /// A checked change of a tunnel.
 #[derive(Debug)]
-pub struct TunnelChange {
+pub struct PlannedTunnelChange {
     after: TunnelRecord,
     warnings: Vec<String>,
     /// How the tunnel differs from the request.
@@ -69,7 +69,7 @@ pub fn plan_change(
     ctx: &Context,
     before: &TunnelRecord,
     request: &TunnelSpec,
-) -> Result<Option<TunnelChange>> {
+) -> Result<Option<PlannedTunnelChange>> {
     let (mut spec, ovs) = normalize_request(ctx, request)?;
     let contradicts = draft::check_matches_request(before, &spec).is_err();
     // A request that says nothing of VLANs leaves those of `vlan add` alone.
@@ -82,7 +82,7 @@ pub fn plan_change(
     }
 
     let netlink = &mut ctx.open_host_netlink()?;
-    let fresh = match draft::plan_new_tunnel(
+    let fresh = match draft::reclaim_ips_and_plan_tunnel(
         &super::context_with_tunnel_ovs_db(ctx, before),
         netlink,
         &spec,
@@ -119,7 +119,7 @@ pub fn plan_change(
     if contradicts && let Some(topology) = ctx.origin.topology_name() {
         after.topology = Some(topology.clone());
     }
-    Ok(Some(TunnelChange {
+    Ok(Some(PlannedTunnelChange {
         after: reconcile::build_refreshed_record(ctx, netlink, &after)?,
         warnings: fresh.warnings,
         reasons,
@@ -222,7 +222,7 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
     reasons
 }
 
-impl TunnelChange {
+impl PlannedTunnelChange {
     /// The change as commands.
     pub fn dry_run_commands(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
         let after = &self.after;

@@ -7,7 +7,7 @@ use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_registry::record::format_owner_mark;
 use netpipe_registry::tunnel::{TunnelRecord, parse_name_from_mark};
-use netpipe_spec::{EncapParams, OWNER_MARK_PREFIX, StoreId, escape_truncated};
+use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, TunnelEncapParams, escape_truncated};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::other_netns;
@@ -19,7 +19,7 @@ pub fn reject_key_in_use(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     own: &TunnelRecord,
-    encap: &EncapParams,
+    encap: &TunnelEncapParams,
 ) -> Result<()> {
     let found = tunnel::list(netlink).or_fail_with(|| "cannot list tunnels".into())?;
     let records = ctx.registry()?.tunnels()?;
@@ -125,7 +125,7 @@ pub fn explain_key_conflict(ctx: &Context, record: &TunnelRecord, error: Error) 
     }
 }
 
-fn find_in_other_netns(encap: &EncapParams) -> Option<(PathBuf, String)> {
+fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
     let here = Netns::current().ok()?;
     let find = || {
         let mut netlink = NetlinkSocket::open().ok()?;

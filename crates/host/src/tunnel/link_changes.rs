@@ -10,7 +10,7 @@ use netpipe_lookup::underlay::{self, TunnelKernelState};
 use netpipe_plan::step::tunnel_step::MeshLinkNameAliasMac;
 use netpipe_plan::{OvsStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{EncapParams, IfName, TunnelKind};
+use netpipe_spec::{IfName, TunnelEncapParams, TunnelKind};
 use netpipe_sys::boot;
 
 /// A link that one of the two records names, with its state in the kernel.
@@ -150,7 +150,7 @@ fn read_links(
 /// Whether a link differs from `after` only in what the kernel can change.
 fn is_link_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &TunnelKernelState) -> bool {
     have.tunnel.as_ref().is_some_and(|found| {
-        let encap = EncapParams {
+        let encap = TunnelEncapParams {
             remote: after.encap.remote,
             ..found.encap.clone()
         };

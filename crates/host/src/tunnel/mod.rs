@@ -29,7 +29,7 @@ use netpipe_context::messages::{
 use netpipe_context::{Context, links};
 use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{EncapParams, IfName, TunnelKind, TunnelSpec, VlanEdits};
+use netpipe_spec::{IfName, TunnelEncapParams, TunnelKind, TunnelSpec, VlanEdits};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 use ovs_tunnel::OvsTunnelPort;
@@ -157,7 +157,7 @@ fn lock_and_add(
         )?;
         return amendment.apply(ctx, write_guards);
     }
-    let drafted = draft::plan_new_tunnel(ctx, &mut netlink, spec, ovs, false)?;
+    let drafted = draft::reclaim_ips_and_plan_tunnel(ctx, &mut netlink, spec, ovs, false)?;
     let record = lifecycle::install_with_firewall_guards(
         ctx,
         &mut netlink,
@@ -191,7 +191,13 @@ pub fn dry_run_add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<S
             )?
             .plan_steps(ctx);
         }
-        let drafted = draft::plan_new_tunnel(ctx, &mut ctx.open_host_netlink()?, spec, *ovs, anew)?;
+        let drafted = draft::reclaim_ips_and_plan_tunnel(
+            ctx,
+            &mut ctx.open_host_netlink()?,
+            spec,
+            *ovs,
+            anew,
+        )?;
         drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
         Ok(drafted.steps)
     })
@@ -404,7 +410,11 @@ fn lock_bridge_if_any(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<F
 }
 
 /// The record of an active tunnel that has only its ends.
-fn build_minimal_record(ctx: &Context, name: &IfName, encap: EncapParams) -> Result<TunnelRecord> {
+fn build_minimal_record(
+    ctx: &Context,
+    name: &IfName,
+    encap: TunnelEncapParams,
+) -> Result<TunnelRecord> {
     Ok(TunnelRecord {
         version: RECORD_VERSION,
         host: ctx.host.clone(),

@@ -7,7 +7,7 @@ use crate::bridge::linux_bridge::is_created_by_netpipe;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::VLAN_TAG_BYTES;
-use netpipe_lookup::underlay::{self, Underlay};
+use netpipe_lookup::underlay::{self, UnderlayInterface};
 use netpipe_registry::tunnel::{TunnelRecord, is_tunnel_mark};
 use netpipe_spec::{IPV6_MIN_MTU, Mtu, TunnelKind, escape_truncated};
 use netpipe_sys::link::Link;
@@ -20,7 +20,7 @@ const ETH_MIN_MTU: u32 = 68;
 pub(super) fn find_lowest_mtu_path(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
-) -> Option<Underlay> {
+) -> Option<UnderlayInterface> {
     let paths = record
         .remotes()
         .filter_map(|host| underlay::resolve_for_tunnel_peer(netlink, record, host).ok());
@@ -28,7 +28,7 @@ pub(super) fn find_lowest_mtu_path(
 }
 
 /// The largest packet that passes in one piece. Any tunnel of Open vSwitch may carry tags.
-pub(super) fn max_unfragmented_mtu(record: &TunnelRecord, below: &Underlay) -> u32 {
+pub(super) fn max_unfragmented_mtu(record: &TunnelRecord, below: &UnderlayInterface) -> u32 {
     let has_tags = record.ovs || !record.vlans.added.tagged.is_empty();
     let tag = if has_tags { VLAN_TAG_BYTES } else { 0 };
     record
@@ -49,7 +49,7 @@ pub(super) fn choose_for_new_tunnel(
     netlink: &mut NetlinkSocket,
     record: &mut TunnelRecord,
     asked: Option<Mtu>,
-    first: Underlay,
+    first: UnderlayInterface,
 ) -> Result<Vec<String>> {
     let below = find_lowest_mtu_path(netlink, record)
         .filter(|path| path.mtu < first.mtu)
@@ -106,7 +106,7 @@ pub(super) fn fit_record_to_path_mtu(
     larger_port_mtu_warning(ctx, netlink, record, &below)
 }
 
-fn fragmentation_warning(record: &TunnelRecord, below: &Underlay) -> String {
+fn fragmentation_warning(record: &TunnelRecord, below: &UnderlayInterface) -> String {
     let (mtu, room) = (record.mtu, max_unfragmented_mtu(record, below));
     format!(
         "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {room} for the tunnel",
@@ -114,7 +114,7 @@ fn fragmentation_warning(record: &TunnelRecord, below: &Underlay) -> String {
     )
 }
 
-fn require_minimum_mtu(record: &TunnelRecord, below: &Underlay) -> Result<()> {
+fn require_minimum_mtu(record: &TunnelRecord, below: &UnderlayInterface) -> Result<()> {
     let ipv6 = record
         .addresses
         .iter()
@@ -137,7 +137,7 @@ fn larger_port_mtu_warning(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
-    below: &Underlay,
+    below: &UnderlayInterface,
 ) -> Result<Option<String>> {
     let (Some(name), mtu) = (&record.bridge, record.mtu) else {
         return Ok(None);

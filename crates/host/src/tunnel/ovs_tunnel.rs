@@ -16,7 +16,7 @@ use netpipe_plan::{NetnsSide, OvsStep, Step};
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{
-    EncapParams, IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, TunnelKind, TunnelSpec,
+    IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, TunnelEncapParams, TunnelKind, TunnelSpec,
     VlanId, escape_truncated,
 };
 use netpipe_sys::ovsdb::{self, OvsPortConfig, OvsPortRow};
@@ -34,7 +34,7 @@ pub struct OvsTunnelPort {
     pub name: String,
     pub bridge: String,
     pub vlan: Option<VlanId>,
-    pub encap: EncapParams,
+    pub encap: TunnelEncapParams,
     /// The tunnel's MTU, if the remote end is routable.
     pub mtu: Option<u32>,
     pub owned: bool,
@@ -392,14 +392,14 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
     Ok(all)
 }
 
-fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> EncapParams {
+fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> TunnelEncapParams {
     let ip = |key: &str| options.get(key)?.parse::<IpAddr>().ok();
     let number = |key: &str, inherit: u8, usual: u8| match options.get(key).map(String::as_str) {
         Some("inherit") => inherit,
         Some(text) => text.parse().unwrap_or(usual),
         None => usual,
     };
-    EncapParams {
+    TunnelEncapParams {
         kind,
         local: ip("local_ip"),
         remote: ip("remote_ip"),

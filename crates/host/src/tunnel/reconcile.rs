@@ -14,7 +14,7 @@ use netpipe_exec::Executor;
 use netpipe_lookup::underlay::{self, SourceAddressStatus};
 use netpipe_plan::{HostIpConfigStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::keys;
-use netpipe_registry::lifecycle::Lifecycle;
+use netpipe_registry::lifecycle::RecordLifecycle;
 use netpipe_registry::record::decode;
 use netpipe_registry::tunnel::{TunnelRecord, peer_link_name};
 use netpipe_spec::{IfName, VlanEdits};
@@ -221,11 +221,11 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
     const REMOVED_MESSAGE: &'static str = "removed, to finish an interrupted command";
     const REUSES_RECORD_AFTER_REBOOT: bool = true;
 
-    fn lifecycle(&self) -> Lifecycle {
+    fn lifecycle(&self) -> RecordLifecycle {
         self.as_lifecycle()
     }
 
-    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self {
+    fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self {
         Self {
             state: lifecycle.state,
             removing: lifecycle.leaving,

@@ -15,7 +15,7 @@ use super::ssh_destination::{self, SshDestination};
 use super::{HostDeployOutcome, checks, connectivity};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::{Context, HostGlobalOptions, agent};
-use netpipe_fabric::{FabricAdminClient, FabricRequirements, JoinToken};
+use netpipe_fabric::{FabricAdminClient, FabricPreflightConfig, JoinToken};
 use netpipe_host::setup::systemd;
 use netpipe_observe::health;
 use netpipe_registry::fabric::FabricHosts;
@@ -124,16 +124,16 @@ impl FabricAddCommand<'_> {
     }
 
     /// Checks this host and all others. Nothing changes but their temporary directories.
-    fn connect_and_check_hosts(&self) -> Result<(Vec<CheckedHost>, FabricRequirements)> {
+    fn connect_and_check_hosts(&self) -> Result<(Vec<CheckedHost>, FabricPreflightConfig)> {
         let ctx = self.fabric_monitor().open_context()?;
         let existing = match &ctx.membership {
             Some(own) => Some(
                 FabricAdminClient::open_for_command(&ctx, ADMIN_ACTION_LABEL)
-                    .map(|_| FabricRequirements::from_membership(own))?,
+                    .map(|_| FabricPreflightConfig::from_membership(own))?,
             ),
             None => None,
         };
-        if let Some(has) = existing.as_ref().map(FabricRequirements::transport)
+        if let Some(has) = existing.as_ref().map(FabricPreflightConfig::transport)
             && self.transport.is_some_and(|asked| asked != has)
         {
             let why = format!("the fabric uses {has}, and its transport cannot be changed");
@@ -174,7 +174,7 @@ impl FabricAddCommand<'_> {
                     .advertise
                     .or(hosts.first().and_then(|(it, _)| it.server));
                 let planned =
-                    FabricRequirements::plan_fabric_and_listen(&ctx, first, self.transport);
+                    FabricPreflightConfig::plan_fabric_and_listen(&ctx, first, self.transport);
                 print_local_warnings(&ctx);
                 let explain = |it: Error| it.with_prefix("cannot create a fabric on this host");
                 let (requirements, listener) = planned.map_err(explain)?;
@@ -192,7 +192,7 @@ impl FabricAddCommand<'_> {
     /// Creates a fabric if this host is in none. `baseline` then gets the host's earlier state.
     fn ensure_fabric(
         &self,
-        requirements: &FabricRequirements,
+        requirements: &FabricPreflightConfig,
         baseline: &mut Option<PreInstallSnapshot>,
     ) -> Result<()> {
         if self.fabric_monitor().open_context()?.membership.is_some() {

@@ -6,7 +6,7 @@ use super::protocol::{InstallerReply, InstallerRequest};
 use super::session::{InstallerSession, unexpected_reply_error};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_fabric::FabricRequirements;
+use netpipe_fabric::FabricPreflightConfig;
 use netpipe_host::firewall_check::sample_external_address;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::is_public_ip;
@@ -31,7 +31,10 @@ fn peer_source_ips_seen_by_host(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
 }
 
 /// Plans a new fabric at the address that SSH has reported, if a host cannot reach this one's own.
-fn switch_manager_to_nat_ip_if_needed(needs: &mut FabricRequirements, host: &mut InstallerSession) {
+fn switch_manager_to_nat_ip_if_needed(
+    needs: &mut FabricPreflightConfig,
+    host: &mut InstallerSession,
+) {
     let own = needs.managers()[0];
     let differs = |ip: &IpAddr| *ip != own && ip.is_ipv6() == own.is_ipv6();
     if let Some(seen) = host.client.filter(differs)
@@ -55,7 +58,7 @@ fn switch_manager_to_nat_ip_if_needed(needs: &mut FabricRequirements, host: &mut
 /// The hint for a host that reaches no manager. Another address would cut this host off from any others.
 /// `is_guessed` tells that [`switch_manager_to_nat_ip_if_needed`] has chosen the address.
 fn unreachable_manager_hint(
-    needs: &FabricRequirements,
+    needs: &FabricPreflightConfig,
     seen: Option<IpAddr>,
     has_others: bool,
     is_guessed: bool,
@@ -80,7 +83,7 @@ fn unreachable_manager_hint(
 /// Fails if a new host certainly could not join, with the rules that all hosts' firewalls lack.
 pub fn check_new_hosts(
     ctx: &Context,
-    needs: &mut FabricRequirements,
+    needs: &mut FabricPreflightConfig,
     mut new: Vec<&mut InstallerSession>,
     advertise: Option<IpAddr>,
 ) -> Result<()> {

@@ -15,7 +15,7 @@ use super::host_facts::{DeployHostFacts, is_running_old_binary};
 use super::protocol::{InstallerReply, InstallerRequest, InterruptibleLineReader, MESSAGE_PREFIX};
 use super::rollback_snapshot::{self, PreInstallSnapshot};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::{HostGlobalOptions, StoreAccessMode, agent};
 use netpipe_host::setup::{systemd, units};
 use netpipe_sys::signal::Interrupt;
@@ -144,7 +144,7 @@ impl Installer<'_> {
             .options
             .with_settings_file_defaults()?
             .state_dir_or_default();
-        if token.is_some() && FabricFile::Membership.path(&state_dir).exists() {
+        if token.is_some() && FabricFileName::Membership.path(&state_dir).exists() {
             self.send_progress("leaving the fabric, which has removed it");
             rollback_snapshot::leave_fabric_without_drain(self.options, false)?;
         }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::binaries::InstallMethod;
 use super::host_facts::DeployHostFacts;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
-use netpipe_fabric::{FabricRequirements, MissingFirewallRules};
+use netpipe_fabric::{FabricPreflightConfig, MissingFirewallRules};
 use netpipe_sys::signal::Interrupt;
 
 /// Precedes each message from a host, whose login shell and sudo print other text too.
@@ -22,11 +22,11 @@ const MAX_LINE_BYTES: usize = 1 << 16;
 #[derive(Serialize, Deserialize)]
 pub enum InstallerRequest {
     /// Checks the host's kernel and ports, and asks for its address. Like the next two, it changes nothing.
-    Check(FabricRequirements),
+    Check(FabricPreflightConfig),
     /// Asks for the rules that its firewall lacks for the hosts at these addresses.
-    Firewall(FabricRequirements, Vec<IpAddr>),
+    Firewall(FabricPreflightConfig, Vec<IpAddr>),
     /// Checks that it reaches a manager.
-    Connect(FabricRequirements),
+    Connect(FabricPreflightConfig),
     /// Installs the programs, and joins the fabric if there is a token.
     Install {
         method: InstallMethod,

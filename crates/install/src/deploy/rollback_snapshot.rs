@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use crate::uninstall::Uninstaller;
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_context::records::membership::{self, FabricFile};
+use netpipe_context::records::membership::{self, FabricFileName};
 use netpipe_context::{HostGlobalOptions, StoreAccessMode, agent};
 use netpipe_host::setup::{SetupPaths, SetupSnapshot};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::drain::DrainWaiter;
+use netpipe_tenants::drain::DrainWaitOptions;
 
 pub struct PreInstallSnapshot {
     options: HostGlobalOptions,
@@ -40,7 +40,7 @@ fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf>
 /// Leaves the fabric without waiting for connections to end.
 pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> Result<()> {
     let (timeout, progress) = (Duration::ZERO, &|_: &str| ());
-    let wait = DrainWaiter { timeout, progress };
+    let wait = DrainWaitOptions { timeout, progress };
     netpipe_fabric::leave(options, force, wait, &Interrupt::default()).map(drop)
 }
 
@@ -50,7 +50,7 @@ impl PreInstallSnapshot {
         let state_dir = options.state_dir_or_default();
         Ok(Self {
             snapshot: SetupSnapshot::capture(SetupPaths::for_this_host(), &state_dir)?,
-            was_in_fabric: FabricFile::Membership.path(&state_dir).exists(),
+            was_in_fabric: FabricFileName::Membership.path(&state_dir).exists(),
             had_agent: agent::running_pid(&state_dir).is_some(),
             backups: list_existing_store_backups(&options),
             was_unused: options.custom_state_dir().is_none()

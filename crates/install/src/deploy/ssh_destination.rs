@@ -7,7 +7,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_spec::invalid_value_error;
 
 /// `ssh` may put both parts into the shell command of a `ProxyCommand`, so they contain no character that is special
@@ -82,7 +82,9 @@ impl SshDestination {
 
 /// The destinations that `fabric add` has used on this host, by host name.
 pub(super) fn load_saved(state_dir: &Path) -> BTreeMap<String, SshDestination> {
-    let text = FabricFile::Destinations.read(state_dir).unwrap_or_default();
+    let text = FabricFileName::Destinations
+        .read(state_dir)
+        .unwrap_or_default();
     let all: BTreeMap<String, String> = serde_json::from_str(&text).unwrap_or_default();
     let parse = |(name, text): (String, String)| Some((name, text.parse().ok()?));
     all.into_iter().filter_map(parse).collect()
@@ -94,7 +96,7 @@ pub(super) fn save(state_dir: &Path, name: &str, destination: &SshDestination) -
     let all = BTreeMap::from_iter(all.iter().map(|(name, it)| (name, it.to_string())));
     let text =
         serde_json::to_vec(&all).or_fail_with(|| "cannot save the SSH destination".into())?;
-    FabricFile::Destinations.write(state_dir, text)
+    FabricFileName::Destinations.write(state_dir, text)
 }
 
 #[cfg(test)]

@@ -14,9 +14,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::settings_file::{self, SettingsFile};
-use netpipe_context::{Context, HostGlobalOptions, HostSettings, StoreAccessMode, agent};
+use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAccessMode, agent};
 use netpipe_host::setup::{SetupFileStep, SetupPaths, SetupPlan, systemd};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_spec::escape_truncated;
@@ -106,8 +106,12 @@ impl Uninstaller {
                 .records
                 .journal_path(),
         ];
-        let was_member = FabricFile::Membership.path(&state_dir).exists();
-        let files = [FabricFile::Membership, FabricFile::Leaving, FabricFile::Key];
+        let was_member = FabricFileName::Membership.path(&state_dir).exists();
+        let files = [
+            FabricFileName::Membership,
+            FabricFileName::Leaving,
+            FabricFileName::Key,
+        ];
         if files.iter().any(|file| file.path(&state_dir).exists()) {
             self.leave_fabric(interrupt, warn)?;
         }
@@ -145,7 +149,7 @@ impl Uninstaller {
         }
 
         // The host's own store has no networks, so by it the routers and NAT of a shared store's are leftovers.
-        let alone = HostSettings {
+        let alone = ResolvedHostOptions {
             remote: None,
             is_embedded: true,
             ..self.options.to_settings_without_fabric()?
@@ -167,7 +171,7 @@ impl Uninstaller {
 
     #[cfg(feature = "cluster")]
     fn leave_fabric(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
-        let wait = netpipe_tenants::drain::DrainWaiter {
+        let wait = netpipe_tenants::drain::DrainWaitOptions {
             timeout: netpipe_tenants::drain::DEFAULT_DRAIN_TIMEOUT,
             progress: &netpipe_sys::wait_notice::print,
         };

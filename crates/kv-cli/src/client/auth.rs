@@ -30,7 +30,7 @@ impl AuthSubcommand {
                     remote.call_at_most_once(auth.auth_disable(pb::AuthDisableRequest {}))
                 )?;
                 let json = json_object! { "enabled": false };
-                printer.print(&SuccessOutput::new(
+                printer.print(&SuccessMessage::new(
                     done.header,
                     "Authentication Disabled",
                     json,
@@ -69,7 +69,7 @@ async fn ensure_root_role_and_enable(
         done => done?,
     };
     let json = json_object! { "enabled": true };
-    printer.print(&SuccessOutput::new(
+    printer.print(&SuccessMessage::new(
         done.header,
         "Authentication Enabled",
         json,

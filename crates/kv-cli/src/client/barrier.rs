@@ -106,7 +106,7 @@ impl BarrierSubcommand {
 }
 
 fn print_barrier_state(state: &str, printer: ResponsePrinter<'_>) -> Result<()> {
-    printer.print(&SuccessOutput::new(
+    printer.print(&SuccessMessage::new(
         None,
         state,
         json_object! { "state": state },

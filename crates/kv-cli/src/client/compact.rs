@@ -24,7 +24,7 @@ impl CompactArgs {
     pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         let Self { revision, physical } = self;
         let response = store.compact(pb::CompactionRequest { revision, physical })?;
-        printer.print(&SuccessOutput::new(
+        printer.print(&SuccessMessage::new(
             response.header,
             format!("compacted revision {revision}"),
             json_object! { "compact_revision": revision },

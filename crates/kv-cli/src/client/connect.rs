@@ -10,8 +10,8 @@ use super::print::WriteOutFormat;
 use super::value_format::parse_duration;
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
-use netpipe_context::HostSettings;
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::ResolvedHostOptions;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_store::etcd::{KvClientConfig, UserCredentials};
 use netpipe_store::local::STORE_FILE_NAME;
 
@@ -83,17 +83,17 @@ impl KvConnectionArgs {
             Some(access) => access,
             None => match global.load_settings()? {
                 // A manager may do everything in its fabric's own store.
-                HostSettings {
+                ResolvedHostOptions {
                     membership: Some(own),
                     state_dir,
                     ..
                 } if own.etcd.is_none()
-                    && FabricFile::ManagerCertificate.path(&state_dir).exists() =>
+                    && FabricFileName::ManagerCertificate.path(&state_dir).exists() =>
                 {
-                    own.shared_store_config(&state_dir, FabricFile::ManagerCertificate)?
+                    own.shared_store_config(&state_dir, FabricFileName::ManagerCertificate)?
                         .access
                 }
-                HostSettings {
+                ResolvedHostOptions {
                     remote: Some(shared),
                     ..
                 } => shared.access,

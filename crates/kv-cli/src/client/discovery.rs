@@ -52,6 +52,6 @@ impl ClusterDiscoverySubcommand {
             printer.out.print_warning(text);
         }
         let fields = json_object! { "url": &url, "token": &token, "size": i64::from(size) };
-        printer.print(&SuccessOutput::new(None, url, fields))
+        printer.print(&SuccessMessage::new(None, url, fields))
     }
 }

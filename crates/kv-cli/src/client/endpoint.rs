@@ -10,7 +10,7 @@ use super::remote::EndpointConnectResult;
 use super::value_format::{format_byte_size, format_go_duration, format_go_quoted};
 
 #[derive(Debug, Args)]
-pub struct ClusterFlagArgs {
+pub struct AllMembersFlagArgs {
     /// Query all members of the cluster
     #[arg(long)]
     cluster: bool,
@@ -27,7 +27,7 @@ pub enum EndpointSubcommand {
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint health --cluster")]
-    Health(ClusterFlagArgs),
+    Health(AllMembersFlagArgs),
     /// Show the version, the database size and the Raft state of each endpoint
     ///
     /// The columns are endpoint, id, version, database size, whether it is the leader, whether it
@@ -35,14 +35,14 @@ Example:
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint status --cluster --write-out table")]
-    Status(ClusterFlagArgs),
+    Status(AllMembersFlagArgs),
     /// Show the hash of each endpoint's keys, which is the same on all members
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint hashkv --cluster --rev 1200")]
     Hashkv {
         #[command(flatten)]
-        which: ClusterFlagArgs,
+        which: AllMembersFlagArgs,
         /// The revision to hash; 0 means the latest
         #[arg(long, value_name = "REVISION", default_value_t = 0)]
         rev: i64,

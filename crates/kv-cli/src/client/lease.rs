@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 use super::json::{self, header_to_json};
 use super::prelude::*;
-use super::store::{LocalOrRemoteStore, StoreReadOrWrite};
+use super::store::{LocalOrRemoteStore, StoreOpenMode};
 use super::value_format::{format_go_quoted, parse_lease_id};
 
 /// The pause before a server that did not answer is asked again.
@@ -66,10 +66,10 @@ Example:
 
 impl LeaseSubcommand {
     /// Whether it changes something.
-    pub fn required_open_mode(&self) -> StoreReadOrWrite {
+    pub fn required_open_mode(&self) -> StoreOpenMode {
         match self {
-            Self::TimeToLive { .. } | Self::List => StoreReadOrWrite::Read,
-            _ => StoreReadOrWrite::Write,
+            Self::TimeToLive { .. } | Self::List => StoreOpenMode::Read,
+            _ => StoreOpenMode::Write,
         }
     }
 
@@ -81,7 +81,7 @@ impl LeaseSubcommand {
             }
             Self::Revoke { lease } => {
                 let response = store.lease_revoke(pb::LeaseRevokeRequest { id: lease })?;
-                printer.print(&SuccessOutput::new(
+                printer.print(&SuccessMessage::new(
                     response.header,
                     format!("lease {lease:016x} revoked"),
                     json_object! { "lease": json::lease_id_to_json(lease) },

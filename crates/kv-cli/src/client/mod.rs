@@ -42,19 +42,19 @@ use clap::Subcommand;
 pub use connect::KvConnectionArgs;
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_store::local_member;
 use print::ResponsePrinter;
 use remote::KvServerConnector;
 pub use service::{ServiceSubcommand, TenantServiceListOutput, TenantServiceLister};
-use store::{LocalOrRemoteStore, StoreReadOrWrite};
+use store::{LocalOrRemoteStore, StoreOpenMode};
 
 /// The names that the file of every verb imports.
 mod prelude {
     pub(super) use super::json::{OrderedJson, header_revision, json_object, json_with_header};
     pub(super) use super::print::{
-        OutputBuffer, PrintableResponse, ResponsePrinter, ResponseTable, SuccessOutput,
+        OutputBuffer, PrintableResponse, ResponsePrinter, ResponseTable, SuccessMessage,
     };
     pub(super) use super::remote::{KvServerConnection, KvServerConnector, call_rpc};
     pub(super) use netpipe_base::{Error, Result, ResultExt as _};
@@ -139,7 +139,7 @@ impl KvClientCommand {
         self,
         connect: &KvConnectionArgs,
         global: &GlobalOptions,
-        out: &Output,
+        out: &ConsolePrinter,
         tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         let printer = ResponsePrinter {
@@ -157,11 +157,11 @@ impl KvClientCommand {
         let store = |need| LocalOrRemoteStore::open(connect, global, need);
         let server = |verb| KvServerConnector::from_options(connect, global, verb);
         match self {
-            Self::Get(verb) => verb.run(&store(StoreReadOrWrite::Read)?, printer),
-            Self::Put(verb) => verb.run(&store(StoreReadOrWrite::Write)?, printer),
-            Self::Del(verb) => verb.run(&store(StoreReadOrWrite::Write)?, printer),
-            Self::Txn(verb) => verb.run(&store(StoreReadOrWrite::Write)?, printer),
-            Self::Compact(verb) => verb.run(&store(StoreReadOrWrite::Write)?, printer),
+            Self::Get(verb) => verb.run(&store(StoreOpenMode::Read)?, printer),
+            Self::Put(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
+            Self::Del(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
+            Self::Txn(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
+            Self::Compact(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
             Self::Lease(verb) => {
                 let store = store(verb.required_open_mode())?;
                 verb.run(store, printer)
@@ -173,8 +173,8 @@ impl KvClientCommand {
             Self::Elect(verb) => {
                 server("elect")?.connect_and_run(|remote| verb.run(remote, printer))
             }
-            Self::Queue(verb) => verb.run(store(StoreReadOrWrite::Write)?, printer),
-            Self::Barrier(verb) => verb.run(store(StoreReadOrWrite::Write)?, printer),
+            Self::Queue(verb) => verb.run(store(StoreOpenMode::Write)?, printer),
+            Self::Barrier(verb) => verb.run(store(StoreOpenMode::Write)?, printer),
             Self::Status(verb) => verb.run(server("status")?, printer),
             Self::Discovery(verb) => verb.run(server("discovery")?, printer),
             Self::Service(verb) => verb.run(connect, global, is_named, printer, tenants),

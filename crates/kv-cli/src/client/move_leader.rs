@@ -49,7 +49,7 @@ impl MoveLeaderArgs {
 async fn transfer_if_leader(
     remote: Result<KvServerConnection>,
     target: u64,
-) -> Result<Option<SuccessOutput>> {
+) -> Result<Option<SuccessMessage>> {
     let remote = remote?;
     let status = call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))?;
     let leader = status.leader;
@@ -58,7 +58,7 @@ async fn transfer_if_leader(
     }
     let request = pb::MoveLeaderRequest { target_id: target };
     let done = call_rpc!(remote.call_at_most_once(maintenance.move_leader(request)))?;
-    Ok(Some(SuccessOutput::new(
+    Ok(Some(SuccessMessage::new(
         done.header,
         format!("Leadership transferred from {leader:x} to {target:x}"),
         json_object! { "from": json::id_to_hex_json(leader), "to": json::id_to_hex_json(target) },

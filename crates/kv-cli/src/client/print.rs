@@ -5,7 +5,7 @@ use clap::ValueEnum;
 use super::json::{OrderedJson, json_object, json_with_header};
 use super::value_format::{format_go_quoted, format_hex_escaped};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_store::proto::etcdserverpb::ResponseHeader;
 use netpipe_store::proto::mvccpb::KeyValue;
 
@@ -124,7 +124,7 @@ impl OutputBuffer {
 
 #[derive(Debug, Clone, Copy)]
 pub struct ResponsePrinter<'a> {
-    pub out: &'a Output,
+    pub out: &'a ConsolePrinter,
     /// The format, unless --json was given.
     pub form: WriteOutFormat,
     /// Whether keys, values and ids are in hexadecimal.
@@ -197,13 +197,13 @@ impl ResponsePrinter<'_> {
 
 /// An answer that only reports success.
 #[derive(Debug)]
-pub struct SuccessOutput {
+pub struct SuccessMessage {
     header: Option<ResponseHeader>,
     text: String,
     json: OrderedJson,
 }
 
-impl SuccessOutput {
+impl SuccessMessage {
     /// One with its line for people, and its fields for programs.
     pub fn new(header: Option<ResponseHeader>, text: impl Into<String>, json: OrderedJson) -> Self {
         let text = text.into();
@@ -211,7 +211,7 @@ impl SuccessOutput {
     }
 }
 
-impl PrintableResponse for SuccessOutput {
+impl PrintableResponse for SuccessMessage {
     fn write_simple_format(&self, page: &mut OutputBuffer) {
         page.push_line(&self.text);
     }

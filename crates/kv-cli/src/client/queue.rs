@@ -84,7 +84,7 @@ impl QueueSubcommand {
                 let value =
                     value.map_or_else(read_value_from_stdin, |value| Ok(arg_to_bytes(value)))?;
                 let revision = push_entry(&turns, &name, &value)?;
-                printer.print(&SuccessOutput::new(
+                printer.print(&SuccessMessage::new(
                     None,
                     "OK",
                     json_object! { "revision": revision },
@@ -95,7 +95,7 @@ impl QueueSubcommand {
                 let mut request = all_entries_range_request(&name);
                 request.count_only = true;
                 let count = turns.kv.range(&request)?.count;
-                printer.print(&SuccessOutput::new(
+                printer.print(&SuccessMessage::new(
                     None,
                     count.to_string(),
                     json_object! { "length": count },

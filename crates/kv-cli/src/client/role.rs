@@ -85,13 +85,13 @@ impl RoleSubcommand {
                 let request = pb::AuthRoleAddRequest { name: role.clone() };
                 let header = call_rpc!(remote.call_at_most_once(auth.role_add(request)))?.header;
                 let text = format!("Role {role} created");
-                printer.print(&SuccessOutput::new(header, text, role_name_to_json(&role)))
+                printer.print(&SuccessMessage::new(header, text, role_name_to_json(&role)))
             }
             Self::Delete(RoleNameArgs { role }) => {
                 let request = pb::AuthRoleDeleteRequest { role: role.clone() };
                 let header = call_rpc!(remote.call_at_most_once(auth.role_delete(request)))?.header;
                 let text = format!("Role {role} deleted");
-                printer.print(&SuccessOutput::new(header, text, role_name_to_json(&role)))
+                printer.print(&SuccessMessage::new(header, text, role_name_to_json(&role)))
             }
             Self::Get(RoleNameArgs { role }) => {
                 printer.print(&fetch_with_permissions(&remote, role).await?)
@@ -143,7 +143,7 @@ async fn grant_permission(
         perm: Some(perm),
     };
     let header = call_rpc!(remote.call_at_most_once(auth.role_grant_permission(request)))?.header;
-    printer.print(&SuccessOutput::new(
+    printer.print(&SuccessMessage::new(
         header,
         format!("Role {role} updated"),
         json,
@@ -171,7 +171,7 @@ async fn revoke_permission(
         range_end,
     };
     let header = call_rpc!(remote.call_at_most_once(auth.role_revoke_permission(request)))?.header;
-    printer.print(&SuccessOutput::new(header, text, json))
+    printer.print(&SuccessMessage::new(header, text, json))
 }
 
 /// A role and its permissions.

@@ -15,7 +15,7 @@ use super::lease::{RETRY_INTERVAL, run_keep_alive_loop};
 use super::prelude::*;
 use super::print::WriteOutFormat;
 use super::session::{LeaseSession, SessionStopReason, TerminationSignals};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::service_announcement::{
@@ -209,14 +209,14 @@ pub trait TenantServiceLister {
         ctx: &Context,
         name: &str,
         tenant: Option<&TenantName>,
-        out: &Output,
+        out: &ConsolePrinter,
     ) -> Result<()>;
 }
 
 pub struct TenantServiceListOutput {
     /// One object for each service.
     pub json: Vec<serde_json::Value>,
-    pub print_table: Box<dyn FnOnce(&Output)>,
+    pub print_table: Box<dyn FnOnce(&ConsolePrinter)>,
 }
 
 impl ServiceSubcommand {
@@ -236,7 +236,8 @@ impl ServiceSubcommand {
             }
             Self::List(list) => list.run(connect, global, printer, tenants),
             Self::Show { name, tenant } => {
-                let as_json = (printer.form == WriteOutFormat::Json).then(|| Output::new(true));
+                let as_json =
+                    (printer.form == WriteOutFormat::Json).then(|| ConsolePrinter::new(true));
                 let out = as_json.as_ref().unwrap_or(printer.out);
                 let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default())?;
                 run_and_print_warnings(ctx, out, |ctx| {
@@ -326,7 +327,7 @@ impl ServiceListArgs {
         if out.is_json() {
             out.print_json(&all);
         } else if printer.form == WriteOutFormat::Json {
-            Output::new(true).print_json_line(&all);
+            ConsolePrinter::new(true).print_json_line(&all);
         } else {
             if !places.is_empty() {
                 printer.print(&places)?;
@@ -452,7 +453,7 @@ async fn print_address_changes(
             for AnnouncedAddress { service, address } in places {
                 let fields =
                     json_object! { "event": event, "service": service, "address": address };
-                printer.print_stream_item(&SuccessOutput::new(
+                printer.print_stream_item(&SuccessMessage::new(
                     None,
                     format!("{mark} {address}"),
                     fields,

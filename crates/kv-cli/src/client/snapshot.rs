@@ -12,7 +12,7 @@ use super::value_format::format_byte_size;
 use netpipe_base::create_private_dir;
 use netpipe_base::file::{self, AtomicFile, Durability, FileMode};
 #[cfg(feature = "cluster")]
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_store::bolt::{self, BoltReader, BucketNameOrKeyValue, SnapshotChecksum};
 
 /// Back up and restore the data of a cluster
@@ -49,7 +49,7 @@ Example:
 impl SnapshotSubcommand {
     /// Runs `restore`, in the program `netpipe-member`.
     #[cfg(feature = "cluster")]
-    pub fn restore(self, out: &Output) -> Result<()> {
+    pub fn restore(self, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Restore(command) => command.run(out),
             _ => Err(Error::usage(

@@ -116,7 +116,7 @@ impl UserSubcommand {
                 };
                 let header = call_rpc!(remote.call_at_most_once(auth.user_add(request)))?.header;
                 let text = format!("User {name} created");
-                printer.print(&SuccessOutput::new(header, text, user_name_to_json(&name)))
+                printer.print(&SuccessMessage::new(header, text, user_name_to_json(&name)))
             }
             Self::Passwd { name, how } => {
                 let request = pb::AuthUserChangePasswordRequest {
@@ -126,7 +126,7 @@ impl UserSubcommand {
                 };
                 let header =
                     call_rpc!(remote.call_at_most_once(auth.user_change_password(request)))?.header;
-                printer.print(&SuccessOutput::new(
+                printer.print(&SuccessMessage::new(
                     header,
                     "Password updated",
                     user_name_to_json(&name),
@@ -175,7 +175,7 @@ impl UserSubcommand {
                 )?);
             }
         };
-        printer.print(&SuccessOutput::new(header, text, json))
+        printer.print(&SuccessMessage::new(header, text, json))
     }
 }
 

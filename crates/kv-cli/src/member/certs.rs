@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_kv_server::certs::{self, CertGenerationOptions, CertPurpose, CertSummary};
 
 /// Create a CA, and certificates for members and clients
@@ -53,7 +53,7 @@ pub struct CertsArgs {
 }
 
 impl CertsArgs {
-    pub fn run(self, out: &Output) -> Result<()> {
+    pub fn run(self, out: &ConsolePrinter) -> Result<()> {
         let made = certs::create_certificates(&CertGenerationOptions {
             directory: self.directory,
             hosts: self.hosts,

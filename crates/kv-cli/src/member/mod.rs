@@ -15,27 +15,27 @@ use clap::Subcommand;
 use crate::client::KvConnectionArgs;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 
 pub use restore::SnapshotRestoreArgs;
 pub use serve::{normalize_etcd_args, parse_args_to_raw_flags};
 
 /// The subcommands that work on the files of a member.
 #[derive(Debug, Subcommand)]
-pub enum MemberBinaryCommand {
+pub enum KvServerSubcommand {
     Certs(certs::CertsArgs),
     Serve(serve::KvServeArgs),
     Proxy(Box<proxy::KvProxyArgs>),
     TakeBack(take_back::TakeBackToLocalStoreArgs),
 }
 
-impl MemberBinaryCommand {
+impl KvServerSubcommand {
     /// Runs the subcommand, in the program of members.
     pub fn run(
         self,
         connect: &KvConnectionArgs,
         global: &GlobalOptions,
-        out: &Output,
+        out: &ConsolePrinter,
     ) -> Result<()> {
         match self {
             Self::Certs(command) => command.run(out),

@@ -5,7 +5,9 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use netpipe_kv_server::state_machine::{self, AppliedPosition, StateMachine, StateMachineOptions};
+use netpipe_kv_server::state_machine::{
+    self, AppliedLogIdAndMembership, QuotaAndAuthConfig, StateMachine,
+};
 use netpipe_kv_server::tls::{ReloadingTls, TlsPathsAndPolicy};
 use netpipe_store::RangeRequest;
 use netpipe_store::bolt::{BoltReader, BoltWriter, BucketNameOrKeyValue};
@@ -152,11 +154,11 @@ fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
     let done = state_machine::restore_from_snapshot(
         &BoltReader::open(file.path())?,
         path,
-        &AppliedPosition::default(),
+        &AppliedLogIdAndMembership::default(),
     );
     assert_eq!(state_machine::has_state_file(path), done.is_ok());
     let revision = done?;
-    let member = StateMachine::open(path, &StateMachineOptions::default()).unwrap();
+    let member = StateMachine::open(path, &QuotaAndAuthConfig::default()).unwrap();
     assert_eq!(member.revision(), revision);
     let all = member.with_reader(|reader| reader.range(&RangeRequest::for_range([0u8], [0u8])));
     let all = all.unwrap().kvs.into_iter();

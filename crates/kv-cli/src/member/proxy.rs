@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use crate::client::KvConnectionArgs;
 use crate::client::value_format::parse_duration;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging};
 use netpipe_kv_server::config::MemberTlsConfig;
 use netpipe_kv_server::proxy::{self, ProxyConfig, ProxyRegistrar};
@@ -134,7 +134,7 @@ struct IgnoredEtcdFlags {
 }
 
 impl IgnoredEtcdFlags {
-    fn warn_if_set(&self, out: &Output) {
+    fn warn_if_set(&self, out: &ConsolePrinter) {
         let all = [
             ("dial-keepalive-time", self.dial_keepalive_time.is_some()),
             (
@@ -179,7 +179,7 @@ impl KvProxyArgs {
         self,
         connect: &KvConnectionArgs,
         global: &GlobalOptions,
-        out: &Output,
+        out: &ConsolePrinter,
     ) -> Result<()> {
         if self.with_parent {
             prctl::set_pdeathsig(Signal::SIGTERM)
@@ -188,7 +188,7 @@ impl KvProxyArgs {
         self.ignored.warn_if_set(out);
         logging::init_server_log(
             if self.debug { "debug" } else { "warn" },
-            Output::print_json_log_line,
+            ConsolePrinter::print_json_log_line,
         );
         let config = self.into_config(connect, global)?;
         netpipe_sys::watch::new_current_thread_runtime()?.block_on(proxy::run_proxy(config))

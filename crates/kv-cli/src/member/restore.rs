@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use netpipe_base::Result;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_kv_server::config::{FlagDefaultsProfile, MemberConfig, RawFlags};
 use netpipe_kv_server::node::recover;
 
@@ -48,7 +48,7 @@ pub struct SnapshotRestoreArgs {
 }
 
 impl SnapshotRestoreArgs {
-    pub fn run(self, out: &Output) -> Result<()> {
+    pub fn run(self, out: &ConsolePrinter) -> Result<()> {
         let mut given = RawFlags::from([
             ("name", self.name),
             ("initial-cluster-token", self.initial_cluster_token),

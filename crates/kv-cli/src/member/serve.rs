@@ -7,12 +7,12 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 
 use netpipe_base::{Error, Result};
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging};
-use netpipe_context::{records::membership::FabricFile, settings_file::KvServeSettings};
+use netpipe_context::{records::membership::FabricFileName, settings_file::KvServeSettings};
 use netpipe_kv_server::config::{FlagDefaultsProfile, MemberConfig, RawFlags};
 use netpipe_kv_server::serve;
-use netpipe_store::server_flags::{FLAGS, FlagValueKind, ServerFlag, find_flag};
+use netpipe_store::server_flags::{FLAGS, FlagValueKind, ServerFlagDefinition, find_flag};
 use netpipe_sys::boot;
 
 /// The name under which the program is an etcd.
@@ -39,7 +39,7 @@ pub struct KvServeArgs {
 }
 
 impl KvServeArgs {
-    pub(super) fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub(super) fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         if self.version {
             out.write_raw(VERSION_TEXT.as_bytes());
             return Ok(());
@@ -65,17 +65,18 @@ impl KvServeArgs {
                 .with_hint("specify a directory, or omit the option to share this host's store"));
         }
         if let Some(level) = config.log_level {
-            logging::init_server_log(level, Output::print_json_log_line);
+            logging::init_server_log(level, ConsolePrinter::print_json_log_line);
         }
         config.notes.iter().for_each(|note| out.print_warning(note));
         let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
         runtime.spawn(netpipe_sys::watchdog::start_if_systemd_enabled());
-        let is_of_fabric = |dir: &_| FabricFile::Member.path(Path::new(dir)) == config.data_dir;
+        let is_of_fabric = |dir: &_| FabricFileName::Member.path(Path::new(dir)) == config.data_dir;
         let state_dir = config.state_dir.clone().filter(is_of_fabric);
         runtime
             .block_on(serve::run_member(config))
             .inspect_err(|error| {
-                let _ = state_dir.map(|dir| FabricFile::MemberError.write(&dir, error.to_string()));
+                let _ =
+                    state_dir.map(|dir| FabricFileName::MemberError.write(&dir, error.to_string()));
             })
     }
 }
@@ -95,7 +96,7 @@ fn merge_flags_over_settings(given: RawFlags, member: KvServeSettings) -> RawFla
 
 /// The flags set by environment variables, with a warning for unknown ones (etcd:
 /// `flags.SetFlagsFromEnv`).
-fn read_flags_from_env(out: &Output) -> RawFlags {
+fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
     let mut given = RawFlags::new();
     for (name, value) in std::env::vars_os() {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
@@ -117,7 +118,7 @@ fn read_flags_from_env(out: &Output) -> RawFlags {
 }
 
 /// The flag's definition for clap.
-fn flag_to_clap_arg(flag: &ServerFlag) -> Arg {
+fn flag_to_clap_arg(flag: &ServerFlagDefinition) -> Arg {
     let mut argument = Arg::new(flag.name).long(flag.display_name());
     if flag.own.is_some() {
         argument = argument.visible_alias(flag.name);

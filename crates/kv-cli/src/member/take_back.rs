@@ -6,7 +6,7 @@ use clap::Args;
 
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
-use netpipe_console::output::Output;
+use netpipe_console::output::ConsolePrinter;
 use netpipe_kv_server::node::embedded_migration;
 
 /// Copy a stopped member's data back into this host's store, which needs no server
@@ -25,7 +25,7 @@ pub struct TakeBackToLocalStoreArgs {
 }
 
 impl TakeBackToLocalStoreArgs {
-    pub(super) fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+    pub(super) fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let file = global.read_settings_file()?;
         let state_dir = &global
             .with_defaults_from(&file.options)

@@ -7,7 +7,7 @@ use super::command::{Permission, PermissionType, UserIdentity};
 use super::state::AuthState;
 use crate::error::EtcdResult;
 use crate::state_machine::AlarmRequest;
-use crate::{EtcdError, StateChange};
+use crate::{EtcdError, StateMachineOperation};
 use netpipe_store::{DeleteRequest, LeaseId, Op, PutRequest, Txn};
 
 /// Returns the keys attached to a lease; none for an unknown one.
@@ -95,18 +95,20 @@ impl AuthState {
     pub fn check_change(
         &self,
         who: &UserIdentity,
-        change: &StateChange,
+        change: &StateMachineOperation,
         leases: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
         match change {
-            StateChange::Auth(_) => Ok(()),
-            StateChange::Alarm(AlarmRequest::Get(_)) => self.check_authenticated(who),
-            StateChange::Alarm(_) => self.check_admin(who),
-            StateChange::Txn(txn) => self.check_txn(who, txn, leases),
-            StateChange::Compact(_) | StateChange::Downgrade(_) => self.check_admin(who),
-            StateChange::LeaseGrant { .. } => self.check_authenticated(who),
-            StateChange::LeaseRevoke(_) if !self.enabled => Ok(()),
-            StateChange::LeaseRevoke(id) => {
+            StateMachineOperation::Auth(_) => Ok(()),
+            StateMachineOperation::Alarm(AlarmRequest::Get(_)) => self.check_authenticated(who),
+            StateMachineOperation::Alarm(_) => self.check_admin(who),
+            StateMachineOperation::Txn(txn) => self.check_txn(who, txn, leases),
+            StateMachineOperation::Compact(_) | StateMachineOperation::Downgrade(_) => {
+                self.check_admin(who)
+            }
+            StateMachineOperation::LeaseGrant { .. } => self.check_authenticated(who),
+            StateMachineOperation::LeaseRevoke(_) if !self.enabled => Ok(()),
+            StateMachineOperation::LeaseRevoke(id) => {
                 self.check_authenticated(who)?;
                 self.check_lease_write(who, &leases(*id)?)
             }

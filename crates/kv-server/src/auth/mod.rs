@@ -41,7 +41,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 pub use check::LeaseKeysLookup;
-pub use command::{AuthCommand, AuthCommandOutcome, Permission, PermissionType, UserIdentity};
+pub use command::{AuthCommand, AuthTokenAndRowChanges, Permission, PermissionType, UserIdentity};
 pub use credentials::RequestCredentials;
 pub use jwt::JwtTokenProvider;
 pub use password::DEFAULT_BCRYPT_COST;
@@ -63,7 +63,7 @@ const TOKEN_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The authentication settings of this member alone.
 #[derive(Debug, Clone)]
-pub struct AuthOptions {
+pub struct MemberAuthConfig {
     pub token_ttl: Duration,
     /// The signer of tokens; without one they are random and remembered.
     pub signer: Option<Arc<JwtTokenProvider>>,
@@ -74,7 +74,7 @@ pub struct AuthOptions {
     pub client_cert_auth: bool,
 }
 
-impl Default for AuthOptions {
+impl Default for MemberAuthConfig {
     fn default() -> Self {
         Self {
             token_ttl: DEFAULT_TOKEN_TTL,
@@ -101,7 +101,7 @@ pub struct AuthStore {
 }
 
 impl AuthStore {
-    pub fn new(options: &AuthOptions, state: AuthState) -> Self {
+    pub fn new(options: &MemberAuthConfig, state: AuthState) -> Self {
         Self {
             enabled: AtomicBool::new(state.enabled()),
             state: RwLock::new(state),
@@ -141,7 +141,7 @@ impl AuthStore {
         index: u64,
         who: &UserIdentity,
         command: &AuthCommand,
-    ) -> EtcdResult<AuthCommandOutcome> {
+    ) -> EtcdResult<AuthTokenAndRowChanges> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let applied = state.apply(index, who, command)?;
         let enabled = state.enabled();

@@ -9,7 +9,7 @@ use tokio_stream::StreamExt as _;
 
 use super::flag_parser::FlagParser;
 use super::{MemberUrl, url};
-use crate::node::identity::MemberIdentity;
+use crate::node::identity::MemberBootstrapRecord;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_store::etcd::{
     EtcdConnection, EtcdKv, KvClientConfig, UserCredentials, new_request_stream, srv,
@@ -49,7 +49,7 @@ impl FlagParser<'_> {
             self.value_or_default("discovery-srv"),
             self.parse_discovery_flags()?,
         );
-        if domain.is_empty() && at.is_none() || MemberIdentity::read(data)?.is_some() {
+        if domain.is_empty() && at.is_none() || MemberBootstrapRecord::read(data)?.is_some() {
             return Ok(None);
         }
         if own.iter().any(|url| url.port == 0) {

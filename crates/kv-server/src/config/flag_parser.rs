@@ -6,8 +6,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::{
-    AutoCompaction, FlagDefaultsProfile, InitialClusterState, MemberTlsConfig, MemberUrl, RawFlags,
-    url,
+    AutoCompactionPolicy, FlagDefaultsProfile, InitialClusterState, MemberTlsConfig, MemberUrl,
+    RawFlags, url,
 };
 use crate::tls::TlsPolicy;
 use netpipe_base::{Error, Result, duration, escape_truncated};
@@ -254,12 +254,12 @@ impl FlagParser<'_> {
         }
     }
 
-    pub(super) fn parse_auto_compaction(&self) -> Result<AutoCompaction> {
+    pub(super) fn parse_auto_compaction(&self) -> Result<AutoCompactionPolicy> {
         let name = "auto-compaction-retention";
         let length = self.value_or_default(name);
         let wrong = || Self::invalid_value_error(name, length, "is not a retention");
         if length == "0" {
-            return Ok(AutoCompaction::Off);
+            return Ok(AutoCompactionPolicy::Off);
         }
         match self.value_or_default("auto-compaction-mode") {
             "periodic" => {
@@ -267,9 +267,9 @@ impl FlagParser<'_> {
                 let hours = length.parse().ok().map(|hours: u32| hours * 3600);
                 let seconds = hours.map(|seconds| Duration::from_secs(seconds.into()));
                 let length = seconds.or_else(|| duration::parse(length));
-                Ok(AutoCompaction::Periodic(length.ok_or_else(wrong)?))
+                Ok(AutoCompactionPolicy::Periodic(length.ok_or_else(wrong)?))
             }
-            "revision" => Ok(AutoCompaction::Revisions(
+            "revision" => Ok(AutoCompactionPolicy::Revisions(
                 length.parse().map_err(|_| wrong())?,
             )),
             mode => Err(Self::invalid_value_error(
@@ -282,7 +282,7 @@ impl FlagParser<'_> {
 
     /// Warnings about flags without effect.
     pub(super) fn ignored_flag_warnings(&self) -> Vec<String> {
-        let said = |flag: &&server_flags::ServerFlag| {
+        let said = |flag: &&server_flags::ServerFlagDefinition| {
             self.explicit_value(flag.name)
                 .is_some_and(|v| v != flag.default)
         };

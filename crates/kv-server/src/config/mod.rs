@@ -38,7 +38,7 @@ pub enum InitialClusterState {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AutoCompaction {
+pub enum AutoCompactionPolicy {
     Off,
     /// Revisions older than this.
     Periodic(Duration),
@@ -114,7 +114,7 @@ pub struct MemberConfig {
     pub keepalive_timeout: Duration,
     /// How often a watch without events hears of progress.
     pub watch_progress: Duration,
-    pub compaction: AutoCompaction,
+    pub compaction: AutoCompactionPolicy,
     /// How often the leader compares the members' states; zero is never.
     pub corrupt_check: Duration,
     pub initial_corrupt_check: bool,

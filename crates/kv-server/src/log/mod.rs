@@ -53,7 +53,7 @@ pub struct RaftLog(Arc<RaftLogInner>);
 struct RaftLogInner {
     state: Mutex<RaftLogState>,
     files: Arc<dyn LogFileSystem>,
-    settings: RaftLogSettings,
+    settings: RaftLogSizeConfig,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,7 +64,7 @@ pub struct ClusterAndMemberId {
 
 /// How the log goes about its work. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct RaftLogSettings {
+pub struct RaftLogSizeConfig {
     /// The size of a segment. The disk takes up to two more than the entries need.
     pub segment: u64,
     /// The size of the first segment, for which a new member has to wait.
@@ -75,7 +75,7 @@ pub struct RaftLogSettings {
     pub alone: bool,
 }
 
-impl Default for RaftLogSettings {
+impl Default for RaftLogSizeConfig {
     fn default() -> Self {
         Self {
             segment: 16 << 20,
@@ -140,14 +140,14 @@ impl RaftLog {
     pub fn open(dir: &Path) -> netpipe_base::Result<Self> {
         Self::open_with_settings(
             Arc::new(LogDirectory::create_and_lock(dir)?),
-            RaftLogSettings::default(),
+            RaftLogSizeConfig::default(),
         )
     }
 
     /// Opens the log in a directory of one's own.
     pub fn open_with_settings(
         files: Arc<dyn LogFileSystem>,
-        settings: RaftLogSettings,
+        settings: RaftLogSizeConfig,
     ) -> netpipe_base::Result<Self> {
         let state = recover::replay_or_create_log(&*files, &settings)?;
         let shared = RaftLogInner {

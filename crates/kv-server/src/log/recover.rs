@@ -14,12 +14,12 @@ use super::segment::{
     unknown_record_kind_error,
 };
 use super::state::RaftLogState;
-use super::{LogId, LogMetadata, RaftLogSettings};
+use super::{LogId, LogMetadata, RaftLogSizeConfig};
 use netpipe_base::Error;
 
 pub(super) fn replay_or_create_log(
     files: &dyn LogFileSystem,
-    settings: &RaftLogSettings,
+    settings: &RaftLogSizeConfig,
 ) -> netpipe_base::Result<RaftLogState> {
     let names = files
         .list_file_names()

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::RaftNode;
-use crate::config::AutoCompaction;
-use crate::{EtcdError, RaftCommand, StateChange};
+use crate::config::AutoCompactionPolicy;
+use crate::{EtcdError, RaftCommand, StateMachineOperation};
 use netpipe_store::Revision;
 
 /// How often old revisions are looked for, if a number of them is kept.
@@ -43,9 +43,9 @@ impl RaftNode {
                 continue;
             };
             let done = self
-                .propose(RaftCommand::with_internal_identity(StateChange::Compact(
-                    old,
-                )))
+                .propose(RaftCommand::with_internal_identity(
+                    StateMachineOperation::Compact(old),
+                ))
                 .await;
             match done.and_then(|outcome| outcome.result) {
                 Ok(_) | Err(EtcdError::Compacted) => {
@@ -59,25 +59,25 @@ impl RaftNode {
 }
 
 /// The time between two looks; none if everything is kept.
-fn revision_sample_interval(keep: AutoCompaction) -> Option<Duration> {
+fn revision_sample_interval(keep: AutoCompactionPolicy) -> Option<Duration> {
     match keep {
-        AutoCompaction::Off | AutoCompaction::Periodic(Duration::ZERO) => None,
-        AutoCompaction::Periodic(length) => {
+        AutoCompactionPolicy::Off | AutoCompactionPolicy::Periodic(Duration::ZERO) => None,
+        AutoCompactionPolicy::Periodic(length) => {
             Some((length.min(MAX_COMPACTION_INTERVAL) / 10).max(MIN_SAMPLE_INTERVAL))
         }
-        AutoCompaction::Revisions(_) => Some(REVISION_MODE_INTERVAL),
+        AutoCompactionPolicy::Revisions(_) => Some(REVISION_MODE_INTERVAL),
     }
 }
 
 struct RevisionHistory {
-    keep: AutoCompaction,
+    keep: AutoCompactionPolicy,
     /// The revisions at each look, from the last one that is old enough on.
     seen: VecDeque<(Instant, Revision)>,
     compacted: Option<Instant>,
 }
 
 impl RevisionHistory {
-    fn new(keep: AutoCompaction) -> Self {
+    fn new(keep: AutoCompactionPolicy) -> Self {
         Self {
             keep,
             seen: VecDeque::new(),
@@ -92,11 +92,11 @@ impl RevisionHistory {
         revision: Revision,
     ) -> Option<Revision> {
         let length = match self.keep {
-            AutoCompaction::Off => return None,
-            AutoCompaction::Revisions(count) => {
+            AutoCompactionPolicy::Off => return None,
+            AutoCompactionPolicy::Revisions(count) => {
                 return Some(revision - count).filter(|old| *old > 0);
             }
-            AutoCompaction::Periodic(length) => length,
+            AutoCompactionPolicy::Periodic(length) => length,
         };
         self.seen.push_back((now, revision));
         let is_old = |(at, _): &(Instant, Revision)| now.duration_since(*at) >= length;
@@ -118,7 +118,7 @@ mod tests {
 
     /// When a member that looks every so often compacts what, in minutes: there is a new revision
     /// each minute.
-    fn simulate_compactions(keep: AutoCompaction, minutes: u32) -> Vec<(u32, Revision)> {
+    fn simulate_compactions(keep: AutoCompactionPolicy, minutes: u32) -> Vec<(u32, Revision)> {
         let begin = Instant::now();
         let pause = revision_sample_interval(keep).unwrap();
         let mut history = RevisionHistory::new(keep);
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn what_is_older_than_a_time_is_compacted_at_the_pace_of_etcd() {
-        let keep = |minutes| AutoCompaction::Periodic(MINUTE * minutes);
+        let keep = |minutes| AutoCompactionPolicy::Periodic(MINUTE * minutes);
         assert_eq!(
             simulate_compactions(keep(10), 35),
             [(10, 0), (20, 10), (30, 20)]
@@ -153,13 +153,13 @@ mod tests {
         assert_eq!(revision_sample_interval(keep(10)), Some(MINUTE));
         assert_eq!(revision_sample_interval(keep(180)), Some(6 * MINUTE));
         assert_eq!(revision_sample_interval(keep(0)), None);
-        assert_eq!(revision_sample_interval(AutoCompaction::Off), None);
+        assert_eq!(revision_sample_interval(AutoCompactionPolicy::Off), None);
     }
 
     #[test]
     fn a_compaction_that_failed_is_tried_again_at_the_next_look() {
         let begin = Instant::now();
-        let mut history = RevisionHistory::new(AutoCompaction::Periodic(10 * MINUTE));
+        let mut history = RevisionHistory::new(AutoCompactionPolicy::Periodic(10 * MINUTE));
         let mut at = |minute: u32| {
             history.record_and_get_due_revision(begin + MINUTE * minute, minute.into())
         };
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn the_last_revisions_are_kept() {
-        let keep = AutoCompaction::Revisions(7);
+        let keep = AutoCompactionPolicy::Revisions(7);
         assert_eq!(simulate_compactions(keep, 16), [(10, 3), (15, 8)]);
     }
 }

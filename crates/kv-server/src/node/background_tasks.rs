@@ -8,7 +8,7 @@ use openraft::{Instant as _, ServerState};
 
 use super::{NodeStopReason, RaftNode};
 use crate::peer::{MemberChange, PeerRequest, PeerResponse, fetch_member_list};
-use crate::{MemberId, RaftCommand, StateChange, stats};
+use crate::{MemberId, RaftCommand, StateMachineOperation, stats};
 use netpipe_store::LeaseId;
 
 /// How often a leader looks whether a member can begin to vote, and each whether it is known.
@@ -43,7 +43,8 @@ impl RaftNode {
     /// Revokes a lease that has run out here. Another leader is not asked: it may have renewed it.
     async fn revoke_expired_lease(&self, id: LeaseId) {
         if self.leader() == Some(self.inner.id) {
-            let command = RaftCommand::with_internal_identity(StateChange::LeaseRevoke(id));
+            let command =
+                RaftCommand::with_internal_identity(StateMachineOperation::LeaseRevoke(id));
             let _ =
                 tokio::time::timeout(self.request_timeout(), self.propose_as_leader(command)).await;
         }

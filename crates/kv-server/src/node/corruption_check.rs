@@ -8,7 +8,7 @@ use super::RaftNode;
 use crate::error::EtcdResult;
 use crate::peer::{PeerConnectionPool, PeerRequest, PeerResponse};
 use crate::state_machine::{AlarmKind, AlarmRequest, MemberAlarm, StateMachine};
-use crate::{MemberId, RaftCommand, StateChange};
+use crate::{MemberId, RaftCommand, StateMachineOperation};
 use netpipe_base::{Error, Result};
 use netpipe_store::Revision;
 
@@ -46,7 +46,7 @@ impl RaftNode {
                 continue;
             }
             tracing::error!("the data of member {member:x} differ from this leader's");
-            let change = StateChange::Alarm(AlarmRequest::Raise(alarm));
+            let change = StateMachineOperation::Alarm(AlarmRequest::Raise(alarm));
             self.propose(RaftCommand::with_internal_identity(change))
                 .await?
                 .result?;

@@ -9,10 +9,10 @@ use std::path::Path;
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 
-use super::identity::{DataDirLock, MemberIdentity};
+use super::identity::{DataDirLock, MemberBootstrapRecord};
 use super::{log_dir, recover};
 use crate::config::{InitialClusterState, MemberConfig};
-use crate::state_machine::{self, StateMachine, StateMachineOptions};
+use crate::state_machine::{self, QuotaAndAuthConfig, StateMachine};
 use netpipe_base::file::{self, sync_dir};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_store::local::STORE_FILE_NAME;
@@ -25,7 +25,7 @@ const MIGRATED_STORE_DIR: &str = "kv.taken";
 /// Takes over the store of the host, if it has one, as the state of a cluster's first member.
 pub(super) fn migrate_store_to_first_member(
     config: &MemberConfig,
-    identity: &MemberIdentity,
+    identity: &MemberBootstrapRecord,
 ) -> Result<()> {
     let Some(state_dir) = &config.local else {
         return Ok(());
@@ -133,7 +133,7 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
 
 /// Has all that a member's log says in the file of its state.
 async fn replay_log_and_checkpoint(data_dir: &Path, failed: impl Fn() -> String) -> Result<()> {
-    let machine = StateMachine::open(data_dir, &StateMachineOptions::default())?;
+    let machine = StateMachine::open(data_dir, &QuotaAndAuthConfig::default())?;
     let mut log = crate::log::RaftLog::open(&log_dir::resolve_log_dir(data_dir)?)?;
     recover::apply_remaining_log_entries(&machine, &mut log)
         .await

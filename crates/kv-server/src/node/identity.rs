@@ -16,7 +16,7 @@ use netpipe_base::{Error, Result, ResultExt as _, create_private_dir, private_op
 const FORMAT_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberIdentity {
+pub(crate) struct MemberBootstrapRecord {
     pub(crate) format: u32,
     pub(crate) cluster: u64,
     pub(crate) member: MemberId,
@@ -28,7 +28,7 @@ pub(crate) struct MemberIdentity {
     pub(crate) begins: BTreeMap<MemberId, RaftMember>,
 }
 
-impl MemberIdentity {
+impl MemberBootstrapRecord {
     pub(crate) fn new(
         cluster: u64,
         member: MemberId,

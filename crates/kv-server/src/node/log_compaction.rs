@@ -9,7 +9,7 @@ use super::RaftNode;
 use super::background_tasks::POLL_INTERVAL;
 use crate::error::EtcdResult;
 use crate::state_machine::{AlarmKind, AlarmRequest, MemberAlarm, needs_storage_space};
-use crate::{EtcdError, RaftCommand, StateChange, TypeConfig, UserIdentity};
+use crate::{EtcdError, RaftCommand, StateMachineOperation, TypeConfig, UserIdentity};
 use netpipe_store::Revision;
 
 /// How long the state is left alone at least, however many entries there are: writing it takes the
@@ -34,7 +34,7 @@ const LOG_RESERVE_BYTES: u64 = 1 << 20;
 impl RaftNode {
     /// Refuses what a full disk has no room for (etcd: `quotaAlarmer`). Requests that free space
     /// are accepted as long as the log, which grows in advance, has room.
-    pub(super) fn check_disk_space(&self, change: &StateChange) -> EtcdResult {
+    pub(super) fn check_disk_space(&self, change: &StateMachineOperation) -> EtcdResult {
         let full =
             self.inner.log.bytes_left_if_disk_full().is_some() || self.inner.machine.is_disk_full();
         if full && needs_storage_space(change) || self.is_log_full() {
@@ -56,7 +56,7 @@ impl RaftNode {
         });
         let command = RaftCommand {
             identity: UserIdentity::internal(),
-            change: StateChange::Alarm(raise).into(),
+            change: StateMachineOperation::Alarm(raise).into(),
         };
         self.propose(command).await.map(drop)
     }

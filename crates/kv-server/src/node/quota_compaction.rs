@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use super::RaftNode;
-use crate::config::AutoCompaction;
-use crate::{RaftCommand, StateChange};
+use crate::config::AutoCompactionPolicy;
+use crate::{RaftCommand, StateMachineOperation};
 
 /// A compaction may wait for a full disk for ever, and its callers must not.
 const EARLY_COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
@@ -21,7 +21,7 @@ impl RaftNode {
 
         let keeps_all = matches!(
             self.inner.config.compaction,
-            AutoCompaction::Off | AutoCompaction::Periodic(Duration::ZERO)
+            AutoCompactionPolicy::Off | AutoCompactionPolicy::Periodic(Duration::ZERO)
         );
         if !keeps_all && !machine.fits_quota(bytes) && !machine.is_disk_full() {
             let _ =
@@ -54,9 +54,9 @@ impl RaftNode {
             let oldest = revision - (revision - compacted) / divisor;
             // Another member may have been faster, which frees the same space.
             let proposed = self
-                .propose(RaftCommand::with_internal_identity(StateChange::Compact(
-                    oldest,
-                )))
+                .propose(RaftCommand::with_internal_identity(
+                    StateMachineOperation::Compact(oldest),
+                ))
                 .await;
             if proposed.is_err() || machine.delete_compacted_rows().await.is_err() {
                 return;

@@ -11,11 +11,11 @@ use openraft::alias::{CommittedLeaderIdOf, LogIdOf, StoredMembershipOf};
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftStateMachine as _};
 use openraft::{LogId, Membership};
 
-use super::identity::{DataDirLock, MemberIdentity, is_temp_identity_file};
+use super::identity::{DataDirLock, MemberBootstrapRecord, is_temp_identity_file};
 use super::{log_dir, start};
 use crate::config::MemberConfig;
 use crate::log::RaftLog;
-use crate::state_machine::{self, AppliedPosition, StateMachine};
+use crate::state_machine::{self, AppliedLogIdAndMembership, StateMachine};
 use crate::{MemberId, RaftMember, TypeConfig};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_store::Revision;
@@ -60,7 +60,7 @@ pub fn restore_member_from_snapshot(
     .map_err(|error| error.with_prefix(&file.display().to_string()))
     .and_then(|revision| {
         let cluster = super::super::ids::derive_cluster_id(members.keys().copied());
-        MemberIdentity::new(cluster, own, config, members).write(directory)?;
+        MemberBootstrapRecord::new(cluster, own, config, members).write(directory)?;
         if let Some(elsewhere) = &config.log_dir {
             log_dir::ensure_external_log_dir(directory, elsewhere)?;
         }
@@ -108,13 +108,13 @@ fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
 /// The place in the log of a cluster that these members begin.
 pub(super) fn initial_applied_position(
     members: &BTreeMap<MemberId, RaftMember>,
-) -> AppliedPosition {
+) -> AppliedLogIdAndMembership {
     let at = LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(0), INITIAL_LOG_INDEX);
     let voters: BTreeSet<MemberId> = members.keys().copied().collect();
     let membership = Membership::new_with_defaults(vec![voters], []);
     let membership = Membership::new(membership.get_joint_config().clone(), members.clone())
         .unwrap_or(membership);
-    AppliedPosition {
+    AppliedLogIdAndMembership {
         applied: Some(at),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(at), membership),
     }
@@ -124,7 +124,7 @@ pub(super) fn initial_applied_position(
 /// majority had are kept too: nobody can tell them from those that were acknowledged.
 pub(super) async fn force_new_cluster(
     config: &MemberConfig,
-    identity: &MemberIdentity,
+    identity: &MemberBootstrapRecord,
     machine: &StateMachine,
     log: &mut RaftLog,
 ) -> Result<()> {
@@ -146,7 +146,7 @@ pub(super) async fn force_new_cluster(
     let alone = BTreeMap::from([(own, member)]);
     let membership = Membership::new(vec![BTreeSet::from([own])], alone)
         .or_fail_with(|| "cannot create a cluster from this member".into())?;
-    let position = AppliedPosition {
+    let position = AppliedLogIdAndMembership {
         applied: Some(last),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(last), membership),
     };

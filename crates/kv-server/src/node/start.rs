@@ -12,14 +12,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::corruption_check::check_hash_matches_peers;
-use super::identity::{self, DataDirLock, MemberIdentity};
+use super::identity::{self, DataDirLock, MemberBootstrapRecord};
 use super::read_index::{self, ReadIndexQueue};
 use super::{NodeStopReason, RaftNode, RaftNodeInner, embedded_migration, log_dir, recover};
-use crate::auth::AuthOptions;
+use crate::auth::MemberAuthConfig;
 use crate::config::{InitialClusterState, MemberConfig, MemberUrl};
 use crate::log::{ClusterAndMemberId, RaftLog};
 use crate::peer::{self, PeerConnectionPool, PeerResponse, RaftClientFactory};
-use crate::state_machine::{DEFAULT_QUOTA_BYTES, StateMachine, StateMachineOptions};
+use crate::state_machine::{DEFAULT_QUOTA_BYTES, QuotaAndAuthConfig, StateMachine};
 use crate::tls::{ConnectionListener, PeerConnector};
 use crate::{MemberId, RaftMember, ids};
 use netpipe_base::{Error, Result};
@@ -56,7 +56,7 @@ impl RaftNode {
     async fn open_storage_and_start_raft(
         config: &MemberConfig,
         connector: PeerConnector,
-        identity: &MemberIdentity,
+        identity: &MemberBootstrapRecord,
         lock: DataDirLock,
         reads: ReadIndexQueue,
     ) -> Result<Self> {
@@ -165,8 +165,8 @@ async fn load_identity_or_init_data_dir(
     config: &MemberConfig,
     connector: &PeerConnector,
     listeners: &[ConnectionListener],
-) -> Result<MemberIdentity> {
-    if let Some(identity) = MemberIdentity::read(&config.data_dir)? {
+) -> Result<MemberBootstrapRecord> {
+    if let Some(identity) = MemberBootstrapRecord::read(&config.data_dir)? {
         identity.check_matches_config(config)?;
         ensure_external_log_dir_if_set(config)?;
         return Ok(identity);
@@ -182,7 +182,7 @@ async fn resolve_new_identity(
     config: &MemberConfig,
     connector: &PeerConnector,
     listeners: &[ConnectionListener],
-) -> Result<MemberIdentity> {
+) -> Result<MemberBootstrapRecord> {
     let (own, members) = own_id_and_initial_members(config)?;
     if config.bootstrap == InitialClusterState::Existing {
         return fetch_identity_from_peers(config, connector).await;
@@ -196,7 +196,7 @@ async fn resolve_new_identity(
         refused = reject_repeated_bootstrap(config, connector, cluster, own) => refused?,
         Some(()) = answers.next() => {}
     }
-    Ok(MemberIdentity::new(cluster, own, config, members))
+    Ok(MemberBootstrapRecord::new(cluster, own, config, members))
 }
 
 /// The members that begin the cluster, and which of them this one is.
@@ -307,7 +307,7 @@ fn already_bootstrapped_error(id: MemberId, url: &MemberUrl) -> Error {
 async fn fetch_identity_from_peers(
     config: &MemberConfig,
     connector: &PeerConnector,
-) -> Result<MemberIdentity> {
+) -> Result<MemberBootstrapRecord> {
     let end = Instant::now() + JOIN_TIMEOUT;
     let own = urls_to_sorted_strings(&config.advertise_peer);
     let mut told = Error::usage("there is no other member in --initial-cluster to ask");
@@ -326,7 +326,12 @@ async fn fetch_identity_from_peers(
             let found = members.iter().find(|(_, member)| member.peer_urls == own);
             match found {
                 Some((id, member)) if member.client_urls.is_empty() => {
-                    return Ok(MemberIdentity::new(cluster, *id, config, BTreeMap::new()));
+                    return Ok(MemberBootstrapRecord::new(
+                        cluster,
+                        *id,
+                        config,
+                        BTreeMap::new(),
+                    ));
                 }
                 Some((id, _)) => return Err(already_bootstrapped_error(*id, url)),
                 None => told = member_not_added_error(config, url, &own.join(",")),
@@ -349,7 +354,7 @@ fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own: &str) -> 
 /// Opens the state and the log, as those of a new cluster if they are to become that.
 async fn open_or_recover_state_and_log(
     config: &MemberConfig,
-    identity: &MemberIdentity,
+    identity: &MemberBootstrapRecord,
 ) -> Result<(StateMachine, RaftLog)> {
     // The repair of a large database would keep this thread from its pulse.
     let own = config.clone();
@@ -363,12 +368,12 @@ async fn open_or_recover_state_and_log(
 }
 
 fn open_state_machine(config: &MemberConfig) -> Result<StateMachine> {
-    let options = StateMachineOptions {
+    let options = QuotaAndAuthConfig {
         quota: match config.quota {
             0 => DEFAULT_QUOTA_BYTES,
             bytes => bytes,
         },
-        auth: AuthOptions {
+        auth: MemberAuthConfig {
             token_ttl: config.auth_token_ttl,
             signer: config.signer.clone(),
             bcrypt_cost: config.bcrypt_cost,
@@ -389,7 +394,7 @@ fn ensure_external_log_dir_if_set(config: &MemberConfig) -> Result<()> {
 /// Opens the log of a member, which has what followed.
 async fn open_and_claim_raft_log(
     config: &MemberConfig,
-    identity: &MemberIdentity,
+    identity: &MemberBootstrapRecord,
 ) -> Result<RaftLog> {
     let log = RaftLog::open(&log_dir::resolve_log_dir(&config.data_dir)?)?;
     log.persist_owner(ClusterAndMemberId {

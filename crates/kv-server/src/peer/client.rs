@@ -18,7 +18,7 @@ use super::super::config::MemberUrl;
 use super::super::tls::PeerConnector;
 use super::frame::{self, PeerFrame, PeerFrameKind};
 use super::lag::SnapshotCatchUpState;
-use super::messages::{HandshakeRejection, PeerCallError, PeerHello, PeerHelloResponse};
+use super::messages::{HandshakeRejectionReason, PeerCallError, PeerHello, PeerHelloResponse};
 use netpipe_base::lock_ignoring_poison;
 
 /// How long opening a connection may take, the welcome included.
@@ -250,7 +250,7 @@ async fn dispatch_incoming_frames(
 #[derive(Debug, Clone)]
 enum ConnectError {
     Failed(String),
-    Refused(HandshakeRejection),
+    Refused(HandshakeRejectionReason),
 }
 
 impl std::fmt::Display for ConnectError {
@@ -402,7 +402,7 @@ impl PeerConnectionPool {
         }
         if let ConnectError::Refused(refusal) = &last {
             tracing::warn!("member {to:x} refuses the connection: {refusal}");
-            self.set_rejected_by_peer(to, *refusal == HandshakeRejection::Stranger);
+            self.set_rejected_by_peer(to, *refusal == HandshakeRejectionReason::Stranger);
         }
         Err(last)
     }

@@ -40,11 +40,11 @@ pub(super) const MAGIC: [u8; 8] = *b"netpipe\x01";
 pub(super) enum PeerHelloResponse {
     Yes(MemberId),
     /// It does not talk with whom said hello.
-    No(HandshakeRejection),
+    No(HandshakeRejectionReason),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in super::super) enum HandshakeRejection {
+pub(in super::super) enum HandshakeRejectionReason {
     /// It speaks this version of the protocol.
     Version(u16),
     Cluster(u64),
@@ -55,7 +55,7 @@ pub(in super::super) enum HandshakeRejection {
     Busy,
 }
 
-impl std::fmt::Display for HandshakeRejection {
+impl std::fmt::Display for HandshakeRejectionReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Version(version) => write!(f, "it speaks version {version} of the protocol"),
@@ -157,7 +157,7 @@ impl std::fmt::Display for PeerCallError {
 impl std::error::Error for PeerCallError {}
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SnapshotStart {
+pub(super) struct SnapshotStartMessage {
     pub(super) vote: VoteOf<TypeConfig>,
     pub(super) meta: SnapshotMetaOf<TypeConfig>,
 }

@@ -23,7 +23,7 @@ use super::super::state_machine::LocalOrReceivedSnapshot;
 use super::super::{MemberId, RaftMember, TypeConfig};
 use super::client::{PeerConnectionPool, PeerConnectionPurpose, PeerStream};
 use super::frame::PeerFrameKind;
-use super::messages::{PeerCallError, SnapshotStart};
+use super::messages::{PeerCallError, SnapshotStartMessage};
 use crate::stats;
 
 /// How many batches of entries are under way to one member at once.
@@ -272,7 +272,7 @@ async fn send_snapshot(
     vote: VoteOf<TypeConfig>,
     snapshot: SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    let begin = SnapshotStart {
+    let begin = SnapshotStartMessage {
         vote,
         meta: snapshot.meta,
     };

@@ -20,8 +20,8 @@ use super::super::tls::{ConnectionListener, IncomingConnection};
 use super::super::{MemberId, TypeConfig};
 use super::frame::{self, PeerFrame, PeerFrameKind};
 use super::messages::{
-    HandshakeRejection, MAGIC, PROTOCOL_VERSION, PeerHello, PeerHelloResponse, PeerRequest,
-    PeerResponse, SnapshotStart,
+    HandshakeRejectionReason, MAGIC, PROTOCOL_VERSION, PeerHello, PeerHelloResponse, PeerRequest,
+    PeerResponse, SnapshotStartMessage,
 };
 
 /// How long who connects may take to say who it is.
@@ -155,7 +155,7 @@ async fn serve_connection(
     let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
     let mut writing = tokio::spawn(frame::send_queued_frames(writer, frames));
     let refusal = if full {
-        Some(HandshakeRejection::Busy)
+        Some(HandshakeRejectionReason::Busy)
     } else {
         find_handshake_rejection(&handler, &hello)
     };
@@ -208,21 +208,21 @@ async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
 fn find_handshake_rejection(
     handler: &impl PeerRequestHandler,
     hello: &PeerHello,
-) -> Option<HandshakeRejection> {
+) -> Option<HandshakeRejectionReason> {
     let (own, cluster) = handler.member_and_cluster_id();
     if hello.version != PROTOCOL_VERSION {
-        return Some(HandshakeRejection::Version(PROTOCOL_VERSION));
+        return Some(HandshakeRejectionReason::Version(PROTOCOL_VERSION));
     }
     if hello.cluster == 0 {
         return None;
     }
     if hello.cluster != cluster {
-        return Some(HandshakeRejection::Cluster(cluster));
+        return Some(HandshakeRejectionReason::Cluster(cluster));
     }
     if hello.to != own || hello.from == own {
-        return Some(HandshakeRejection::Member(own));
+        return Some(HandshakeRejectionReason::Member(own));
     }
-    (!handler.is_peer_allowed(hello.from)).then_some(HandshakeRejection::Stranger)
+    (!handler.is_peer_allowed(hello.from)).then_some(HandshakeRejectionReason::Stranger)
 }
 
 async fn queue_frame(out: &mpsc::Sender<Vec<u8>>, frame: Vec<u8>) -> io::Result<()> {
@@ -240,7 +240,7 @@ struct PeerSession<D> {
     /// The stream of entries that is open, and where they go.
     entries: Option<(u32, mpsc::Sender<AppendEntriesRequest<TypeConfig>>)>,
     /// The snapshot that is coming.
-    snapshot: Option<(u32, SnapshotStart, IncomingSnapshot)>,
+    snapshot: Option<(u32, SnapshotStartMessage, IncomingSnapshot)>,
 }
 
 impl<D: PeerRequestHandler> PeerSession<D> {

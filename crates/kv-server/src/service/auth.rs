@@ -13,8 +13,8 @@ use crate::auth::{
 use crate::error::EtcdResult;
 use crate::tls::RemoteAddrAndTlsInfo;
 use crate::{
-    ApplyOutcome, ApplyResponse, AuthCommand, AuthStore, EtcdError, RaftCommand, StateChange,
-    UserIdentity,
+    ApplyOutcome, ApplyResponse, AuthCommand, AuthStore, EtcdError, RaftCommand,
+    StateMachineOperation, UserIdentity,
 };
 use netpipe_store::proto::etcdserverpb as pb;
 
@@ -54,7 +54,7 @@ impl EtcdServices {
             .node
             .propose(RaftCommand {
                 identity,
-                change: StateChange::Auth(command).into(),
+                change: StateMachineOperation::Auth(command).into(),
             })
             .await?;
         Ok((self.response_header(revision), result?))
@@ -178,7 +178,7 @@ impl pb::auth_server::Auth for EtcdServices {
             let checked = self.auth().check_password(&name, password.clone()).await?;
             let prefix = generate_token_prefix().map_err(EtcdError::from)?;
             let user = name.clone();
-            let change = StateChange::Auth(AuthCommand::Authenticate { user, prefix });
+            let change = StateMachineOperation::Auth(AuthCommand::Authenticate { user, prefix });
             let outcome = self
                 .node
                 .propose(RaftCommand::with_internal_identity(change))

@@ -8,7 +8,7 @@ use crate::auth::PermissionType;
 use crate::error::EtcdResult;
 use crate::state_machine::StateMachine;
 use crate::{
-    ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateChange, UserIdentity, stats,
+    ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateMachineOperation, UserIdentity, stats,
 };
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::etcdserverpb::request_op::Request as OpRequest;
@@ -117,7 +117,7 @@ impl pb::kv_server::Kv for EtcdServices {
         let who = self.require_admin(&request).await?;
         let compact = request.into_inner();
         let outcome = self
-            .propose(who, StateChange::Compact(compact.revision))
+            .propose(who, StateMachineOperation::Compact(compact.revision))
             .await?;
         outcome.result?;
         if compact.physical {
@@ -172,7 +172,7 @@ impl EtcdServices {
     pub(super) async fn propose(
         &self,
         identity: UserIdentity,
-        change: StateChange,
+        change: StateMachineOperation,
     ) -> EtcdResult<ApplyOutcome> {
         let change = change.into();
         self.node.propose(RaftCommand { identity, change }).await
@@ -212,7 +212,7 @@ impl EtcdServices {
         who: UserIdentity,
         txn: Txn,
     ) -> Result<(i64, TxnResponse), Status> {
-        let outcome = self.propose(who, StateChange::Txn(txn)).await?;
+        let outcome = self.propose(who, StateMachineOperation::Txn(txn)).await?;
         match outcome.result? {
             ApplyResponse::Txn(done) => Ok((outcome.revision, done)),
             _ => Err(wrong_apply_response_error()),

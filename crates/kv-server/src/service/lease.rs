@@ -12,7 +12,7 @@ use super::request_router::too_large_error_to_grpc_go;
 use super::{EtcdServices, GrpcResult};
 use crate::auth::RequestCredentials;
 use crate::error::EtcdResult;
-use crate::{ApplyResponse, EtcdError, StateChange, UserIdentity};
+use crate::{ApplyResponse, EtcdError, StateMachineOperation, UserIdentity};
 use netpipe_store::LeaseId;
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::state::MAX_LEASE_TTL_SECS;
@@ -46,7 +46,7 @@ impl pb::lease_server::Lease for EtcdServices {
         request: Request<pb::LeaseRevokeRequest>,
     ) -> GrpcResult<pb::LeaseRevokeResponse> {
         let who = self.identify_user(&request).await?;
-        let change = StateChange::LeaseRevoke(request.into_inner().id);
+        let change = StateMachineOperation::LeaseRevoke(request.into_inner().id);
         let outcome = self.propose(who, change).await?;
         outcome.result?;
         Ok(Response::new(pb::LeaseRevokeResponse {
@@ -142,7 +142,7 @@ impl EtcdServices {
         let chosen = id != 0;
         loop {
             let id = if chosen { id } else { generate_lease_id()? };
-            let change = StateChange::LeaseGrant { id, ttl };
+            let change = StateMachineOperation::LeaseGrant { id, ttl };
             let outcome = self.propose(who.clone(), change).await?;
             match outcome.result {
                 Ok(ApplyResponse::Lease(granted)) => return Ok((outcome.revision, granted)),

@@ -11,7 +11,7 @@ use super::kv::wrong_apply_response_error;
 use super::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices, GrpcResult};
 use crate::error::EtcdResult;
 use crate::state_machine::{AlarmKind, AlarmRequest, MemberAlarm};
-use crate::{ApplyResponse, EtcdError, StateChange, UserIdentity};
+use crate::{ApplyResponse, EtcdError, StateMachineOperation, UserIdentity};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::etcdserverpb::alarm_request::AlarmAction;
 use netpipe_store::proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -179,7 +179,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             _ => {}
         }
         if action != DowngradeAction::Validate {
-            let change = StateChange::Downgrade(target.is_some());
+            let change = StateMachineOperation::Downgrade(target.is_some());
             self.propose(who, change).await?.result?;
         }
         Ok(Response::new(pb::DowngradeResponse {
@@ -206,7 +206,9 @@ impl EtcdServices {
         who: UserIdentity,
         asked: AlarmRequest,
     ) -> Result<(i64, Vec<MemberAlarm>), Status> {
-        let outcome = self.propose(who, StateChange::Alarm(asked)).await?;
+        let outcome = self
+            .propose(who, StateMachineOperation::Alarm(asked))
+            .await?;
         match outcome.result? {
             ApplyResponse::Alarms(alarms) => Ok((outcome.revision, alarms)),
             _ => Err(wrong_apply_response_error()),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::error::EtcdResult;
-use crate::{EtcdError, MemberId, StateChange};
+use crate::{EtcdError, MemberId, StateMachineOperation};
 use netpipe_base::Error;
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{KvError, KvResult, Op, Txn};
@@ -89,16 +89,19 @@ pub(super) fn apply_request(
 }
 
 /// Refuses a change that the alarms do not allow (etcd: `applierV3Capped`, `applierV3Corrupt`).
-pub(super) fn check_change_allowed(alarms: &AlarmSet, change: &StateChange) -> EtcdResult {
+pub(super) fn check_change_allowed(
+    alarms: &AlarmSet,
+    change: &StateMachineOperation,
+) -> EtcdResult {
     if alarms.is_empty() {
         return Ok(());
     }
     let on = |kind| alarms.iter().any(|alarm| alarm.kind == kind);
     match change {
-        StateChange::Txn(_)
-        | StateChange::Compact(_)
-        | StateChange::LeaseGrant { .. }
-        | StateChange::LeaseRevoke(_)
+        StateMachineOperation::Txn(_)
+        | StateMachineOperation::Compact(_)
+        | StateMachineOperation::LeaseGrant { .. }
+        | StateMachineOperation::LeaseRevoke(_)
             if on(AlarmKind::Corrupt) =>
         {
             Err(EtcdError::Corrupt)
@@ -109,10 +112,10 @@ pub(super) fn check_change_allowed(alarms: &AlarmSet, change: &StateChange) -> E
 }
 
 /// Whether a change adds something that takes room.
-pub fn needs_storage_space(change: &StateChange) -> bool {
+pub fn needs_storage_space(change: &StateMachineOperation) -> bool {
     match change {
-        StateChange::Txn(txn) => txn_contains_put(txn),
-        StateChange::LeaseGrant { .. } => true,
+        StateMachineOperation::Txn(txn) => txn_contains_put(txn),
+        StateMachineOperation::LeaseGrant { .. } => true,
         _ => false,
     }
 }

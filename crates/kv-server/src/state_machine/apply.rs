@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::alarms;
-use super::state::{ALARMS_KEY, AUTH_KEY_PREFIX, AppliedState, DOWNGRADE_KEY};
+use super::state::{ALARMS_KEY, AUTH_KEY_PREFIX, AppliedStoreData, DOWNGRADE_KEY};
 use crate::error::EtcdResult;
-use crate::{ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateChange, stats};
+use crate::{ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateMachineOperation, stats};
 use netpipe_store::state::{KvEvent, MvccWriter};
 use netpipe_store::{KvError, KvResult};
 
 type ApplyResult = EtcdResult<ApplyResponse>;
 
-impl AppliedState {
+impl AppliedStoreData {
     pub(super) fn apply(&mut self, index: u64, command: &RaftCommand) -> io::Result<ApplyOutcome> {
         self.check_not_failed()?;
         let result = match self.try_apply(index, command) {
@@ -42,7 +42,7 @@ impl AppliedState {
             return Ok(Err(refused));
         }
         match &*command.change {
-            StateChange::Auth(change) => {
+            StateMachineOperation::Auth(change) => {
                 let applied = match self.auth.apply(index, &command.identity, change) {
                     Ok(applied) => applied,
                     Err(refused) => return Ok(Err(refused)),
@@ -55,7 +55,7 @@ impl AppliedState {
                     .token
                     .map_or(ApplyResponse::Done, ApplyResponse::Token)))
             }
-            StateChange::Alarm(request) => {
+            StateMachineOperation::Alarm(request) => {
                 let (told, changed) = alarms::apply_request(&mut self.alarms, *request);
                 if changed {
                     let row = alarms::encode(&self.alarms)?;
@@ -63,7 +63,7 @@ impl AppliedState {
                 }
                 Ok(Ok(ApplyResponse::Alarms(told)))
             }
-            StateChange::Downgrade(on) => {
+            StateMachineOperation::Downgrade(on) => {
                 self.tables
                     .set_system_row(DOWNGRADE_KEY, on.then_some(&[1]));
                 Ok(Ok(ApplyResponse::Done))
@@ -104,7 +104,7 @@ impl AppliedState {
     }
 
     /// Changes keys and leases, all of it or nothing.
-    fn apply_kv_change(&mut self, asked: &StateChange) -> KvResult<ApplyResponse> {
+    fn apply_kv_change(&mut self, asked: &StateMachineOperation) -> KvResult<ApplyResponse> {
         let observer = self
             .observer
             .clone()
@@ -130,16 +130,16 @@ impl AppliedState {
     }
 
     /// Lets the lessor know, and the next checkpoint.
-    fn track_lease_or_compaction(&mut self, change: &StateChange, reply: &ApplyResponse) {
+    fn track_lease_or_compaction(&mut self, change: &StateMachineOperation, reply: &ApplyResponse) {
         match (change, reply) {
             (_, ApplyResponse::Lease(lease)) => {
                 self.lessor.grant(lease.id, lease.ttl, Instant::now());
             }
-            (StateChange::LeaseRevoke(id), _) => {
+            (StateMachineOperation::LeaseRevoke(id), _) => {
                 self.lessor.revoke(*id);
                 self.lease_ended.notify_waiters();
             }
-            (StateChange::Compact(_), _) => self.unswept = true,
+            (StateMachineOperation::Compact(_), _) => self.unswept = true,
             _ => {}
         }
     }
@@ -147,21 +147,26 @@ impl AppliedState {
 
 /// Makes a change of keys or leases. All reasons for a refusal are checked before anything is
 /// changed.
-fn write_kv_change(writer: &mut MvccWriter<'_>, change: &StateChange) -> KvResult<ApplyResponse> {
+fn write_kv_change(
+    writer: &mut MvccWriter<'_>,
+    change: &StateMachineOperation,
+) -> KvResult<ApplyResponse> {
     Ok(match change {
-        StateChange::Txn(txn) => ApplyResponse::Txn(writer.txn(txn)?),
-        StateChange::Compact(revision) => {
+        StateMachineOperation::Txn(txn) => ApplyResponse::Txn(writer.txn(txn)?),
+        StateMachineOperation::Compact(revision) => {
             writer.mark_compacted(*revision)?;
             ApplyResponse::Done
         }
-        StateChange::LeaseGrant { id, ttl } => ApplyResponse::Lease(writer.lease_grant(*ttl, *id)?),
-        StateChange::LeaseRevoke(id) => {
+        StateMachineOperation::LeaseGrant { id, ttl } => {
+            ApplyResponse::Lease(writer.lease_grant(*ttl, *id)?)
+        }
+        StateMachineOperation::LeaseRevoke(id) => {
             writer.lease_revoke(*id)?;
             ApplyResponse::Done
         }
         // Not of keys and leases.
-        StateChange::Auth(_) | StateChange::Alarm(_) | StateChange::Downgrade(_) => {
-            ApplyResponse::Done
-        }
+        StateMachineOperation::Auth(_)
+        | StateMachineOperation::Alarm(_)
+        | StateMachineOperation::Downgrade(_) => ApplyResponse::Done,
     })
 }

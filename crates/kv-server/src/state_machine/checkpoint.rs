@@ -6,8 +6,8 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use super::checkpoint_db::{AppliedPosition, CheckpointView};
-use super::state::AppliedState;
+use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView};
+use super::state::AppliedStoreData;
 use super::{StateMachine, StateMachineInner};
 use crate::allocator;
 use netpipe_store::state::ChangesToCheckpoint;
@@ -22,12 +22,12 @@ const BACKPRESSURE_THRESHOLD_BYTES: usize = 2 * CHECKPOINT_THRESHOLD_BYTES;
 struct CheckpointJob {
     view: CheckpointView,
     frozen: ChangesToCheckpoint,
-    position: AppliedPosition,
+    position: AppliedLogIdAndMembership,
 }
 
 impl CheckpointJob {
     /// Puts aside what there is to be checkpointed.
-    fn freeze_pending_changes(state: &mut AppliedState) -> Self {
+    fn freeze_pending_changes(state: &mut AppliedStoreData) -> Self {
         state.checkpointing = true;
         state.sweeps = std::mem::take(&mut state.unswept);
         Self {
@@ -71,7 +71,7 @@ impl CheckpointJob {
 
 impl StateMachine {
     /// Begins a checkpoint if enough has changed; returns whether commands are to wait for one.
-    pub(super) fn checkpoint_if_due(&self, state: &mut AppliedState) -> bool {
+    pub(super) fn checkpoint_if_due(&self, state: &mut AppliedStoreData) -> bool {
         let weight = state.tables.unfrozen_bytes();
         if (weight >= CHECKPOINT_THRESHOLD_BYTES || state.unswept) && !state.checkpointing {
             self.start_checkpoint(state);
@@ -80,7 +80,7 @@ impl StateMachine {
         weight >= BACKPRESSURE_THRESHOLD_BYTES
     }
 
-    fn start_checkpoint(&self, state: &mut AppliedState) {
+    fn start_checkpoint(&self, state: &mut AppliedStoreData) {
         let job = CheckpointJob::freeze_pending_changes(state);
         let shared = Arc::downgrade(&self.shared);
         tokio::task::spawn_blocking(move || job.run(&shared));

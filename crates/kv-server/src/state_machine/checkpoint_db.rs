@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use super::background_sync;
 use super::checksummed_file::{
-    self, ChecksummedFile, DiskFullRetryFlags, FORMAT_VERSION, StateFileKind, read_state_file_kind,
+    self, ChecksummedFile, DetectedFileFormat, DiskFullRetryFlags, FORMAT_VERSION,
+    read_state_file_kind,
 };
 use crate::{TypeConfig, stats};
 use netpipe_base::{Error, private_open_options};
@@ -64,7 +65,7 @@ const LIVE_BYTES_KEY: &[u8] = b"live";
 
 /// How far the log was applied, and the members as of then.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppliedPosition {
+pub struct AppliedLogIdAndMembership {
     pub applied: Option<LogIdOf<TypeConfig>>,
     /// The last members that the log told of up to there.
     pub membership: StoredMembershipOf<TypeConfig>,
@@ -82,7 +83,7 @@ pub(super) struct CheckpointView {
     /// Without which the rows cannot be read any more.
     pub(super) image: Arc<CheckpointDb>,
     pub(super) rows: Arc<ReadTransaction>,
-    pub(super) position: AppliedPosition,
+    pub(super) position: AppliedLogIdAndMembership,
     pub(super) live: u64,
 }
 
@@ -120,14 +121,14 @@ impl CheckpointDb {
         waiting: &Arc<DiskFullRetryFlags>,
     ) -> KvResult<Self> {
         match read_state_file_kind(&*disk)? {
-            StateFileKind::Blank => return Self::create_empty(disk, waiting, RUNTIME_LIMITS),
-            StateFileKind::Foreign => {
+            DetectedFileFormat::Blank => return Self::create_empty(disk, waiting, RUNTIME_LIMITS),
+            DetectedFileFormat::Foreign => {
                 return Err(KvError::from_storage_error(not_a_state_file_error()));
             }
-            StateFileKind::State(format) if format != FORMAT_VERSION => {
+            DetectedFileFormat::State(format) if format != FORMAT_VERSION => {
                 return Err(KvError::from_storage_error(format_mismatch_error(format)));
             }
-            StateFileKind::State(_) => {}
+            DetectedFileFormat::State(_) => {}
         }
         Self::open_redb(disk, waiting, RUNTIME_LIMITS)
     }
@@ -142,7 +143,7 @@ impl CheckpointDb {
         disk.set_len(0)?;
         checksummed_file::reset_to_blank_header(&*disk)?;
         let image = Self::open_redb(disk, waiting, pace)?;
-        image.commit_with_position(&AppliedPosition::default(), |_| Ok((0, false)))?;
+        image.commit_with_position(&AppliedLogIdAndMembership::default(), |_| Ok((0, false)))?;
         checksummed_file::write_header(&*image.disk)?;
         Ok(image)
     }
@@ -167,7 +168,7 @@ impl CheckpointDb {
                     netpipe_store::damaged_store_error("its position in the log cannot be read");
                 KvError::from_storage_error(error.with_cause(cause))
             })?,
-            None => AppliedPosition::default(),
+            None => AppliedLogIdAndMembership::default(),
         };
         let live = netpipe_store::state::read_meta_row(&rows, LIVE_BYTES_KEY)?;
         let live = live.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
@@ -184,7 +185,7 @@ impl CheckpointDb {
     pub(super) fn write_checkpoint(
         self: &Arc<Self>,
         frozen: &ChangesToCheckpoint,
-        position: &AppliedPosition,
+        position: &AppliedLogIdAndMembership,
     ) -> KvResult<(CheckpointView, bool)> {
         let before = self.open_read_view()?.live;
         let (_, unswept) = self.commit_with_position(position, |txn| {
@@ -202,7 +203,7 @@ impl CheckpointDb {
     pub(super) fn bulk_load_file(
         path: &Path,
         patience: Option<&Arc<DiskFullRetryFlags>>,
-        position: &AppliedPosition,
+        position: &AppliedLogIdAndMembership,
         work: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> netpipe_base::Result<()> {
         let impatient = Arc::new(DiskFullRetryFlags {
@@ -218,7 +219,7 @@ impl CheckpointDb {
     fn bulk_load_disk(
         disk: &Arc<dyn StorageFile>,
         waiting: &Arc<DiskFullRetryFlags>,
-        position: &AppliedPosition,
+        position: &AppliedLogIdAndMembership,
         mut work: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> KvResult<()> {
         drop(Self::create_empty(disk.clone(), waiting, BULK_LOAD_LIMITS)?);
@@ -242,7 +243,7 @@ impl CheckpointDb {
     /// from a crash without reading all of it.
     fn commit_with_position(
         &self,
-        position: &AppliedPosition,
+        position: &AppliedLogIdAndMembership,
         work: impl FnOnce(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> KvResult<(u64, bool)> {
         let mut txn = self.db.begin_write()?;

@@ -68,25 +68,25 @@ struct BlockChecksums {
 
 /// The contents of the first bytes of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StateFileKind {
+pub(super) enum DetectedFileFormat {
     Blank,
     Foreign,
     State(u32),
 }
 
-pub(super) fn read_state_file_kind(disk: &dyn StorageFile) -> io::Result<StateFileKind> {
+pub(super) fn read_state_file_kind(disk: &dyn StorageFile) -> io::Result<DetectedFileFormat> {
     if disk.len()? < BLOCK_BYTES {
-        return Ok(StateFileKind::Blank);
+        return Ok(DetectedFileFormat::Blank);
     }
     let mut bytes = [0; 12];
     disk.read(0, &mut bytes)?;
     let [magic @ .., f0, f1, f2, f3] = bytes;
     Ok(if bytes == [0; 12] {
-        StateFileKind::Blank
+        DetectedFileFormat::Blank
     } else if magic == *MAGIC {
-        StateFileKind::State(u32::from_be_bytes([f0, f1, f2, f3]))
+        DetectedFileFormat::State(u32::from_be_bytes([f0, f1, f2, f3]))
     } else {
-        StateFileKind::Foreign
+        DetectedFileFormat::Foreign
     })
 }
 

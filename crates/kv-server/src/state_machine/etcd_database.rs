@@ -13,7 +13,7 @@ use redb::WriteTransaction;
 use serde_json::json;
 
 use super::alarms::{self, AlarmSet, MemberAlarm};
-use super::checkpoint_db::{AppliedPosition, CheckpointView};
+use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView};
 use super::state::{ALARMS_KEY, AUTH_KEY_PREFIX, LoadedCheckpoint};
 use crate::auth::{
     AuthState, ROLE_KEY_PREFIX, SETTINGS_KEY, USER_KEY_PREFIX, encode_enabled_and_revision,
@@ -107,7 +107,7 @@ fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::i
 
 fn write_members_and_meta(
     out: &mut BoltWriter<'_>,
-    position: &AppliedPosition,
+    position: &AppliedLogIdAndMembership,
     compacted: Revision,
 ) -> std::io::Result<()> {
     out.begin_bucket(b"members")?;

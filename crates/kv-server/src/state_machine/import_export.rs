@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use redb::WriteTransaction;
 
-use super::checkpoint_db::{AppliedPosition, CheckpointDb};
+use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointDb};
 use super::snapshot::PARTIAL_FILE_PREFIX;
 use super::state::LoadedCheckpoint;
 use super::{STATE_FILE, etcd_database};
@@ -48,7 +48,7 @@ fn is_partial_file_name(name: &OsStr) -> bool {
 pub fn restore_from_snapshot(
     from: &BoltReader,
     dir: &Path,
-    position: &AppliedPosition,
+    position: &AppliedLogIdAndMembership,
 ) -> netpipe_base::Result<Revision> {
     let mut last = 0;
     create_state_file(dir, position, |txn| {
@@ -66,7 +66,7 @@ pub fn restore_from_snapshot(
 pub fn import_embedded_store(
     store: &LocalKv,
     dir: &Path,
-    position: &AppliedPosition,
+    position: &AppliedLogIdAndMembership,
 ) -> netpipe_base::Result<()> {
     let rows = store.export_rows(0)?;
     let mut rows = rows.into_iter().map(Ok);
@@ -97,7 +97,7 @@ pub fn export_to_embedded_store(dir: &Path, state_dir: &Path) -> netpipe_base::R
 
 fn create_state_file(
     dir: &Path,
-    position: &AppliedPosition,
+    position: &AppliedLogIdAndMembership,
     mut fill: impl FnMut(&WriteTransaction) -> KvResult<u64>,
 ) -> netpipe_base::Result<()> {
     let path = dir.join(STATE_FILE);

@@ -74,7 +74,7 @@ impl StateMachine {
     }
 
     /// Has the leases that expire while this member leads revoked, for as long as the future is
-    /// polled: `revoke` proposes [`crate::StateChange::LeaseRevoke`]. Failed revocations are tried
+    /// polled: `revoke` proposes [`crate::StateMachineOperation::LeaseRevoke`]. Failed revocations are tried
     /// again.
     pub async fn run_lease_expiry_loop<F: Future<Output = ()>>(
         &self,

@@ -36,7 +36,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 pub use alarms::{AlarmKind, AlarmRequest, MemberAlarm, needs_storage_space};
-pub use checkpoint_db::AppliedPosition;
+pub use checkpoint_db::AppliedLogIdAndMembership;
 pub use import_export::{
     export_to_embedded_store, has_state_file, import_embedded_store, is_state_or_partial_file_name,
     restore_from_snapshot,
@@ -46,10 +46,10 @@ pub use snapshot::{EtcdSnapshotReader, IncomingSnapshot, LocalOrReceivedSnapshot
 
 use checkpoint_db::CheckpointDb;
 use checksummed_file::DiskFullRetryFlags;
-use state::{AppliedState, LoadedCheckpoint};
+use state::{AppliedStoreData, LoadedCheckpoint};
 
 use super::AuthStore;
-use super::auth::AuthOptions;
+use super::auth::MemberAuthConfig;
 use netpipe_base::{Error, ResultExt as _, lock_ignoring_poison};
 use netpipe_store::local::disk::StorageFile;
 use netpipe_store::state::{EventHistoryRequest, EventHistoryResponse, MvccReader};
@@ -61,16 +61,16 @@ pub const STATE_FILE: &str = "state";
 pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 #[derive(Debug, Clone)]
-pub struct StateMachineOptions {
+pub struct QuotaAndAuthConfig {
     pub quota: u64,
-    pub auth: AuthOptions,
+    pub auth: MemberAuthConfig,
 }
 
-impl Default for StateMachineOptions {
+impl Default for QuotaAndAuthConfig {
     fn default() -> Self {
         Self {
             quota: DEFAULT_QUOTA_BYTES,
-            auth: AuthOptions::default(),
+            auth: MemberAuthConfig::default(),
         }
     }
 }
@@ -83,7 +83,7 @@ pub struct StateMachine {
 
 #[derive(Debug)]
 struct StateMachineInner {
-    state: Mutex<AppliedState>,
+    state: Mutex<AppliedStoreData>,
     auth: Arc<AuthStore>,
     /// Counts how often somebody was done with writing the image.
     checkpoints: watch::Sender<u64>,
@@ -94,7 +94,7 @@ struct StateMachineInner {
 }
 
 impl StateMachineInner {
-    fn lock_state(&self) -> MutexGuard<'_, AppliedState> {
+    fn lock_state(&self) -> MutexGuard<'_, AppliedStoreData> {
         lock_ignoring_poison(&self.state)
     }
 }
@@ -111,7 +111,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// The state is damaged, of another format, or open elsewhere; or the disk fails.
-    pub fn open(dir: &Path, options: &StateMachineOptions) -> netpipe_base::Result<Self> {
+    pub fn open(dir: &Path, options: &QuotaAndAuthConfig) -> netpipe_base::Result<Self> {
         let path = dir.join(STATE_FILE);
         let waiting = Arc::default();
         let image = CheckpointDb::open_or_create(&path, &waiting)?;
@@ -128,7 +128,7 @@ impl StateMachine {
     /// Opens the state on a disk of the caller's: no other state can be put in its place.
     pub fn open_on_disk(
         disk: Arc<dyn StorageFile>,
-        options: &StateMachineOptions,
+        options: &QuotaAndAuthConfig,
     ) -> KvResult<Self> {
         let waiting = Arc::default();
         Self::from_checkpoint_db(
@@ -143,7 +143,7 @@ impl StateMachine {
         image: CheckpointDb,
         waiting: Arc<DiskFullRetryFlags>,
         dir: Option<PathBuf>,
-        options: &StateMachineOptions,
+        options: &QuotaAndAuthConfig,
     ) -> KvResult<Self> {
         let view = Arc::new(image).open_read_view()?;
         let mut loaded = LoadedCheckpoint::new(&view)?;
@@ -152,7 +152,7 @@ impl StateMachine {
         if let Some(applied) = &view.position.applied {
             auth.set_applied_index(applied.index);
         }
-        let state = AppliedState::new(view, loaded, auth.clone());
+        let state = AppliedStoreData::new(view, loaded, auth.clone());
         Ok(Self {
             shared: Arc::new(StateMachineInner {
                 state: Mutex::new(state),
@@ -169,7 +169,7 @@ impl StateMachine {
         &self.shared.auth
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, AppliedState> {
+    fn lock_state(&self) -> MutexGuard<'_, AppliedStoreData> {
         self.shared.lock_state()
     }
 
@@ -191,7 +191,7 @@ impl StateMachine {
     }
 
     /// Returns how far the log was applied, and the members as of then.
-    pub fn applied_position(&self) -> AppliedPosition {
+    pub fn applied_position(&self) -> AppliedLogIdAndMembership {
         self.lock_state().position.clone()
     }
 

@@ -7,7 +7,7 @@ use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
-use super::{AppliedPosition, LocalOrReceivedSnapshot, StateMachine};
+use super::{AppliedLogIdAndMembership, LocalOrReceivedSnapshot, StateMachine};
 use crate::{ApplyOutcome, TypeConfig};
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -17,7 +17,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
-        let AppliedPosition {
+        let AppliedLogIdAndMembership {
             applied,
             membership,
         } = self.applied_position();
@@ -63,7 +63,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         snapshot: LocalOrReceivedSnapshot,
     ) -> io::Result<()> {
-        let position = AppliedPosition {
+        let position = AppliedLogIdAndMembership {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ring::digest::{Context, SHA256};
 
-use super::checkpoint_db::{AppliedPosition, CheckpointDb, CheckpointView};
+use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointDb, CheckpointView};
 use super::snapshot_codec::{SnapshotDecoder, SnapshotEncoder};
 use super::state::LoadedCheckpoint;
 use super::{STATE_FILE, StateMachine, etcd_database};
@@ -200,7 +200,10 @@ impl StateMachine {
     }
 
     /// Has the state be at another position, with all that was applied before the call.
-    pub async fn rewrite_applied_position(&self, position: AppliedPosition) -> io::Result<()> {
+    pub async fn rewrite_applied_position(
+        &self,
+        position: AppliedLogIdAndMembership,
+    ) -> io::Result<()> {
         self.write_checkpoint().await?;
         let view = self.lock_state().view.clone();
         self.install_snapshot_data(position, LocalOrReceivedSnapshot::from_view(view))
@@ -215,7 +218,7 @@ impl StateMachine {
     /// Puts the state of a snapshot in place of this member's.
     pub(super) async fn install_snapshot_data(
         &self,
-        position: AppliedPosition,
+        position: AppliedLogIdAndMembership,
         data: LocalOrReceivedSnapshot,
     ) -> io::Result<()> {
         let claim = self.lock_checkpoint_db().await?;
@@ -230,7 +233,7 @@ impl StateMachine {
 
     fn replace_state_blocking(
         &self,
-        position: &AppliedPosition,
+        position: &AppliedLogIdAndMembership,
         data: LocalOrReceivedSnapshot,
     ) -> io::Result<()> {
         let made = match data.0 {
@@ -261,7 +264,7 @@ impl StateMachine {
     /// disk it waits for room if it is to, and fails if not.
     pub(super) fn rebuild_checkpoint_db(
         &self,
-        position: &AppliedPosition,
+        position: &AppliedLogIdAndMembership,
         rows: impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>,
         waits: bool,
     ) -> io::Result<(CheckpointView, LoadedCheckpoint)> {

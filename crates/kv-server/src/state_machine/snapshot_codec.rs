@@ -18,7 +18,7 @@ use redb::ReadTransaction;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::checkpoint_db::{AppliedPosition, CheckpointView};
+use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView};
 use netpipe_base::Error;
 use netpipe_store::state::{SnapshotCursor, SnapshotRow};
 use netpipe_store::{KvError, KvResult, Revision};
@@ -35,7 +35,7 @@ const MAX_BLOCK_BYTES: usize = 64 << 20;
 /// The first bytes of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
-    pub position: AppliedPosition,
+    pub position: AppliedLogIdAndMembership,
     pub revision: Revision,
     /// The revision of the last compaction, or 0.
     pub compacted: Revision,
@@ -146,7 +146,7 @@ impl<R: Read> SnapshotDecoder<R> {
         let mut decoder = Self {
             from,
             head: SnapshotHeader {
-                position: AppliedPosition::default(),
+                position: AppliedLogIdAndMembership::default(),
                 revision: 1,
                 compacted: 0,
             },

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::ApplyObserver;
 use super::alarms::AlarmSet;
-use super::checkpoint_db::{AppliedPosition, CheckpointView};
+use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView};
 use super::lessor::Lessor;
 use crate::AuthStore;
 use crate::auth::AuthState;
@@ -25,7 +25,7 @@ pub(super) const AUTH_KEY_PREFIX: &[u8] = b"auth/";
 
 /// The applied state, and the part of it that is kept in memory.
 #[derive(Debug)]
-pub(super) struct AppliedState {
+pub(super) struct AppliedStoreData {
     pub(super) tables: MvccTables,
     /// That of the tables.
     pub(super) revision: Revision,
@@ -35,7 +35,7 @@ pub(super) struct AppliedState {
     /// Told when a lease was revoked, or this member leads no longer.
     pub(super) lease_ended: Arc<Notify>,
     pub(super) observer: Option<Arc<dyn ApplyObserver>>,
-    pub(super) position: AppliedPosition,
+    pub(super) position: AppliedLogIdAndMembership,
     /// The image at the last checkpoint, on which the tables are based.
     pub(super) view: CheckpointView,
     /// Whether somebody is writing the image, or another one for its place.
@@ -91,7 +91,7 @@ impl LoadedCheckpoint {
     }
 }
 
-impl AppliedState {
+impl AppliedStoreData {
     pub(super) fn new(
         view: CheckpointView,
         mut loaded: LoadedCheckpoint,

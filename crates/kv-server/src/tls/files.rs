@@ -32,9 +32,9 @@ const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The state of the files, to notice changes: length, time of the last change, and inode of each.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct TlsFileStats(Vec<Option<(u64, i64, i64, u64)>>);
+pub(super) struct TlsFileChangeStamps(Vec<Option<(u64, i64, i64, u64)>>);
 
-impl TlsFileStats {
+impl TlsFileChangeStamps {
     /// Reads the current state of the files.
     pub(super) fn stat_files(files: &TlsPathsAndPolicy) -> Self {
         let paths = [Some(&files.cert), Some(&files.key)];

@@ -28,7 +28,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
 pub(super) use cert_names::parse_common_name;
 pub use connector::{AsyncByteStream, PeerConnector};
-use files::{RustlsConfigs, TlsFileStats};
+use files::{RustlsConfigs, TlsFileChangeStamps};
 pub use flags::{
     TlsListenerKind, load_or_create_from_flags, reject_non_loopback_plaintext, select_listener_tls,
 };
@@ -85,12 +85,12 @@ pub struct ReloadingTls {
 struct LoadedTlsState {
     made: RustlsConfigs,
     /// The state of the last files read, whatever the result was.
-    stamp: TlsFileStats,
+    stamp: TlsFileChangeStamps,
 }
 
 impl ReloadingTls {
     pub fn load(files: TlsPathsAndPolicy) -> Result<Arc<Self>> {
-        let stamp = TlsFileStats::stat_files(&files);
+        let stamp = TlsFileChangeStamps::stat_files(&files);
         let made = RustlsConfigs::read(&files)?;
         let current = Mutex::new(LoadedTlsState { made, stamp });
         Ok(Arc::new(Self {
@@ -150,7 +150,7 @@ impl ReloadingTls {
     /// being written, the former ones stay in use.
     fn with_reloaded_configs<T>(&self, work: impl FnOnce(&RustlsConfigs) -> T) -> T {
         let mut current = lock_ignoring_poison(&self.current);
-        let stamp = TlsFileStats::stat_files(&self.files);
+        let stamp = TlsFileChangeStamps::stat_files(&self.files);
         if stamp != current.stamp {
             current.stamp = stamp;
             let cert = self.files.cert.display();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::DeniedTraffic;
+use super::CollectedDenyLogs;
 use super::denied_flow::DeniedFlow;
 use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
 use netpipe_base::{Error, Result};
@@ -190,7 +190,7 @@ impl AccessGraphBuilder {
     }
 }
 
-impl DeniedTraffic {
+impl CollectedDenyLogs {
     /// The paths of one tenant, or of all tenants that have lists.
     pub fn build_access_graphs(&self, tenant: Option<&TenantName>) -> Result<Vec<AccessGraph>> {
         let tenants = match tenant {

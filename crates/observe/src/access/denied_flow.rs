@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::DeniedTraffic;
+use super::CollectedDenyLogs;
 use super::deny_log::{LoggedFlow, LoggedPeer};
 use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
-use netpipe_spec::access::{InboundSource, OutboundPeer, TrafficKind};
+use netpipe_spec::access::{InboundSource, OutboundPeer, TrafficProtocolPort};
 use netpipe_spec::{Target, TenantName};
 
 pub(super) struct DeniedFlow<'s> {
@@ -55,9 +55,10 @@ impl DeniedFlow<'_> {
     }
 }
 
-impl DeniedTraffic {
+impl CollectedDenyLogs {
     pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlow<'_>> {
-        let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficKind), u64> = BTreeMap::new();
+        let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficProtocolPort), u64> =
+            BTreeMap::new();
         for probe in self.notes.values().flat_map(|notes| &notes.probes) {
             let key = (&probe.tenant, probe.from, probe.to, probe.traffic);
             let sum = probes.entry(key).or_default();

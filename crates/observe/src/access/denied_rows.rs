@@ -5,19 +5,19 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use super::DeniedTraffic;
+use super::CollectedDenyLogs;
 use super::denied_flow::DeniedFlow;
 use super::deny_log::{HostDenyLog, LoggedPeer};
 use super::tenant_attachments::AccessVerdict;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_spec::access::TrafficKind;
+use netpipe_spec::access::TrafficProtocolPort;
 use netpipe_spec::{Target, TenantName};
 use netpipe_tenants::access::desired::AccessDirection;
 
 /// The traffic from one client to one destination and port. Replicas and address families are added up.
 #[derive(Debug, Serialize)]
-pub struct DeniedRow {
+pub struct DeniedTrafficRow {
     pub tenant: TenantName,
     pub from: String,
     pub to: String,
@@ -25,7 +25,7 @@ pub struct DeniedRow {
     pub protocol: String,
     pub port: Option<u16>,
     #[serde(skip)]
-    pub traffic: TrafficKind,
+    pub traffic: TrafficProtocolPort,
     pub packets: u64,
     pub state: AccessVerdict,
     pub list: AccessDirection,
@@ -46,7 +46,7 @@ pub struct DeniedRow {
     pub is_masqueraded: bool,
 }
 
-impl DeniedRow {
+impl DeniedTrafficRow {
     /// The row that a pair belongs to, with nothing counted.
     fn empty_for_flow(seen: &DeniedFlow<'_>) -> Self {
         let (traffic, list) = (seen.pair.traffic, seen.peer.direction());
@@ -56,10 +56,10 @@ impl DeniedRow {
             AccessDirection::Out => (own, other),
         };
         let (protocol, port) = match traffic {
-            TrafficKind::Port(protocol, port) => (protocol.to_string(), Some(port)),
-            TrafficKind::Ping => ("icmp".to_owned(), None),
-            TrafficKind::Other(number) => (number.to_string(), None),
-            TrafficKind::Lookup => ("dns".to_owned(), None),
+            TrafficProtocolPort::Port(protocol, port) => (protocol.to_string(), Some(port)),
+            TrafficProtocolPort::Ping => ("icmp".to_owned(), None),
+            TrafficProtocolPort::Other(number) => (number.to_string(), None),
+            TrafficProtocolPort::Lookup => ("dns".to_owned(), None),
         };
         Self {
             tenant: seen.pair.tenant.clone(),
@@ -93,12 +93,12 @@ impl DeniedRow {
     }
 }
 
-impl DeniedTraffic {
+impl CollectedDenyLogs {
     /// The rows that this host's lists have denied to their tenants' current containers within so many seconds.
     pub(crate) fn recent_intra_tenant_denials(
         ctx: &Context,
         seconds: u64,
-    ) -> Result<Vec<DeniedRow>> {
+    ) -> Result<Vec<DeniedTrafficRow>> {
         let mut notes = HostDenyLog::read(ctx)?;
         notes.pairs.retain(|it| {
             matches!(it.other, LoggedPeer::Member(_)) && !it.is_watched && it.age < Some(seconds)
@@ -112,15 +112,15 @@ impl DeniedTraffic {
     }
 
     /// The rows in the order of their lists; with a target, those in which it is the client or the destination.
-    pub fn build_denied_rows(&self, target: Option<&Target>) -> Vec<DeniedRow> {
+    pub fn build_denied_rows(&self, target: Option<&Target>) -> Vec<DeniedTrafficRow> {
         self.aggregate_rows(|seen| target.is_none_or(|target| seen.involves_target(target)))
     }
 
-    fn aggregate_rows(&self, counts: impl Fn(&DeniedFlow<'_>) -> bool) -> Vec<DeniedRow> {
+    fn aggregate_rows(&self, counts: impl Fn(&DeniedFlow<'_>) -> bool) -> Vec<DeniedTrafficRow> {
         let mut rows = BTreeMap::new();
         for seen in self.still_denied_flows() {
             if counts(&seen) {
-                let row = DeniedRow::empty_for_flow(&seen);
+                let row = DeniedTrafficRow::empty_for_flow(&seen);
                 let list = (row.tenant.clone(), row.of.clone(), row.list);
                 let key = (list, seen.peer_name.clone(), row.traffic, row.state);
                 rows.entry(key).or_insert(row).add_flow(&seen);

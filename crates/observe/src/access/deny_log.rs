@@ -13,10 +13,10 @@ use netpipe_context::Context;
 use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_dns::lookup_report::{self, DnsLookupReport};
 use netpipe_registry::record::{AttachmentRecord, RECORD_VERSION, encode};
-use netpipe_spec::access::TrafficKind;
+use netpipe_spec::access::TrafficProtocolPort;
 use netpipe_spec::{DnsAlias, TenantName};
 use netpipe_tenants::access::desired::{
-    AccessDirection, DENY_LOG_BURST, DenyLogEntry, HostLan, MAX_DENY_LOG_ENTRIES,
+    AccessDirection, DENY_LOG_BURST, DeniedFlowLogEntry, HostLanAddresses, MAX_DENY_LOG_ENTRIES,
 };
 use netpipe_tenants::{access, lookup};
 
@@ -47,7 +47,7 @@ pub(super) struct LoggedFlow {
     /// The address of the container whose list has noted it.
     pub own: IpAddr,
     pub other: LoggedPeer,
-    pub traffic: TrafficKind,
+    pub traffic: TrafficProtocolPort,
     pub packets: u64,
     pub is_watched: bool,
     /// The seconds since its last packet; not known for lookups.
@@ -109,7 +109,7 @@ impl HostDenyLog {
             let own = lookups.iter().filter(|link| link.tenant == tenant);
             let by_client = own.flat_map(|link| link.clients.iter().map(move |ip| (*ip, link)));
             let by_client = BTreeMap::from_iter(by_client);
-            let pair = |one: &DenyLogEntry| {
+            let pair = |one: &DeniedFlowLogEntry| {
                 log_entry_to_flow(&tenant, one, &lan, by_client.get(&one.from).copied())
             };
             notes.pairs.extend(noted.iter().map(pair));
@@ -172,7 +172,7 @@ impl HostDenyLog {
 }
 
 /// The address of each container whose list has used up its share of new pairs, and none for a set that is full.
-fn find_log_limit_hits(noted: &[DenyLogEntry]) -> Vec<Option<IpAddr>> {
+fn find_log_limit_hits(noted: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
     let (mut sets, mut lists) = (BTreeMap::new(), BTreeMap::new());
     for one in noted {
         let own = match one.direction {
@@ -191,8 +191,8 @@ fn find_log_limit_hits(noted: &[DenyLogEntry]) -> Vec<Option<IpAddr>> {
 
 fn log_entry_to_flow(
     tenant: &TenantName,
-    noted: &DenyLogEntry,
-    lan: &HostLan,
+    noted: &DeniedFlowLogEntry,
+    lan: &HostLanAddresses,
     lookups: Option<&DnsLookupReport>,
 ) -> LoggedFlow {
     let (from, to) = (noted.from, noted.to);
@@ -216,7 +216,7 @@ fn log_entry_to_flow(
         tenant: tenant.clone(),
         own,
         other,
-        traffic: TrafficKind::from_protocol_and_port(noted.protocol, noted.port),
+        traffic: TrafficProtocolPort::from_protocol_and_port(noted.protocol, noted.port),
         packets: noted.packets,
         is_watched: noted.is_watched,
         age: Some(noted.age.as_secs()),
@@ -234,7 +234,7 @@ fn refused_lookups_to_flows(link: &DnsLookupReport) -> impl Iterator<Item = Logg
                 names: vec![name.clone()],
                 is_lan: false,
             },
-            traffic: TrafficKind::Lookup,
+            traffic: TrafficProtocolPort::Lookup,
             packets: *queries,
             is_watched: link.is_watched,
             age: None,
@@ -257,7 +257,7 @@ mod tests {
                 "203.0.113.1".parse().unwrap(),
                 vec![ExternalClientZone::Internet],
             ),
-            traffic: TrafficKind::from_protocol_and_port(6, port),
+            traffic: TrafficProtocolPort::from_protocol_and_port(6, port),
             packets,
             is_watched: false,
             age: Some(0),

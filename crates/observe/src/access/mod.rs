@@ -30,20 +30,20 @@ use netpipe_tenants::mesh;
 use tenant_attachments::TenantAttachmentIndex;
 
 /// The notes of all hosts that have answered, and the records to read them by.
-pub struct DeniedTraffic {
+pub struct CollectedDenyLogs {
     members: TenantAttachmentIndex,
     notes: BTreeMap<String, HostDenyLog>,
-    pub gaps: Vec<DenyLogGap>,
+    pub gaps: Vec<HostWithIncompleteDenyLog>,
 }
 
 /// A host whose traffic is missing, or some of it.
 #[derive(Debug, Serialize)]
-pub struct DenyLogGap {
+pub struct HostWithIncompleteDenyLog {
     pub host: String,
     pub why: String,
 }
 
-impl DeniedTraffic {
+impl CollectedDenyLogs {
     fn from_local_log(ctx: &Context, notes: HostDenyLog) -> Result<Self> {
         Ok(Self {
             members: TenantAttachmentIndex::read(ctx)?.with_stopped_containers(ctx)?,
@@ -78,7 +78,7 @@ impl DeniedTraffic {
     fn add_gap(&mut self, host: &str, why: &str) {
         let host = host.to_owned();
         let why = format!("host `{}` {why}", escape_truncated(&host));
-        self.gaps.push(DenyLogGap { host, why });
+        self.gaps.push(HostWithIncompleteDenyLog { host, why });
     }
 
     /// Only a host with lists has notes. The other hosts of those tenants may have sent probes of `trace`.
@@ -100,7 +100,7 @@ impl DeniedTraffic {
         let (answers, failure) =
             match ctx
                 .records
-                .query_hosts(HostQueryKind::Denied, &asked, &ctx.interrupt)
+                .publish_query_and_wait(HostQueryKind::Denied, &asked, &ctx.interrupt)
             {
                 Ok(answers) => (answers, None),
                 Err(error) => (BTreeMap::new(), Some(error)),

@@ -11,7 +11,7 @@ use crate::cache_file;
 use netpipe_base::unix_now_secs;
 use netpipe_context::Context;
 use netpipe_spec::TenantName;
-use netpipe_spec::access::TrafficKind;
+use netpipe_spec::access::TrafficProtocolPort;
 use netpipe_tenants::access::desired::DENY_LOG_TIMEOUT;
 
 const PROBE_LOG_FILE: &str = "probes.json";
@@ -25,7 +25,7 @@ pub struct SentTraceProbe {
     /// The ends as the list sees them.
     pub from: IpAddr,
     pub to: IpAddr,
-    pub traffic: TrafficKind,
+    pub traffic: TrafficProtocolPort,
     /// The most packets that the list has noted for it.
     pub packets: u64,
     /// Seconds since 1970.

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::DeniedTraffic;
+use super::CollectedDenyLogs;
 use super::denied_flow::DeniedFlow;
 use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
 use netpipe_spec::access::{
-    AccessList, ListExtensionOutcome, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficKind,
+    AccessList, ListExtensionOutcome, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficProtocolPort,
 };
 use netpipe_spec::{InboundList, OutboundList, Target, TenantName, join_with_commas};
 use netpipe_tenants::access::desired::AccessDirection;
@@ -39,7 +39,7 @@ pub struct AccessListSuggestion {
     pub is_repeated: bool,
 }
 
-impl DeniedTraffic {
+impl CollectedDenyLogs {
     /// A suggestion for each service whose lists have `watch` or have denied something, and for each Compose service
     /// with lists of its own.
     pub fn suggest_access_lists(&self, target: Option<&Target>) -> Vec<AccessListSuggestion> {
@@ -185,12 +185,16 @@ fn format_review_notes(seen: &[DeniedFlow<'_>]) -> Vec<String> {
         let is_alone = !with_ports.contains(&(list, &one.peer_name));
         let entry = || one.peer.format_allow_entry(traffic);
         match (list, traffic) {
-            (AccessDirection::In, TrafficKind::Ping) | (_, TrafficKind::Lookup) if !is_alone => {
+            (AccessDirection::In, TrafficProtocolPort::Ping) | (_, TrafficProtocolPort::Lookup)
+                if !is_alone =>
+            {
                 continue;
             }
-            (AccessDirection::In, TrafficKind::Ping) => note(echo.as_str(), entry()),
-            (_, TrafficKind::Lookup) => note("only the name was seen, so add the port:", entry()),
-            (_, TrafficKind::Port(..)) => false,
+            (AccessDirection::In, TrafficProtocolPort::Ping) => note(echo.as_str(), entry()),
+            (_, TrafficProtocolPort::Lookup) => {
+                note("only the name was seen, so add the port:", entry())
+            }
+            (_, TrafficProtocolPort::Port(..)) => false,
             _ => note("all ports, for pings or another protocol:", entry()),
         };
         if one.verdict() == AccessVerdict::Denied {

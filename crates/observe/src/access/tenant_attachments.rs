@@ -11,11 +11,11 @@ use netpipe_context::{Context, targets};
 use netpipe_plan::router::{names, tenant_snat_range};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::reservation_note::ReservationNote;
-use netpipe_spec::access::{InboundClient, InboundSource, OutboundPeer, TrafficKind};
+use netpipe_spec::access::{InboundClient, InboundSource, OutboundPeer, TrafficProtocolPort};
 use netpipe_spec::{
     InboundList, OutboundList, Target, TenantName, escape_truncated, join_with_commas,
 };
-use netpipe_tenants::access::desired::{AccessDirection, HostLan};
+use netpipe_tenants::access::desired::{AccessDirection, HostLanAddresses};
 
 /// What a list does with a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -55,7 +55,7 @@ impl ExternalClientZone {
         }
     }
 
-    pub fn all_containing(lan: &HostLan, client: IpAddr) -> Vec<Self> {
+    pub fn all_containing(lan: &HostLanAddresses, client: IpAddr) -> Vec<Self> {
         let all = [Self::Host, Self::Lan, Self::Internet].into_iter();
         all.filter(|zone| lan.client_matches_source(&zone.to_inbound_source(), client))
             .collect()
@@ -94,7 +94,7 @@ impl FlowPeer {
     }
 
     /// The entry that would allow this traffic.
-    pub fn format_allow_entry(&self, traffic: TrafficKind) -> String {
+    pub fn format_allow_entry(&self, traffic: TrafficProtocolPort) -> String {
         match self {
             Self::Client(client) => client.suggest_allow_entry(traffic).to_string(),
             Self::Destination(to) => join_with_commas(to.suggest_allow_entries(traffic)),
@@ -155,7 +155,7 @@ impl AttachmentWithAccessLists {
             || name.len() >= 12 && id.starts_with(name.as_str())
     }
 
-    pub fn verdict_for(&self, peer: &FlowPeer, traffic: TrafficKind) -> AccessVerdict {
+    pub fn verdict_for(&self, peer: &FlowPeer, traffic: TrafficProtocolPort) -> AccessVerdict {
         let found = match peer {
             FlowPeer::Client(client) => (self.inbound.as_ref()).map(|list| {
                 (

@@ -9,7 +9,7 @@ use super::{FabricHostRole, FabricHostStatus, HostTunnelProbeResult};
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::records::membership::format_restore_hint;
-use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
+use netpipe_context::records::membership::{self, FabricFileName, FabricMembership};
 use netpipe_context::records::removed_hosts::{self, HOST_REMOVED_MESSAGE, REJOIN_HINT};
 use netpipe_context::{Context, SharedStoreConfig, agent, links};
 use netpipe_plan::router::LocalOverlayConfig;
@@ -18,7 +18,7 @@ use netpipe_registry::keys;
 use netpipe_registry::trust::CaRecord;
 use netpipe_spec::join_with_commas;
 use netpipe_sys::ping::{self, TcpProbeResult};
-use netpipe_tenants::ConvergeComponent;
+use netpipe_tenants::ConvergeComponentId;
 
 pub(super) fn host_finding(code: FindingCode, host: &str, what: &str, hint: &str) -> Finding {
     let found = code.finding("", what).with_check_name("fabric");
@@ -59,7 +59,7 @@ impl LatestBackupTimes {
         let daily = daily.and_then(|path| path.metadata().ok()?.mtime().try_into().ok());
         Ok(Self {
             saved_at: saved.filter(|it| it.ca == ca).map(|it| it.at),
-            daily_at: daily.filter(|_| FabricFile::CaKey.path(&ctx.state_dir).exists()),
+            daily_at: daily.filter(|_| FabricFileName::CaKey.path(&ctx.state_dir).exists()),
         })
     }
 }
@@ -104,19 +104,19 @@ pub fn backup_warnings(ctx: &Context, own: &FabricMembership) -> Result<Vec<Find
 
 /// Why this host's member cannot run. It is restarted again and again, so an older error is over.
 fn read_member_error(state_dir: &Path) -> Option<String> {
-    if !FabricFile::Member
+    if !FabricFileName::Member
         .path(state_dir)
         .join("member.json")
         .exists()
     {
         return Some("its data is missing".into());
     }
-    let written = FabricFile::MemberError
+    let written = FabricFileName::MemberError
         .path(state_dir)
         .metadata()
         .ok()?
         .mtime();
-    let text = FabricFile::MemberError.read(state_dir).ok()?;
+    let text = FabricFileName::MemberError.read(state_dir).ok()?;
     (unix_now_secs().abs_diff(written.unsigned_abs()) < 15 && !text.is_empty()).then_some(text)
 }
 
@@ -136,7 +136,7 @@ fn probe_manager_store_for_error(
 ) -> Option<String> {
     (own.votes, own.fabric.managers) = (false, vec![from]);
     let remote = own
-        .shared_store_config(state_dir, FabricFile::Certificate)
+        .shared_store_config(state_dir, FabricFileName::Certificate)
         .ok()?;
     Some(probe_store_for_error(remote, &own.name)?.to_string())
 }
@@ -276,7 +276,7 @@ pub(super) fn find_local_faults(
     }
     if agent::running_pid(&ctx.state_dir).is_none() {
         add(FindingCode::AgentDown, NO_AGENT_MESSAGE, START_AGENT_HINT);
-        if let Some(line) = netpipe_tenants::plan_convergence(ctx, &ConvergeComponent::Hub)?
+        if let Some(line) = netpipe_tenants::plan_convergence(ctx, &ConvergeComponentId::Hub)?
             .into_descriptions()
             .first()
         {

@@ -19,7 +19,7 @@ use serde::Serialize;
 use crate::finding::{Finding, FindingCode, serialize_as_brief_json};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_plan::router::names;
 use netpipe_registry::fabric::{NodeRecord, VtepRecord};
 use netpipe_registry::host;
@@ -309,7 +309,7 @@ fn fill_in_voter_health(ctx: &Context, own: &FabricMembership, hosts: &mut [Fabr
         }
     };
     let addresses: Vec<_> = voters.iter().map(at).collect();
-    let answers = own.probe_store_members(&ctx.state_dir, FabricFile::Certificate, &addresses);
+    let answers = own.probe_store_members(&ctx.state_dir, FabricFileName::Certificate, &addresses);
     for (host, answers) in voters.into_iter().zip(answers) {
         host.member_keeps_up = Some(answers);
     }

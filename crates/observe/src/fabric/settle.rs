@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::{BUILT_IN_STORE_LABEL, FabricHostRole, FabricStatus, probe_and_collect_status};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::records::ELECTION_TIMEOUT;
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
-use netpipe_context::{Context, HostSettings};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
+use netpipe_context::{Context, ResolvedHostOptions};
 use netpipe_registry::fabric;
 
 /// The time that new managers get to become voters.
@@ -23,7 +23,7 @@ const AGENT_RESTART_GRACE: Duration = Duration::from_secs(5);
 pub fn is_settling(ctx: &Context, found: &FabricStatus) -> bool {
     let hosts = || found.hosts.iter();
     let age = || {
-        let file = FabricFile::Membership
+        let file = FabricFileName::Membership
             .path(&ctx.state_dir)
             .metadata()
             .ok()?;
@@ -69,7 +69,7 @@ pub fn wait_for_settled_status(
 const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Shortens the wait for the store if half of its managers are dead, because no election can end it then.
-pub fn shorten_timeout_if_no_quorum(settings: &mut HostSettings) {
+pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     let own = settings
         .membership
         .as_ref()

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use crate::host_list;
 use crate::list::{self, KernelLinkState};
 use crate::managed_network::TenantOrNatNetworks;
-use crate::service::ServiceOverview;
+use crate::service::AllServicesStatus;
 use model::{EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
@@ -31,7 +31,7 @@ struct GraphBuilder<'a> {
     /// The names of the kernel's bridges.
     bridges: HashSet<String>,
     served: &'a TenantOrNatNetworks,
-    services: &'a ServiceOverview,
+    services: &'a AllServicesStatus,
 }
 
 pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
@@ -40,7 +40,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         ctx.warn(broken.clone());
     }
     let served = TenantOrNatNetworks::read(ctx)?;
-    let services = ServiceOverview::read(ctx)?;
+    let services = AllServicesStatus::read(ctx)?;
     let mut draft = GraphBuilder::new(ctx, &served, &services)?;
     let bridges = bridge::list(ctx)?;
     for bridge in bridges.iter().filter(|bridge| bridge.is_owned_by_netpipe()) {
@@ -109,7 +109,7 @@ impl<'a> GraphBuilder<'a> {
     fn new(
         ctx: &'a Context,
         served: &'a TenantOrNatNetworks,
-        services: &'a ServiceOverview,
+        services: &'a AllServicesStatus,
     ) -> Result<Self> {
         let up = |up: bool| {
             if up {

@@ -9,12 +9,12 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::tunnel;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{EncapParams, LinkKind, PortVlanMode};
+use netpipe_spec::{LinkKind, PortVlanMode, TunnelEncapParams};
 
 pub(super) struct GraphTunnelEnd {
     host: String,
     name: String,
-    encap: EncapParams,
+    encap: TunnelEncapParams,
     peers: Vec<IpAddr>,
     bridge: Option<(String, LinkKind)>,
     vlan: Option<String>,
@@ -67,7 +67,7 @@ impl GraphTunnelEnd {
     }
 
     fn description(&self) -> String {
-        let EncapParams {
+        let TunnelEncapParams {
             kind,
             local,
             remote,

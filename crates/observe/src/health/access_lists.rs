@@ -1,6 +1,6 @@
 //! Finds labels without effect, doubtful entries of access lists, and what the lists have just denied.
 
-use crate::access::DeniedTraffic;
+use crate::access::CollectedDenyLogs;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::access::{
     LabelOrAccessListWarning, labels::find_ineffective_label_warnings, unknown_client_warnings,
@@ -68,7 +68,7 @@ fn warnings_to_findings(
 
 /// Only denials among a tenant's own containers count. Those of other clients are what the lists are for.
 pub fn find_recent_denials(ctx: &Context) -> Result<Vec<Finding>> {
-    let rows = DeniedTraffic::recent_intra_tenant_denials(ctx, RECENT_DENIAL_SECS)?.into_iter();
+    let rows = CollectedDenyLogs::recent_intra_tenant_denials(ctx, RECENT_DENIAL_SECS)?.into_iter();
     let all = rows.take(8).map(|row| {
         let (of, from, traffic, entry) = (row.of, row.from, row.traffic, row.entry);
         let detail = format!("the list `in` of `{of}` has just denied {traffic} from `{from}`");

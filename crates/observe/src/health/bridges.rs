@@ -3,14 +3,14 @@
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_lookup::vlan_bridges::{self, VlanBridge, VlanConntrackState};
+use netpipe_lookup::vlan_bridges::{self, VlanBridge, VlanBridgeNotrackSnapshot};
 use netpipe_plan::link_kind::bridge::{has_risky_mcast_snooping, is_created_by_netpipe};
 use netpipe_sys::firewall::{self, IpFamily};
 
 const REPAIR_HINT: &str = "netpipe check --repair";
 
 pub fn check_vlan_risks(ctx: &Context) -> Result<Vec<Finding>> {
-    let tracking = VlanConntrackState::read(&mut ctx.open_host_netlink()?)?;
+    let tracking = VlanBridgeNotrackSnapshot::read(&mut ctx.open_host_netlink()?)?;
     let mut findings = Vec::new();
     for bridge in &tracking.bridges {
         let name = &bridge.link.name;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::unix_now_secs;
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_store::certificate::{CertNamesAndExpiry, earliest_expiry, parse_certificates};
 use netpipe_store::client_config::MemberCertsAndQuota;
@@ -113,7 +113,7 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
         return files;
     };
 
-    let copy = FabricFile::EtcdCertificate.path(&ctx.state_dir);
+    let copy = FabricFileName::EtcdCertificate.path(&ctx.state_dir);
     for file in files.iter_mut().filter(|file| file.path == copy) {
         let source = own
             .etcd
@@ -129,15 +129,16 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
 
     let overdue = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' clocks";
     for (name, remedy) in [
-        (FabricFile::Ca, "on a manager: netpipe fabric rotate-ca"),
-        (FabricFile::Certificate, overdue),
-        (FabricFile::ManagerCertificate, overdue),
+        (FabricFileName::Ca, "on a manager: netpipe fabric rotate-ca"),
+        (FabricFileName::Certificate, overdue),
+        (FabricFileName::ManagerCertificate, overdue),
     ] {
-        let mut file = CertificateFile::read(&name.path(&ctx.state_dir), name == FabricFile::Ca);
+        let mut file =
+            CertificateFile::read(&name.path(&ctx.state_dir), name == FabricFileName::Ca);
         file.remedy = remedy.into();
         // These are renewed even after they have expired, and the outage until then has its own finding.
         file.contents
-            .retain(|it| name == FabricFile::Ca || it.expires_at >= unix_now_secs());
+            .retain(|it| name == FabricFileName::Ca || it.expires_at >= unix_now_secs());
         files.push(file);
     }
     files

@@ -3,7 +3,7 @@
 use super::compose_hooks::{check_hooks, list_hook_target_containers};
 use super::listening_ports::find_closed_port;
 use crate::finding::{Finding, FindingCode};
-use netpipe_attach::disconnected::{self, DisconnectedTarget};
+use netpipe_attach::disconnected::{self, TargetMissingItsNetwork};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_containers::{ListedContainer, networks::DRIVER_NAME, run_state::ContainerRunState};
 use netpipe_context::Context;
@@ -93,8 +93,8 @@ pub fn check_container_states(ctx: &Context) -> Result<Vec<Finding>> {
 
 /// The running targets that netpipe itself has disconnected, and that are not in that network again.
 pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
-    let describe = |note: DisconnectedTarget| {
-        let DisconnectedTarget {
+    let describe = |note: TargetMissingItsNetwork| {
+        let TargetMissingItsNetwork {
             target,
             network,
             reason,

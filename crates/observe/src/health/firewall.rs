@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::firewall_check::FirewallCheck;
+use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::{bridge, direct_route};
 use netpipe_spec::LinkKind;
 use netpipe_tenants::ports::fabric_ports::{self, LocalFabricPorts};
@@ -15,7 +15,7 @@ use netpipe_tenants::{firewall_check, lookup, mesh};
 
 /// The records are read only if the store `answers`.
 pub fn find_blocked_traffic(ctx: &Context, answers: bool) -> Result<Vec<Finding>> {
-    let (mut survey, mut bridges) = (FirewallCheck::new(ctx)?, BTreeMap::new());
+    let (mut survey, mut bridges) = (FirewallBlockerCollector::new(ctx)?, BTreeMap::new());
     let own = bridge::list(ctx)?.into_iter();
     bridges.extend(
         own.filter(bridge::LinuxBridge::is_owned_by_netpipe)
@@ -53,7 +53,7 @@ pub fn find_blocked_traffic(ctx: &Context, answers: bool) -> Result<Vec<Finding>
 /// Checks the recorded ways out, ports, tunnels and routes, and adds the bridges that are in use, with their subnets.
 fn check_traffic_of_recorded_objects(
     ctx: &Context,
-    survey: &mut FirewallCheck<'_>,
+    survey: &mut FirewallBlockerCollector<'_>,
     bridges: &mut BTreeMap<String, Vec<IpNetwork>>,
 ) -> Result<()> {
     let registry = ctx.registry()?;

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::finding::{Finding, FindingCode};
 use netpipe_spec::NETNS_DIR;
 use netpipe_sys::capability::{self, Capability};
-use netpipe_sys::firewall::{FilterTableState, ForwardFilterState, IpFamilyFilterState};
+use netpipe_sys::firewall::{FilterTableForwardPolicy, ForwardFilterState, IpFamilyFilterState};
 use netpipe_sys::mounts::{self, MountInfo};
 use netpipe_sys::{netns, sysctl};
 
@@ -123,7 +123,7 @@ fn forward_policy_info_for_family(state: &IpFamilyFilterState) -> Finding {
     Finding::info(name, format!("{bridged}; {policies}"))
 }
 
-fn format_forward_policy(filter: &FilterTableState) -> Option<String> {
+fn format_forward_policy(filter: &FilterTableForwardPolicy) -> Option<String> {
     let policy = filter.forward_policy?;
     Some(format!("FORWARD policy {policy} ({})", filter.backend))
 }

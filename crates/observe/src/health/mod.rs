@@ -39,9 +39,9 @@ use crate::fabric::{
     probe_and_collect_status, probe_and_explain_tls_failure,
 };
 use crate::finding::{Finding, FindingCode};
-use crate::service::ServiceOverview;
+use crate::service::AllServicesStatus;
 use netpipe_base::Result;
-use netpipe_context::{Context, HostGlobalOptions, HostSettings, StoreAccessMode};
+use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAccessMode};
 use netpipe_host::setup::SetupPaths;
 use netpipe_sys::signal::Interrupt;
 use remote_hosts::{HealthResponses, join_thread};
@@ -52,7 +52,7 @@ pub struct HealthReport {
     /// All findings, those about the fabric first.
     pub findings: Vec<Finding>,
     /// Empty without the store.
-    pub services: ServiceOverview,
+    pub services: AllServicesStatus,
 }
 
 impl HealthReport {
@@ -73,7 +73,7 @@ impl HealthReport {
             let probing = membership.map(|own| scope.spawn(move || probe(own)));
             let asking = scope.spawn(|| match extent {
                 HealthCheckScope::OwnView => Ok(HealthResponses::default()),
-                _ => remote_hosts::query_agents(&open()?, silent),
+                _ => remote_hosts::request_health_from_agents(&open()?, silent),
             });
             // A member that is off would delay each command that only adds warnings.
             let remote = ctx
@@ -167,7 +167,7 @@ impl HealthReport {
 
     /// The causes of a confirmed judgement, for a program that keeps running.
     pub fn collect_confirmed_findings(
-        settings: &HostSettings,
+        settings: &ResolvedHostOptions,
         extent: HealthCheckScope,
     ) -> Vec<Finding> {
         let ctx = settings.build_context(StoreAccessMode::Report, Interrupt::default());
@@ -217,8 +217,8 @@ fn check_host_and_shared_state(
     ctx: &Context,
     places: &SetupPaths,
     extent: HealthCheckScope,
-) -> (Vec<Finding>, ServiceOverview) {
-    let (failure, mut read) = (ctx.records.kv().err(), ServiceOverview::default());
+) -> (Vec<Finding>, AllServicesStatus) {
+    let (failure, mut read) = (ctx.records.kv().err(), AllServicesStatus::default());
     let mut all = this_host::run_all_checks(ctx, places, failure.is_none(), extent);
     match (failure, ctx.records.outage_error()) {
         // The faults of the fabric have the remedy.
@@ -234,7 +234,7 @@ fn check_host_and_shared_state(
         }
         (Some(error), _) => all.push(FindingCode::StoreFailed.finding_from_error("", &error)),
         (None, None) => {
-            let found = ServiceOverview::read(ctx).map(|it| read = it);
+            let found = AllServicesStatus::read(ctx).map(|it| read = it);
             let found = found.map(|()| services::check_backends_and_drained_hosts(&read));
             all.extend(Finding::from_check_result("services", found));
             all.extend(Finding::from_check_result(

@@ -82,7 +82,10 @@ fn is_too_old_to_respond(agent: &AgentRecord) -> bool {
 }
 
 /// `silent` gets the hosts that no packet reaches, once that is known.
-pub fn query_agents(ctx: &Context, silent: &OnceLock<BTreeSet<String>>) -> Result<HealthResponses> {
+pub fn request_health_from_agents(
+    ctx: &Context,
+    silent: &OnceLock<BTreeSet<String>>,
+) -> Result<HealthResponses> {
     let began = Instant::now();
     if !ctx.records.is_shared() || ctx.records.up_to_date_registry()?.is_none() {
         return ctx
@@ -100,7 +103,7 @@ pub fn query_agents(ctx: &Context, silent: &OnceLock<BTreeSet<String>>) -> Resul
         began.elapsed() > UNREACHABLE_HOST_TIMEOUT
             && silent.get().is_some_and(|all| all.contains(host))
     };
-    let values = ctx.records.query_hosts_skipping_lost(
+    let values = ctx.records.publish_query_and_wait_unless_lost(
         HostQueryKind::Health,
         &hosts,
         &ctx.interrupt,

@@ -2,7 +2,7 @@
 
 use super::containers::failed_health_check_hint;
 use crate::finding::{Finding, FindingCode};
-use crate::service::{BackendView, ServiceOverview, ServiceView, no_healthy_backend_message};
+use crate::service::{AllServicesStatus, BackendView, ServiceView, no_healthy_backend_message};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
@@ -13,7 +13,7 @@ const CHECK_NAME: &str = "services";
 const START_CONTAINERS_HINT: &str = "start its containers, or remove the service: netpipe gc";
 
 /// A store without services and drains gives no line.
-pub fn check_backends_and_drained_hosts(services: &ServiceOverview) -> Vec<Finding> {
+pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Finding> {
     let mut all = Vec::from_iter(services.all.iter().flat_map(check_service_backends));
     if all.is_empty() && !services.all.is_empty() {
         let detail = "every service has a healthy backend";

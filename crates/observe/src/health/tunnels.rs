@@ -6,7 +6,7 @@ use std::thread;
 use crate::finding::{Finding, FindingCode};
 use crate::tunnels::compare::TunnelFault;
 use crate::tunnels::topology::{DEFAULT_VLAN, HostBridgeVlan};
-use crate::tunnels::{TunnelSnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
+use crate::tunnels::{TunnelAndBridgeSnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::loop_detection;
@@ -21,7 +21,7 @@ const MAX_PARALLEL_PROBES: usize = 64;
 pub fn check_tunnels_and_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
     if !tunnel::list_records(ctx)?.is_empty() {
-        all = find_faults(ctx, &TunnelSnapshot::read(ctx)?);
+        all = find_faults(ctx, &TunnelAndBridgeSnapshot::read(ctx)?);
     }
     // The remotes of a tunnel, and the tunnels of a bridge, may share a fault.
     all.dedup();
@@ -71,7 +71,7 @@ pub fn downgrade_unproven_silent_tunnels(all: &mut [Finding], mut examined: Vec<
     }
 }
 
-fn find_faults(ctx: &Context, seen: &TunnelSnapshot) -> Vec<TunnelFault> {
+fn find_faults(ctx: &Context, seen: &TunnelAndBridgeSnapshot) -> Vec<TunnelFault> {
     let mut crossings = seen.local_tunnels_per_remote(ctx);
     // A link that is missing or down is among the differences from the records.
     crossings.retain(|it| match it.port {
@@ -119,7 +119,7 @@ fn probe_in_parallel<T: Sync>(
 /// Detects a loop that is only in the records, as it is while one of its hosts is off.
 fn predict_loop_from_records(
     ctx: &Context,
-    seen: &TunnelSnapshot,
+    seen: &TunnelAndBridgeSnapshot,
     start: HostBridgeVlan<'_>,
 ) -> Option<TunnelFault> {
     let reached = Some(seen.site.simulate_broadcast(start)).filter(|all| all.contains(&start))?;

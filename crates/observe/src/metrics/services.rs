@@ -1,6 +1,6 @@
 //! `netpipe_service_…`, and whether this host is drained.
 
-use crate::service::{ServiceOverview, ServiceView, count_backends_by_state};
+use crate::service::{AllServicesStatus, ServiceView, count_backends_by_state};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::service::BackendState;
@@ -8,7 +8,7 @@ use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 
 /// Writes nothing on a host without services and without a drain. It asks no other host.
 pub(super) fn append_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
-    let mut services = ServiceOverview::read(ctx)?;
+    let mut services = AllServicesStatus::read(ctx)?;
     let is_drained = services.drained.contains(&ctx.host);
     if services.all.is_empty() && !is_drained {
         return Ok(());

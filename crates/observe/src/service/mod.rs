@@ -18,13 +18,13 @@ use netpipe_spec::{
     find_similar_name,
 };
 use netpipe_tenants::connections::{
-    self, BackendConnections, HostConnectionReport, query_or_close_connections,
+    self, BackendConnectionCounts, HostConnectionReport, query_or_close_connections,
 };
 use netpipe_tenants::mesh::services::MeshBackend;
 use netpipe_tenants::mesh::{self, unreachable_hosts};
 
 #[derive(Debug, Default)]
-pub struct ServiceOverview {
+pub struct AllServicesStatus {
     /// By tenant and name.
     pub all: Vec<ServiceView>,
     pub drained: BTreeSet<String>,
@@ -70,7 +70,7 @@ pub struct BackendView {
     pub owner: AttachmentId,
 }
 
-impl ServiceOverview {
+impl AllServicesStatus {
     /// Reads the records, and asks no other host. A store without services costs one small read.
     pub fn read(ctx: &Context) -> Result<Self> {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
@@ -219,7 +219,7 @@ impl ServiceOverview {
         }
     }
 
-    fn set_connection_counts(&mut self, counted: &[BackendConnections]) {
+    fn set_connection_counts(&mut self, counted: &[BackendConnectionCounts]) {
         let counts = BTreeMap::from_iter(counted.iter().map(|one| (&one.owner, one.open)));
         for backend in self.all.iter_mut().flat_map(|one| &mut one.backends) {
             let count = counts.get(&backend.owner).copied();

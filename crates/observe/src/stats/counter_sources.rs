@@ -9,7 +9,7 @@ use std::time::Instant;
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
 
-use super::host::HostSample;
+use super::host::HostCounterSample;
 use super::{MIN_SAMPLE_INTERVAL, SamplingMode};
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -92,7 +92,7 @@ impl AttachmentsByTarget {
 
 /// A container's control group, or a namespace without one.
 #[derive(Debug)]
-pub(super) struct CounterSource {
+pub(super) struct ContainerCounterSource {
     /// The container's id, or the target.
     pub key: String,
     /// The name to show if no engine lists it.
@@ -144,8 +144,8 @@ fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
             .any(is_member)
 }
 
-/// By `CounterSource::key`.
-pub(super) type CounterSources = HashMap<String, CounterSource>;
+/// By `ContainerCounterSource::key`.
+pub(super) type ContainerCounterSources = HashMap<String, ContainerCounterSource>;
 
 /// The cgroups of all containers: key, path relative to the root, and full path.
 fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
@@ -168,7 +168,10 @@ fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
     groups.into_iter().collect()
 }
 
-fn find_container_sources(files: &OpenFileCache, wiring: &AttachmentsByTarget) -> CounterSources {
+fn find_container_sources(
+    files: &OpenFileCache,
+    wiring: &AttachmentsByTarget,
+) -> ContainerCounterSources {
     let with_process = |(key, (below, group)): &(String, (PathBuf, PathBuf))| {
         let pid = cgroup::find_any_pid(files, group);
         let process = pid.map(|pid| Path::new("/proc").join(pid.to_string()));
@@ -186,7 +189,7 @@ fn find_container_sources(files: &OpenFileCache, wiring: &AttachmentsByTarget) -
     let mut all = HashMap::new();
     for (key, group, _, process) in found {
         let recorded = wiring.containers.get(&key).map(ToString::to_string);
-        let spot = CounterSource {
+        let spot = ContainerCounterSource {
             target: recorded.or_else(|| key.starts_with("cgroup:").then(|| key.clone())),
             key: key.clone(),
             group: Some(group),
@@ -204,7 +207,7 @@ pub(super) fn find_all(
     ctx: &Context,
     files: &OpenFileCache,
     wiring: &AttachmentsByTarget,
-) -> Result<CounterSources> {
+) -> Result<ContainerCounterSources> {
     let mut all = find_container_sources(files, wiring);
     for target in &wiring.targets {
         let key = target.to_string();
@@ -213,7 +216,7 @@ pub(super) fn find_all(
         }
         ctx.interrupt.fail_if_interrupted()?;
         if let Ok(place) = ctx.resolve_target(target, None) {
-            let spot = CounterSource {
+            let spot = ContainerCounterSource {
                 key: key.clone(),
                 target: Some(key.clone()),
                 group: None,
@@ -228,14 +231,14 @@ pub(super) fn find_all(
 
 /// A sample of one container's or namespace's counters.
 #[derive(Debug, Default)]
-pub(super) struct ContainerSample {
+pub(super) struct ContainerCounterSample {
     pub usage: Option<CgroupUsage>,
     pub counters: Vec<InterfaceCounters>,
     /// Whether all counters were read, not only processor time.
     pub is_close: bool,
 }
 
-impl ContainerSample {
+impl ContainerCounterSample {
     fn has_no_reset_since(&self, before: &Self) -> bool {
         let cpu = |used: &Self| used.usage.map(|usage| usage.cpu);
         let grows = |now: &InterfaceCounters| {
@@ -251,14 +254,14 @@ impl ContainerSample {
 #[derive(Debug)]
 pub(super) struct CounterSnapshot {
     pub at: Instant,
-    pub host: HostSample,
-    pub all: HashMap<String, ContainerSample>,
+    pub host: HostCounterSample,
+    pub all: HashMap<String, ContainerCounterSample>,
 }
 
 impl CounterSnapshot {
     /// Takes a sample: all counters where `closely` holds, otherwise only processor time.
     pub fn read(
-        spots: &CounterSources,
+        spots: &ContainerCounterSources,
         controllers: &CgroupControllerMounts,
         purpose: SamplingMode,
         files: &OpenFileCache,
@@ -269,22 +272,22 @@ impl CounterSnapshot {
             SamplingMode::Metrics => controllers.read_cpu_and_memory(files, group),
             _ => controllers.read_usage(files, group),
         };
-        let used = |spot: &CounterSource| match closely(&spot.key) {
-            true => ContainerSample {
+        let used = |spot: &ContainerCounterSource| match closely(&spot.key) {
+            true => ContainerCounterSample {
                 usage: spot.group.as_ref().map(read),
                 counters: spot.read_interface_counters(),
                 is_close: true,
             },
-            false => ContainerSample {
+            false => ContainerCounterSample {
                 usage: spot.group.as_ref().map(|group| CgroupUsage {
                     cpu: controllers.read_cpu_time(files, group),
                     ..CgroupUsage::default()
                 }),
-                ..ContainerSample::default()
+                ..ContainerCounterSample::default()
             },
         };
         let spots: Vec<_> = spots.values().collect();
-        let host = || HostSample::read(purpose);
+        let host = || HostCounterSample::read(purpose);
         let (all, host) = parallel_map(&spots, |spot| (spot.key.clone(), used(spot)), host);
         Self {
             all: all.into_iter().collect(),
@@ -359,7 +362,7 @@ fn parallel_map<T: Sync, U: Send, V>(
     })
 }
 
-impl CounterSource {
+impl ContainerCounterSource {
     fn read_interface_counters(&self) -> Vec<InterfaceCounters> {
         let found = match (&self.process, &self.netns) {
             (Some(process), _) => counters::read_proc_net_dev(process).ok(),

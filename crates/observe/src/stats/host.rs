@@ -59,14 +59,14 @@ pub struct FilesystemStats {
 
 /// A sample of the host's counters.
 #[derive(Debug)]
-pub(super) struct HostSample {
+pub(super) struct HostCounterSample {
     /// Total and idle ticks of all processors.
     pub ticks: Option<(u64, u64)>,
     pub processors: usize,
     pub counters: Vec<InterfaceCounters>,
 }
 
-impl HostSample {
+impl HostCounterSample {
     pub fn read(purpose: SamplingMode) -> Self {
         let told = KernelStats::current().ok();
         let ticks = told.as_ref().map(|told| {
@@ -107,8 +107,8 @@ impl HostSample {
 impl HostStats {
     pub(super) fn new(
         ctx: &Context,
-        before: &HostSample,
-        now: &HostSample,
+        before: &HostCounterSample,
+        now: &HostCounterSample,
         seconds: f64,
         purpose: SamplingMode,
     ) -> Result<Self> {
@@ -141,7 +141,7 @@ impl HostStats {
 }
 
 /// Interfaces with counters only, which needs no link dump.
-fn interface_totals_without_rates(now: &HostSample) -> Vec<InterfaceStats> {
+fn interface_totals_without_rates(now: &HostCounterSample) -> Vec<InterfaceStats> {
     let own = now
         .counters
         .iter()
@@ -201,7 +201,7 @@ fn mount_device_number(mount: &mounts::MountInfo) -> (i32, i32) {
 }
 
 /// The host's links, without those that netpipe or Docker named as a container's host end.
-fn list_non_container_links(ctx: &Context, now: &HostSample) -> Result<Vec<Link>> {
+fn list_non_container_links(ctx: &Context, now: &HostCounterSample) -> Result<Vec<Link>> {
     let is_random = |rest: &str| rest.len() == 7 && rest.bytes().all(|c| c.is_ascii_hexdigit());
     let is_end = |name: &str| {
         names::is_generated_host_ifname(name) || name.strip_prefix("veth").is_some_and(is_random)
@@ -216,8 +216,8 @@ fn list_non_container_links(ctx: &Context, now: &HostSample) -> Result<Vec<Link>
 /// The host's own interfaces, and those to routers. Traffic of host ends is reported with their containers.
 fn read_interface_stats(
     ctx: &Context,
-    now: &HostSample,
-    before: &HostSample,
+    now: &HostCounterSample,
+    before: &HostCounterSample,
     seconds: f64,
 ) -> Result<Vec<InterfaceStats>> {
     let links = list_non_container_links(ctx, now)?;

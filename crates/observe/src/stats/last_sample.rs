@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use super::counter_sources::{ContainerSample, CounterSnapshot};
-use super::host::HostSample;
+use super::counter_sources::{ContainerCounterSample, CounterSnapshot};
+use super::host::HostCounterSample;
 use crate::cache_file;
 use netpipe_context::Context;
 use netpipe_sys::cgroup_stats::{CgroupUsage, DiskIoBytes};
@@ -30,7 +30,7 @@ struct SavedSample {
     at: Duration,
     ticks: Option<(u64, u64)>,
     host: Vec<SavedInterfaceCounters>,
-    /// By `CounterSource::key`.
+    /// By `ContainerCounterSource::key`.
     used: HashMap<String, SavedContainerUsage>,
 }
 
@@ -87,7 +87,7 @@ pub(super) fn read(ctx: &Context) -> Option<CounterSnapshot> {
             disk: DiskIoBytes { read, written },
             ..CgroupUsage::default()
         });
-        let used = ContainerSample {
+        let used = ContainerCounterSample {
             usage,
             counters: saved_to_counters(saved.interfaces),
             is_close: true,
@@ -96,7 +96,7 @@ pub(super) fn read(ctx: &Context) -> Option<CounterSnapshot> {
     });
     Some(CounterSnapshot {
         at: Instant::now().checked_sub(ago)?,
-        host: HostSample {
+        host: HostCounterSample {
             ticks: saved.ticks,
             processors: 1,
             counters: saved_to_counters(saved.host),

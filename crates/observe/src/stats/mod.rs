@@ -20,7 +20,8 @@ use serde::Serialize;
 
 use crate::list::attach_point_name;
 use counter_sources::{
-    AttachmentsByTarget, ContainerSample, CounterSnapshot, CounterSource, CounterSources,
+    AttachmentsByTarget, ContainerCounterSample, ContainerCounterSource, ContainerCounterSources,
+    CounterSnapshot,
 };
 use engines::EngineInventory;
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
@@ -80,7 +81,7 @@ pub struct ContainerStats {
     pub other_networks: Vec<String>,
     pub labels: BTreeMap<String, String>,
     #[serde(flatten)]
-    pub usage: Option<ContainerLoad>,
+    pub usage: Option<ContainerResourceUsage>,
     pub interfaces: Vec<InterfaceStats>,
     #[serde(skip)]
     pub used: Option<CgroupUsage>,
@@ -90,7 +91,7 @@ pub struct ContainerStats {
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct ContainerLoad {
+pub struct ContainerResourceUsage {
     /// 100 is one whole processor.
     pub cpu_percent: f64,
     pub cpu_seconds: f64,
@@ -433,7 +434,7 @@ struct ContainerInventory {
     /// Container names by id.
     names: HashMap<String, String>,
     wiring: AttachmentsByTarget,
-    spots: CounterSources,
+    spots: ContainerCounterSources,
 }
 
 impl ContainerInventory {
@@ -485,8 +486,8 @@ impl ContainerInventory {
 
 /// The usage of one container or namespace in two samples; none where it did not exist.
 struct UsageSamplePair<'a> {
-    now: Option<&'a ContainerSample>,
-    before: Option<&'a ContainerSample>,
+    now: Option<&'a ContainerCounterSample>,
+    before: Option<&'a ContainerCounterSample>,
     seconds: f64,
 }
 
@@ -496,13 +497,17 @@ impl UsageSamplePair<'_> {
         self.before.is_some_and(|before| !before.is_close)
     }
 
-    fn compute_load(&self) -> Option<ContainerLoad> {
+    fn compute_load(&self) -> Option<ContainerResourceUsage> {
         let now = self.now?.usage?;
         let mut before = self.before.and_then(|before| before.usage);
         if let Some(before) = before.as_mut().filter(|_| self.is_previous_stale()) {
             before.disk = now.disk;
         }
-        Some(ContainerLoad::new(&now, before.as_ref(), self.seconds))
+        Some(ContainerResourceUsage::new(
+            &now,
+            before.as_ref(),
+            self.seconds,
+        ))
     }
 
     fn interface_stats(&self, target: &str, wiring: &AttachmentsByTarget) -> Vec<InterfaceStats> {
@@ -578,7 +583,7 @@ impl ContainerStats {
 
     /// A namespace, or a container that no engine lists.
     fn from_unlisted_target(
-        spot: &CounterSource,
+        spot: &ContainerCounterSource,
         used: &UsageSamplePair<'_>,
         wiring: &AttachmentsByTarget,
     ) -> Option<Self> {
@@ -600,7 +605,7 @@ impl ContainerStats {
     }
 }
 
-impl ContainerLoad {
+impl ContainerResourceUsage {
     fn new(now: &CgroupUsage, before: Option<&CgroupUsage>, seconds: f64) -> Self {
         let cpu = before.map_or(Duration::ZERO, |before| now.cpu.saturating_sub(before.cpu));
         let moved = |used: &CgroupUsage| used.disk.read + used.disk.written;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 
-use super::endpoint::TraceEndpoint;
+use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::published_port::attachment_dnat_address;
 use super::{Blockage, PathWalker, dns_client};
@@ -17,10 +17,14 @@ use netpipe_dns::lookup_report;
 use netpipe_host::dns::server::is_dns_enabled_on_host;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::access::{IMAGE_LABEL_NARROWS_HINT, OutboundPeer, PortRange, TrafficKind};
+use netpipe_spec::access::{
+    IMAGE_LABEL_NARROWS_HINT, OutboundPeer, PortRange, TrafficProtocolPort,
+};
 use netpipe_spec::{AccessLists, DnsAlias, PortProtocol, escape_truncated, join_with_commas};
 use netpipe_sys::ping;
-use netpipe_tenants::access::desired::{AccessDirection, HOST_LOOPBACK_SNAT_ADDRESS, HostLan};
+use netpipe_tenants::access::desired::{
+    AccessDirection, HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses,
+};
 use netpipe_tenants::{access, mesh};
 
 /// The most packets of a probe that passes, in both directions: a connection that is greeted and closed at once.
@@ -43,7 +47,7 @@ struct AccessListCheck<'a> {
     member: &'a AttachmentWithAccessLists,
     peer: FlowPeer,
     ends: (IpAddr, IpAddr),
-    traffic: TrafficKind,
+    traffic: TrafficProtocolPort,
 }
 
 impl AccessListCheck<'_> {
@@ -87,7 +91,7 @@ impl AccessListCheck<'_> {
 
     fn missing_entry_message(&self) -> String {
         let what = match self.traffic {
-            TrafficKind::Ping => "pings".to_owned(),
+            TrafficProtocolPort::Ping => "pings".to_owned(),
             port => format!("port {port}"),
         };
         let (list, other) = (self.describe_list(), self.describe_peer());
@@ -132,12 +136,14 @@ impl AccessListCheck<'_> {
                 "{}, but the packets have passed; on that host, run: netpipe check --repair",
                 self.missing_entry_message()
             )),
-            _ if self.traffic == TrafficKind::Ping => ports.map(|ports| {
+            _ if self.traffic == TrafficProtocolPort::Ping => ports.map(|ports| {
                 let ports = join_with_commas(ports);
                 format!("only pings were sent; {list} has only these ports {other}: {ports}")
             }),
             AccessVerdict::Allowed if is_named => {
-                let is_refused = self.member.verdict_for(&self.peer, TrafficKind::Lookup)
+                let is_refused = self
+                    .member
+                    .verdict_for(&self.peer, TrafficProtocolPort::Lookup)
                     == AccessVerdict::Denied;
                 is_refused.then(|| format!("{list} allows the address, but not the name"))
             }
@@ -147,13 +153,14 @@ impl AccessListCheck<'_> {
 
     /// The probes that the list notes. A denied path gets only one kind of them.
     fn probe_log_entries(&self, is_denied: bool) -> Vec<SentTraceProbe> {
-        let pings = (!is_denied && self.traffic != TrafficKind::Ping).then_some(TrafficKind::Ping);
-        let probe = |traffic: TrafficKind| {
+        let pings = (!is_denied && self.traffic != TrafficProtocolPort::Ping)
+            .then_some(TrafficProtocolPort::Ping);
+        let probe = |traffic: TrafficProtocolPort| {
             let packets = match (self.member.verdict_for(&self.peer, traffic), traffic) {
                 (AccessVerdict::Allowed, _) => return None,
-                (AccessVerdict::Watched, TrafficKind::Ping) => 2 * ping::ECHO_ATTEMPTS,
+                (AccessVerdict::Watched, TrafficProtocolPort::Ping) => 2 * ping::ECHO_ATTEMPTS,
                 (AccessVerdict::Watched, _) => MAX_TCP_PROBE_PACKETS,
-                (AccessVerdict::Denied, TrafficKind::Ping) => ping::ECHO_ATTEMPTS,
+                (AccessVerdict::Denied, TrafficProtocolPort::Ping) => ping::ECHO_ATTEMPTS,
                 // The router refuses an outbound connection at once.
                 (AccessVerdict::Denied, _) if self.peer.direction() == AccessDirection::Out => 1,
                 (AccessVerdict::Denied, _) => ping::TCP_PROBE_SYN_COUNT,
@@ -192,7 +199,9 @@ impl<'a> AccessListChecks<'a> {
     /// Whether pings can test the path. An entry of `out` with a port allows none.
     pub fn allow_pings(&self) -> bool {
         let denies = |gate: &AccessListCheck<'_>| {
-            gate.member.verdict_for(&gate.peer, TrafficKind::Ping) == AccessVerdict::Denied
+            gate.member
+                .verdict_for(&gate.peer, TrafficProtocolPort::Ping)
+                == AccessVerdict::Denied
         };
         !self.0.iter().any(denies)
     }
@@ -263,8 +272,8 @@ impl<'a> PathWalker<'a> {
         let Some((leaving, source)) = leaving.and_then(|it| it.source.map(|ip| (it, ip))) else {
             return AccessListChecks::default();
         };
-        let traffic = port.map_or(TrafficKind::Ping, |port| {
-            TrafficKind::Port(PortProtocol::Tcp, port)
+        let traffic = port.map_or(TrafficProtocolPort::Ping, |port| {
+            TrafficProtocolPort::Port(PortProtocol::Tcp, port)
         });
         let gate = |member: &'a AttachmentWithAccessLists, peer| AccessListCheck {
             member,
@@ -314,7 +323,7 @@ impl<'a> PathWalker<'a> {
         record: &AttachmentRecord,
         source: IpAddr,
         inner: SocketAddr,
-        lan: &HostLan,
+        lan: &HostLanAddresses,
     ) -> Option<AccessListCheck<'a>> {
         let wiring = self.wiring;
         let client = if !self.from.is_host {
@@ -352,7 +361,7 @@ impl<'a> PathWalker<'a> {
             member,
             client,
             inner,
-            &HostLan::new(vtep.subnets),
+            &HostLanAddresses::new(vtep.subnets),
         ))
     }
 }
@@ -361,13 +370,13 @@ fn build_published_port_check<'a>(
     member: &'a AttachmentWithAccessLists,
     client: IpAddr,
     inner: SocketAddr,
-    lan: &HostLan,
+    lan: &HostLanAddresses,
 ) -> AccessListCheck<'a> {
     AccessListCheck {
         member,
         peer: FlowPeer::external_client(client, &ExternalClientZone::all_containing(lan, client)),
         ends: (client, inner.ip()),
-        traffic: TrafficKind::Port(PortProtocol::Tcp, inner.port()),
+        traffic: TrafficProtocolPort::Port(PortProtocol::Tcp, inner.port()),
     }
 }
 
@@ -382,7 +391,7 @@ fn normalize_dns_name(name: &str) -> Option<DnsAlias> {
 pub(super) fn resolve_allowlisted_name(
     wiring: &HostTopology<'_>,
     name: &str,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
     let server = |name: &DnsAlias| {
         wiring.attachments_of(from).find_map(|record| {

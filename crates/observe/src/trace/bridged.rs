@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::endpoint::{EgressRoute, TraceEndpoint};
-use super::host_topology::{TracedBridgePort, TracedSegment};
+use super::endpoint::{EgressRoute, TraceEndpointNetns};
+use super::host_topology::{TracedBridgePort, TracedL2Segment};
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;
 use netpipe_spec::BridgeFlag;
@@ -106,7 +106,7 @@ impl PathWalker<'_> {
 
     pub(super) fn missing_host_shim_blockage(
         &self,
-        end: &TraceEndpoint,
+        end: &TraceEndpointNetns,
         inner: &Link,
         parent: &Link,
     ) -> Blockage {
@@ -150,7 +150,7 @@ impl PathWalker<'_> {
         &self,
         own: &Link,
         near: &TracedBridgePort,
-        to: &TraceEndpoint,
+        to: &TraceEndpointNetns,
     ) -> Option<Blockage> {
         let inner = match to.require_usable_link(self.address) {
             Ok(inner) => inner,
@@ -173,16 +173,16 @@ impl PathWalker<'_> {
     /// Detects ends on different bridges or in different VLANs, which may well be meant.
     fn check_same_segment(
         &self,
-        ours: &TracedSegment,
-        to: &TraceEndpoint,
+        ours: &TracedL2Segment,
+        to: &TraceEndpointNetns,
         inner: &Link,
-        theirs: &TracedSegment,
+        theirs: &TracedL2Segment,
     ) -> Option<Blockage> {
         if ours.can_reach(theirs) {
             return None;
         }
         let (from, name, link) = (&self.from.name, &to.name, &ours.link);
-        let vlans = |one: &TracedSegment| {
+        let vlans = |one: &TracedL2Segment| {
             one.vlans
                 .as_ref()
                 .map_or("none".into(), ToString::to_string)
@@ -212,7 +212,7 @@ impl PathWalker<'_> {
     /// Detects a duplicate MAC: a bridge forwards to the port where it last saw the address.
     fn check_duplicate_mac(
         &self,
-        to: &TraceEndpoint,
+        to: &TraceEndpointNetns,
         inner: &Link,
         own: &Link,
     ) -> Option<Blockage> {

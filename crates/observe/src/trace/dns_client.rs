@@ -7,7 +7,7 @@ use std::time::Duration;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
-use super::endpoint::TraceEndpoint;
+use super::endpoint::TraceEndpointNetns;
 use netpipe_exec::dns::resolv_conf::{self, ResolvConf};
 use netpipe_spec::default_route_prefix;
 use netpipe_sys::ping;
@@ -16,7 +16,7 @@ use netpipe_sys::ping;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A file of a container; none for another target, whose programs may use any file.
-pub(super) fn read_container_etc_file(from: &TraceEndpoint, name: &str) -> Option<ResolvConf> {
+pub(super) fn read_container_etc_file(from: &TraceEndpointNetns, name: &str) -> Option<ResolvConf> {
     let path = format!("/proc/{}/root/etc/{name}", from.container_pid?);
     ResolvConf::read(Path::new(&path)).ok()
 }
@@ -42,10 +42,14 @@ pub(super) fn effective_nameservers(conf: &ResolvConf) -> Vec<IpAddr> {
 }
 
 /// The addresses that the first server which answers has for a name; none if no server answers.
-pub(super) fn resolve(from: &TraceEndpoint, servers: &[IpAddr], name: &str) -> Option<Vec<IpAddr>> {
+pub(super) fn resolve(
+    from: &TraceEndpointNetns,
+    servers: &[IpAddr],
+    name: &str,
+) -> Option<Vec<IpAddr>> {
     let both = |server| {
-        let mut all = query_server(server, name, TYPE::A)?;
-        all.extend(query_server(server, name, TYPE::AAAA).unwrap_or_default());
+        let mut all = resolve_name_at_server(server, name, TYPE::A)?;
+        all.extend(resolve_name_at_server(server, name, TYPE::AAAA).unwrap_or_default());
         Some(all)
     };
     from.netns
@@ -53,7 +57,7 @@ pub(super) fn resolve(from: &TraceEndpoint, servers: &[IpAddr], name: &str) -> O
         .ok()?
 }
 
-fn query_server(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<IpAddr>> {
+fn resolve_name_at_server(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<IpAddr>> {
     let mut query = Packet::new_query(ping::own_echo_id());
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     let name = Name::new_unchecked(name);

@@ -14,7 +14,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::lookup::open_router_netns;
 
-pub(super) struct TraceEndpoint {
+pub(super) struct TraceEndpointNetns {
     pub name: String,
     pub netns: Netns,
     pub inside: NetnsSnapshot,
@@ -31,7 +31,7 @@ pub(super) struct EgressRoute {
     pub gateway: Option<IpAddr>,
 }
 
-impl TraceEndpoint {
+impl TraceEndpointNetns {
     pub fn open_host(ctx: &Context) -> Result<Self> {
         Self::from_netns(ctx.host.clone(), Netns::current()?, true)
     }

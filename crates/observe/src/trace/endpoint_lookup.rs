@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use super::TraceEndpointArg;
-use super::endpoint::TraceEndpoint;
+use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::isolation::attachment_has_address;
 use super::name_lookup::{self, AddressWithAttachment};
@@ -19,7 +19,7 @@ pub(super) struct TraceDestination {
     pub name: String,
     pub address: IpAddr,
     /// The namespace, if it is on this host.
-    pub end: Option<TraceEndpoint>,
+    pub end: Option<TraceEndpointNetns>,
     /// The attachment, if it is on another host.
     pub far: Option<AttachmentRecord>,
 }
@@ -27,20 +27,20 @@ pub(super) struct TraceDestination {
 pub(super) fn resolve_source(
     wiring: &HostTopology<'_>,
     spot: &TraceEndpointArg,
-) -> Result<TraceEndpoint> {
+) -> Result<TraceEndpointNetns> {
     let ctx = wiring.ctx;
     let ip = match spot {
-        TraceEndpointArg::Host => return TraceEndpoint::open_host(ctx),
+        TraceEndpointArg::Host => return TraceEndpointNetns::open_host(ctx),
         TraceEndpointArg::Target(target) => {
             // The replicas of one service have the same lists, so the first stands for all.
-            return TraceEndpoint::open_target(ctx, target).or_else(|error| {
+            return TraceEndpointNetns::open_target(ctx, target).or_else(|error| {
                 match ctx.resolve_any_local_replica(target)? {
                     own if own.to_stored_text() == ctx.host
                         && may_be_on_other_host(ctx, &error) =>
                     {
-                        TraceEndpoint::open_host(ctx)
+                        TraceEndpointNetns::open_host(ctx)
                     }
-                    replica => TraceEndpoint::open_target(ctx, &replica),
+                    replica => TraceEndpointNetns::open_target(ctx, &replica),
                 }
             });
         }
@@ -53,8 +53,8 @@ pub(super) fn resolve_source(
     let mut targets: Vec<Target> = here.map(|owner| owner.target).collect();
     targets.dedup();
     match &targets[..] {
-        [target] => TraceEndpoint::open_target(ctx, target),
-        [] if wiring.host.link_by_address(ip).is_some() => TraceEndpoint::open_host(ctx),
+        [target] => TraceEndpointNetns::open_target(ctx, target),
+        [] if wiring.host.link_by_address(ip).is_some() => TraceEndpointNetns::open_host(ctx),
         [] => Err(Error::usage(format!(
             "{ip} is not an address of this host or its containers"
         ))
@@ -76,13 +76,13 @@ fn may_be_on_other_host(ctx: &Context, error: &Error) -> bool {
 pub(super) fn resolve_destinations(
     wiring: &HostTopology<'_>,
     to: &TraceEndpointArg,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Vec<TraceDestination>> {
     match to {
         TraceEndpointArg::Address(ip) => Ok(vec![destination_for_address(wiring, *ip, from)?]),
         TraceEndpointArg::Host => Ok(vec![pick_nearest_endpoint_address(
             wiring,
-            TraceEndpoint::open_host(wiring.ctx)?,
+            TraceEndpointNetns::open_host(wiring.ctx)?,
             from,
         )?]),
         TraceEndpointArg::Target(target) => resolve_name_to_destinations(wiring, target, from),
@@ -92,7 +92,7 @@ pub(super) fn resolve_destinations(
 pub(super) fn destination_for_address(
     wiring: &HostTopology<'_>,
     ip: IpAddr,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<TraceDestination> {
     let ctx = wiring.ctx;
     let mut all = find_address_owners(ctx, ip)?;
@@ -102,11 +102,10 @@ pub(super) fn destination_for_address(
     let is_tenants = tenant.is_some_and(|it| wiring.served.find_by_address(it, ip).is_some());
     let is_far = |record: &AttachmentRecord| record.owner.host != ctx.host;
     let end = match holder.as_ref().filter(|record| !is_far(record)) {
-        Some(record) => TraceEndpoint::open_target(ctx, &record.current_target()).ok(),
+        Some(record) => TraceEndpointNetns::open_target(ctx, &record.current_target()).ok(),
         None if is_tenants => None,
-        None => {
-            Some(TraceEndpoint::open_host(ctx)?).filter(|host| host.link_by_address(ip).is_some())
-        }
+        None => Some(TraceEndpointNetns::open_host(ctx)?)
+            .filter(|host| host.link_by_address(ip).is_some()),
     };
     Ok(TraceDestination {
         name: end
@@ -123,7 +122,7 @@ pub(super) fn destination_for_address(
 fn resolve_name_to_destinations(
     wiring: &HostTopology<'_>,
     target: &Target,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Vec<TraceDestination>> {
     let (ctx, name) = (wiring.ctx, target.to_string());
     if matches!(target, Target::Container(_)) {
@@ -138,7 +137,7 @@ fn resolve_name_to_destinations(
             return Err(stopped);
         }
     }
-    let error = match TraceEndpoint::open_target(ctx, target) {
+    let error = match TraceEndpointNetns::open_target(ctx, target) {
         Ok(end) => return Ok(vec![pick_nearest_endpoint_address(wiring, end, from)?]),
         Err(error) if may_be_on_other_host(ctx, &error) => error,
         Err(error) => return Err(error),
@@ -184,7 +183,7 @@ fn addresses_to_destinations(
     let (mut all, mut errors) = (Vec::new(), Vec::new());
     for (address, record) in answers {
         let is_here = record.owner.host == ctx.host;
-        let end = is_here.then(|| TraceEndpoint::open_target(ctx, &record.current_target()));
+        let end = is_here.then(|| TraceEndpointNetns::open_target(ctx, &record.current_target()));
         all.push(TraceDestination {
             name: record.current_target().to_string(),
             address,
@@ -214,7 +213,7 @@ fn find_address_owners(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord
 /// The attachment in one of the source's networks, or else one of this host.
 fn pick_nearest_attachment(
     wiring: &HostTopology<'_>,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
     all: Vec<AttachmentRecord>,
 ) -> Option<AttachmentRecord> {
     all.into_iter().min_by_key(|record| {
@@ -243,8 +242,8 @@ fn pick_nearest_attachment(
 /// a container may also be on an engine's network, which rarely is the broken one.
 fn pick_nearest_endpoint_address(
     wiring: &HostTopology<'_>,
-    end: TraceEndpoint,
-    from: &TraceEndpoint,
+    end: TraceEndpointNetns,
+    from: &TraceEndpointNetns,
 ) -> Result<TraceDestination> {
     let mut all: Vec<IpAddr> = Vec::new();
     if !end.is_host {
@@ -292,7 +291,7 @@ fn pick_nearest_endpoint_address(
 fn find_remote_destination(
     wiring: &HostTopology<'_>,
     target: &Target,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Option<TraceDestination>> {
     let mut all = wiring
         .ctx

@@ -3,9 +3,9 @@
 use super::endpoint::EgressRoute;
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;
-use netpipe_host::firewall_check::FirewallCheck;
+use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_sys::firewall::{
-    DropCause, FirewallBlocker, FirewallSimulator, FlowProtocol, SimulatedFlow,
+    DropCause, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol, SimulatedFlow,
 };
 use netpipe_sys::link::BridgeNfCallFlags;
 
@@ -14,7 +14,7 @@ impl PathWalker<'_> {
     pub(super) fn check_host_firewall(&mut self, flow: SimulatedFlow) -> Result<Option<Blockage>> {
         let service = FlowProtocol::Ping;
         let flow = SimulatedFlow { service, ..flow };
-        let mut survey = FirewallCheck::new(self.ctx)?;
+        let mut survey = FirewallBlockerCollector::new(self.ctx)?;
         let there = survey.find_blocking_rules(&flow)?.into_iter().next();
         // The rule for a bridge allows both directions.
         let back = match flow.is_bridged {
@@ -43,7 +43,7 @@ impl PathWalker<'_> {
     ) -> Result<Option<Blockage>> {
         let service = FlowProtocol::Tcp(port);
         let found = match self.flow.clone() {
-            Some(flow) => FirewallCheck::new(self.ctx)?
+            Some(flow) => FirewallBlockerCollector::new(self.ctx)?
                 .find_blocking_rules(&SimulatedFlow { service, ..flow })?,
             None => Vec::new(),
         };
@@ -77,7 +77,7 @@ fn strip_shell_comment(command: &str) -> &str {
         .map_or(command, |(command, _)| command)
 }
 
-pub(super) fn firewall_blocker_to_blockage(at: &str, obstacle: FirewallBlocker) -> Blockage {
+pub(super) fn firewall_blocker_to_blockage(at: &str, obstacle: FirewallBlockerAdvice) -> Blockage {
     Blockage {
         is_certain: matches!(obstacle.cause, DropCause::Policy | DropCause::LastRule),
         ..Blockage::new(at, obstacle.detail, obstacle.fix).without_drift_repair_hint()

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::Blockage;
-use super::endpoint::TraceEndpoint;
+use super::endpoint::TraceEndpointNetns;
 use crate::access::tenant_attachments::TenantAttachmentIndex;
 use crate::managed_network::TenantOrNatNetworks;
-use crate::service::ServiceOverview;
-use crate::tunnels::TunnelSnapshot;
+use crate::service::AllServicesStatus;
+use crate::tunnels::TunnelAndBridgeSnapshot;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::router::names::{is_host_member_ifname, parse_router_owner_mark};
@@ -27,16 +27,16 @@ const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct HostTopology<'a> {
     pub ctx: &'a Context,
-    pub host: TraceEndpoint,
+    pub host: TraceEndpointNetns,
     /// The attachments of this host.
     pub records: Vec<AttachmentRecord>,
     pub served: TenantOrNatNetworks,
     /// The containers of all tenants, on all hosts.
     pub members: TenantAttachmentIndex,
-    pub services: ServiceOverview,
+    pub services: AllServicesStatus,
     /// The bridges of Open vSwitch. It may hang, so it is asked once, and only about its own ports.
     switch: OnceCell<Result<Vec<ovsdb::OvsBridgeRow>>>,
-    tunnels: OnceCell<TunnelSnapshot>,
+    tunnels: OnceCell<TunnelAndBridgeSnapshot>,
 }
 
 /// The host's end of a container's interface, in its bridge.
@@ -45,18 +45,18 @@ pub(super) struct TracedBridgePort {
     pub end: Link,
     /// Of Open vSwitch, the bridge's own interface.
     pub bridge: Link,
-    pub segment: TracedSegment,
+    pub segment: TracedL2Segment,
     pub is_ovs: bool,
 }
 
 /// A bridge or NIC of the host, and a port's VLANs there if it has any.
 #[derive(Clone)]
-pub(super) struct TracedSegment {
+pub(super) struct TracedL2Segment {
     pub link: String,
     pub vlans: Option<PortVlans>,
 }
 
-impl TracedSegment {
+impl TracedL2Segment {
     /// Untagged frames enter the source port's PVID, which must be untagged on the destination port.
     pub fn can_reach(&self, other: &Self) -> bool {
         let is_same_vlan = match (&self.vlans, &other.vlans) {
@@ -71,7 +71,7 @@ impl TracedSegment {
     }
 }
 
-impl fmt::Display for TracedSegment {
+impl fmt::Display for TracedL2Segment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "`{}`", self.link)?;
         self.pvid().map_or(Ok(()), |id| write!(f, " in VLAN {id}"))
@@ -95,18 +95,18 @@ impl<'a> HostTopology<'a> {
         };
         Ok(Self {
             ctx,
-            host: TraceEndpoint::open_host(ctx)?,
+            host: TraceEndpointNetns::open_host(ctx)?,
             records,
             served: TenantOrNatNetworks::read(ctx).unwrap_or_default(),
             members: TenantAttachmentIndex::read(ctx).unwrap_or_default(),
-            services: ServiceOverview::read(ctx).unwrap_or_default(),
+            services: AllServicesStatus::read(ctx).unwrap_or_default(),
             switch: OnceCell::new(),
             tunnels: OnceCell::new(),
         })
     }
 
-    pub fn tunnels(&self) -> &TunnelSnapshot {
-        let read = || TunnelSnapshot::read(self.ctx).unwrap_or_default();
+    pub fn tunnels(&self) -> &TunnelAndBridgeSnapshot {
+        let read = || TunnelAndBridgeSnapshot::read(self.ctx).unwrap_or_default();
         self.tunnels.get_or_init(read)
     }
 
@@ -116,7 +116,7 @@ impl<'a> HostTopology<'a> {
 
     pub fn attachments_of<'s>(
         &'s self,
-        end: &'s TraceEndpoint,
+        end: &'s TraceEndpointNetns,
     ) -> impl Iterator<Item = &'s AttachmentRecord> {
         // An end may be named by its id, or share the namespace of another container.
         let is_in = |record: &AttachmentRecord| {
@@ -184,7 +184,7 @@ impl<'a> HostTopology<'a> {
         Ok(TracedBridgePort {
             end: end.clone(),
             bridge: bridge.clone(),
-            segment: TracedSegment { link, vlans },
+            segment: TracedL2Segment { link, vlans },
             is_ovs: false,
         })
     }
@@ -244,7 +244,7 @@ impl<'a> HostTopology<'a> {
                 name: link.clone(),
                 ..own.unwrap_or_default()
             },
-            segment: TracedSegment {
+            segment: TracedL2Segment {
                 link,
                 vlans: port.to_linux_bridge_vlans(),
             },
@@ -253,9 +253,9 @@ impl<'a> HostTopology<'a> {
     }
 
     /// Where a container's interface is plugged in, if that is on this host.
-    pub fn find_segment(&self, inner: &Link) -> Option<TracedSegment> {
+    pub fn find_segment(&self, inner: &Link) -> Option<TracedL2Segment> {
         match self.find_parent_nic(inner) {
-            Some(parent) => Some(TracedSegment {
+            Some(parent) => Some(TracedL2Segment {
                 link: parent.name.clone(),
                 vlans: None,
             }),
@@ -265,7 +265,11 @@ impl<'a> HostTopology<'a> {
 
     /// The router for one of an end's addresses, if this host knows one: its own address on that
     /// bridge, or the gateway that it uses there itself.
-    pub fn guess_gateway(&self, end: &TraceEndpoint, held: &InterfaceAddress) -> Option<IpAddr> {
+    pub fn guess_gateway(
+        &self,
+        end: &TraceEndpointNetns,
+        held: &InterfaceAddress,
+    ) -> Option<IpAddr> {
         let inner = end.link_by_address(held.ip.ip())?;
         let name = self.find_segment(inner)?.link;
         let link = self.host_links().find(|link| link.name == name)?.index;
@@ -282,7 +286,7 @@ impl<'a> HostTopology<'a> {
     }
 
     /// The command that attaches a target to the link that `beside` has.
-    pub fn attach_command_hint(&self, target: &str, beside: Option<&TraceEndpoint>) -> String {
+    pub fn attach_command_hint(&self, target: &str, beside: Option<&TraceEndpointNetns>) -> String {
         let record = beside.and_then(|end| self.attachments_of(end).next());
         let Some(record) = record.filter(|record| record.peer.is_none()) else {
             return format!("netpipe attach {target} LINK ADDRESS");

@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use super::endpoint::TraceEndpoint;
+use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::{Blockage, PathWalker};
 use crate::managed_network::TenantOrNatNetwork;
@@ -12,7 +12,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, PortProtocol, TenantName};
 use netpipe_sys::link::Link;
 use netpipe_tenants::lookup::open_router_netns;
-use netpipe_tenants::{ConvergeComponent, mesh};
+use netpipe_tenants::{ConvergeComponentId, mesh};
 
 pub(super) fn attachment_has_address(record: &AttachmentRecord, ip: IpAddr) -> bool {
     record
@@ -25,7 +25,7 @@ impl HostTopology<'_> {
     /// The attachment that an end's interface is.
     pub fn attachment_of_link<'s>(
         &'s self,
-        end: &'s TraceEndpoint,
+        end: &'s TraceEndpointNetns,
         link: &Link,
     ) -> Option<&'s AttachmentRecord> {
         let mut all = self.attachments_of(end);
@@ -40,7 +40,7 @@ impl HostTopology<'_> {
     /// The tenant in which an end's packets to an address travel.
     pub fn tenant_on_route_to<'s>(
         &'s self,
-        end: &'s TraceEndpoint,
+        end: &'s TraceEndpointNetns,
         ip: IpAddr,
     ) -> Option<&'s TenantName> {
         let own = self
@@ -58,7 +58,7 @@ impl HostTopology<'_> {
     /// Whether an end outside all tenants may be in the VLAN of a tenant's attachment.
     pub fn may_share_vlan(
         &self,
-        end: &TraceEndpoint,
+        end: &TraceEndpointNetns,
         record: &AttachmentRecord,
         ip: IpAddr,
     ) -> bool {
@@ -72,7 +72,7 @@ impl HostTopology<'_> {
     /// Whether an attachment with this address is the one that an end means by it.
     pub fn is_in_same_address_space(
         &self,
-        end: &TraceEndpoint,
+        end: &TraceEndpointNetns,
         record: &AttachmentRecord,
         ip: IpAddr,
     ) -> bool {
@@ -103,14 +103,14 @@ impl HostTopology<'_> {
         let first = |part| lines(part)?.into_iter().next();
         let mut tenants = served.iter().filter_map(|record| record.tenant.as_ref());
         let of_router = tenants.find_map(|tenant| {
-            let line = first(ConvergeComponent::Router(tenant.clone()))?;
+            let line = first(ConvergeComponentId::Router(tenant.clone()))?;
             Some(format!(
                 "the router of tenant `{tenant}` is not as recorded: {line}"
             ))
         });
         let why = of_router.or_else(|| {
             served.first()?;
-            let line = first(ConvergeComponent::Nat)?;
+            let line = first(ConvergeComponentId::Nat)?;
             Some(format!("the host's NAT is not as recorded: {line}"))
         });
         Some(Blockage::with_repair_hint(&self.ctx.host, why?))

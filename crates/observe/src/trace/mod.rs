@@ -28,9 +28,9 @@ use std::str::FromStr;
 use serde::Serialize;
 
 use crate::tunnels::compare::attachments_likely_share_network;
-use crate::tunnels::probe::TunnelToRemote;
+use crate::tunnels::probe::TunnelProber;
 use access_lists::AccessListChecks;
-use endpoint::{EgressRoute, TraceEndpoint};
+use endpoint::{EgressRoute, TraceEndpointNetns};
 use host_topology::HostTopology;
 use netpipe_attach::check;
 use netpipe_attach::inspect::drift::Drift;
@@ -157,9 +157,9 @@ impl Blockage {
 struct PathWalker<'a> {
     ctx: &'a Context,
     wiring: &'a HostTopology<'a>,
-    from: &'a TraceEndpoint,
+    from: &'a TraceEndpointNetns,
     /// The destination, if it is on this host.
-    to: Option<&'a TraceEndpoint>,
+    to: Option<&'a TraceEndpointNetns>,
     /// The destination's attachment, if it is on another host.
     far: Option<&'a AttachmentRecord>,
     /// Whether only the address was asked for, so that it does not matter who answers.
@@ -173,9 +173,9 @@ struct PathWalker<'a> {
     /// The likely reason, should nobody answer for the next hop.
     if_unanswered: Option<Blockage>,
     /// The tunnels that the path may take.
-    crossings: Vec<TunnelToRemote<'a>>,
+    crossings: Vec<TunnelProber<'a>>,
     /// The last router of a tenant on the path.
-    router: Option<TraceEndpoint>,
+    router: Option<TraceEndpointNetns>,
     /// Whether that router answers for all the source's neighbours, so that ARP tells nothing.
     is_proxied: bool,
     /// Whether the path is closed on purpose.
@@ -187,7 +187,7 @@ struct PathWalker<'a> {
 impl<'a> PathWalker<'a> {
     fn new(
         wiring: &'a HostTopology<'a>,
-        from: &'a TraceEndpoint,
+        from: &'a TraceEndpointNetns,
         found: &'a endpoint_lookup::TraceDestination,
         is_any: bool,
     ) -> Self {
@@ -237,7 +237,7 @@ impl<'a> PathWalker<'a> {
     }
 
     /// The namespaces on the path, without the host in between.
-    fn namespaces_on_path(&self) -> impl Iterator<Item = &TraceEndpoint> {
+    fn namespaces_on_path(&self) -> impl Iterator<Item = &TraceEndpointNetns> {
         [Some(self.from), self.to, self.router.as_ref()]
             .into_iter()
             .flatten()
@@ -299,7 +299,7 @@ pub fn trace_path(
 /// What all traces of one command have in common.
 struct Tracer<'a> {
     wiring: &'a HostTopology<'a>,
-    from: &'a TraceEndpoint,
+    from: &'a TraceEndpointNetns,
     port: Option<u16>,
 }
 
@@ -453,7 +453,7 @@ impl PathWalker<'_> {
         self.add_hop(name, &link.name, address.to_string());
         // Containers may share a namespace, with each other or with the host.
         let is_elsewhere =
-            |to: &&TraceEndpoint| !self.is_any && !to.netns.is_same(&self.from.netns);
+            |to: &&TraceEndpointNetns| !self.is_any && !to.netns.is_same(&self.from.netns);
         let ours = self.wiring.find_segment(link);
         let (other, theirs) = match (self.to.filter(is_elsewhere), self.far) {
             (Some(to), _) => {
@@ -513,7 +513,7 @@ impl PathWalker<'_> {
     /// Suggests a repair first if an end has drifted from its record.
     fn suggest_repair_if_drifted(&self, stop: Blockage) -> Blockage {
         let ends = [Some(self.from), self.to].into_iter().flatten();
-        let differs = |end: &&TraceEndpoint| {
+        let differs = |end: &&TraceEndpointNetns| {
             let target = end.name.parse().ok().filter(|_| !end.is_host);
             let checked = target.and_then(|target| {
                 check::list_attachments_with_drift(self.ctx, &target, None).ok()

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
-use super::endpoint::TraceEndpoint;
+use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::isolation::attachment_has_address;
 use super::{Blockage, access_lists, dns_client};
@@ -19,7 +19,7 @@ pub(super) type AddressWithAttachment = (IpAddr, AttachmentRecord);
 pub(super) fn resolve_in_tenants(
     wiring: &HostTopology<'_>,
     name: &str,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
     let found = find_tenant_dns_entries(wiring, name, from)?;
     pair_with_attachments(wiring, found.iter().collect(), from)
@@ -29,7 +29,7 @@ pub(super) fn resolve_in_tenants(
 pub(super) fn resolve_tenant_addresses(
     wiring: &HostTopology<'_>,
     name: &str,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Vec<IpAddr>> {
     let found = find_tenant_dns_entries(wiring, name, from)?;
     Ok(filter_by_source_family(
@@ -41,7 +41,7 @@ pub(super) fn resolve_tenant_addresses(
 fn find_tenant_dns_entries(
     wiring: &HostTopology<'_>,
     name: &str,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Vec<NameRecord>> {
     let own = wiring
         .attachments_of(from)
@@ -67,7 +67,7 @@ fn find_tenant_dns_entries(
 pub(super) fn resolve_in_tenantless_networks(
     wiring: &HostTopology<'_>,
     name: &str,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
     let all = NameTablesByTenant::read(wiring.ctx)?;
     let mut own = wiring
@@ -83,7 +83,7 @@ pub(super) fn resolve_in_tenantless_networks(
 fn pair_with_attachments(
     wiring: &HostTopology<'_>,
     mut found: Vec<&NameRecord>,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
     if found.is_empty() {
         return Ok(Vec::new());
@@ -118,7 +118,7 @@ fn pair_with_attachments(
 pub(super) fn resolve_external_name(
     wiring: &HostTopology<'_>,
     name: &str,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
     let listed = access_lists::resolve_allowlisted_name(wiring, name, from);
     if !listed.is_empty() {
@@ -133,7 +133,7 @@ pub(super) fn resolve_external_name(
 pub(super) fn check_source_can_resolve(
     wiring: &HostTopology<'_>,
     target: &Target,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Result<Option<Blockage>> {
     let (Target::Container(name), Some(conf)) = (
         target,
@@ -214,7 +214,7 @@ pub(super) fn check_source_can_resolve(
 }
 
 /// The addresses of the families that the source has. If there is none, one other shows why the trace fails.
-fn filter_by_source_family(mut all: Vec<IpAddr>, from: &TraceEndpoint) -> Vec<IpAddr> {
+fn filter_by_source_family(mut all: Vec<IpAddr>, from: &TraceEndpointNetns) -> Vec<IpAddr> {
     all.sort_unstable();
     all.dedup();
     let first = all.first().copied();
@@ -231,7 +231,7 @@ fn filter_by_source_family(mut all: Vec<IpAddr>, from: &TraceEndpoint) -> Vec<Ip
 pub(super) fn stopped_container_error(
     wiring: &HostTopology<'_>,
     target: &Target,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
 ) -> Option<Error> {
     let (registry, asked) = (wiring.ctx.registry().ok()?, target.to_string());
     let tenants = wiring

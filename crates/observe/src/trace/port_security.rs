@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::endpoint::{EgressRoute, TraceEndpoint};
+use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::{Blockage, PathWalker};
 use netpipe_plan::port_security::SecuredPort;
 use netpipe_sys::link::Link;
@@ -34,7 +34,7 @@ impl PathWalker<'_> {
             .iter()
             .filter(|it| it.has_port_security());
         secured.find_map(|record| {
-            let end = TraceEndpoint::open_target(self.ctx, &record.owner.target).ok()?;
+            let end = TraceEndpointNetns::open_target(self.ctx, &record.owner.target).ok()?;
             let link = end.link_by_address(self.address)?;
             self.wiring
                 .find_segment(link)
@@ -45,7 +45,7 @@ impl PathWalker<'_> {
 
     fn check_port_security(
         &self,
-        end: &TraceEndpoint,
+        end: &TraceEndpointNetns,
         link: &Link,
         source: IpAddr,
     ) -> Option<Blockage> {

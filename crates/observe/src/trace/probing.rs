@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use super::endpoint::{EgressRoute, TraceEndpoint};
+use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::{Blockage, PathWalker};
 use crate::conntrack_usage;
 use crate::tunnels::compare::describe_attachment_network;
@@ -519,7 +519,7 @@ fn diagnose_mtu_loss(walk: &PathWalker<'_>, leaving: &EgressRoute) -> Result<Blo
     let passed = here.filter_map(|hop| walk.wiring.host_links().find(|link| link.name == hop.link));
     let inner = walk
         .to
-        .and_then(|to: &TraceEndpoint| to.link_by_address(walk.address));
+        .and_then(|to: &TraceEndpointNetns| to.link_by_address(walk.address));
     let least = passed.chain(inner).min_by_key(|link| link.mtu);
     let mtu = leaving.link.mtu;
     let name = &leaving.link.name;

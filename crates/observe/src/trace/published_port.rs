@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use super::endpoint::TraceEndpoint;
+use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::probing::DropCounters;
 use super::tenant_router::OkOrBlockage;
@@ -55,7 +55,7 @@ pub(super) fn find_dnat_address(
 
 impl HostTopology<'_> {
     /// Whether an end's connections to this address get to the published ports of this host.
-    pub fn address_reaches_this_host(&self, from: &TraceEndpoint, ip: IpAddr) -> bool {
+    pub fn address_reaches_this_host(&self, from: &TraceEndpointNetns, ip: IpAddr) -> bool {
         let tenant = self.tenant_on_route_to(from, ip);
         let is_nearer = !from.is_host && from.link_by_address(ip).is_some()
             || tenant.is_some_and(|tenant| self.served.find_by_address(tenant, ip).is_some());
@@ -65,7 +65,7 @@ impl HostTopology<'_> {
     /// What an end's connections to this address and port lead to, if that is a published port.
     pub fn find_published_port(
         &self,
-        from: &TraceEndpoint,
+        from: &TraceEndpointNetns,
         outer: SocketAddr,
     ) -> Option<TracedPortMapping<'_>> {
         if !self.address_reaches_this_host(from, outer.ip()) {
@@ -83,7 +83,7 @@ impl HostTopology<'_> {
     /// The host's address in an end's tenant, if `outer` is one of its open ports at `host-gateway` or at a gateway.
     pub fn find_host_behind_gateway(
         &self,
-        from: &TraceEndpoint,
+        from: &TraceEndpointNetns,
         outer: SocketAddr,
     ) -> Result<Option<IpAddr>> {
         let is_routed = !from.is_host && from.look_up_route(outer.ip(), None, self).is_ok();
@@ -98,7 +98,12 @@ impl HostTopology<'_> {
     }
 
     /// The address that `host` means with this port: the usual one, unless the port is only at others.
-    pub fn host_address_for_port(&self, from: &TraceEndpoint, usual: IpAddr, port: u16) -> IpAddr {
+    pub fn host_address_for_port(
+        &self,
+        from: &TraceEndpointNetns,
+        usual: IpAddr,
+        port: u16,
+    ) -> IpAddr {
         let ports = self.records.iter().flat_map(|record| &record.publish);
         let named = ports.filter_map(|one| one.address.filter(|_| publishes_tcp_port(one, port)));
         let others = self.host.global_addresses().map(|held| held.ip.ip());
@@ -137,9 +142,9 @@ impl<'a> PathWalker<'a> {
                 (None, None) => self.walk_into_bridge(&leaving).err(),
             };
         }
-        let to = TraceEndpoint::open_target(self.ctx, &port.record.owner.target).ok();
+        let to = TraceEndpointNetns::open_target(self.ctx, &port.record.owner.target).ok();
         if expected.is_none() {
-            self.router = TraceEndpoint::open_tenant_router(self.ctx, port.record)?;
+            self.router = TraceEndpointNetns::open_tenant_router(self.ctx, port.record)?;
             expected = self.walk_port_to_container(port, to.as_ref()).err();
         }
         let stop = self.probe_published_port(port, to.as_ref(), expected.or(denial))?;
@@ -150,7 +155,7 @@ impl<'a> PathWalker<'a> {
     fn walk_port_to_container(
         &mut self,
         port: &TracedPortMapping<'a>,
-        to: Option<&TraceEndpoint>,
+        to: Option<&TraceEndpointNetns>,
     ) -> OkOrBlockage {
         let (record, inner, here) = (port.record, port.inner, self.ctx.host.as_str());
         let (name, outer) = (record.owner.target.to_string(), port.outer.port());
@@ -192,7 +197,7 @@ impl<'a> PathWalker<'a> {
     fn probe_published_port(
         &self,
         port: &TracedPortMapping<'_>,
-        to: Option<&TraceEndpoint>,
+        to: Option<&TraceEndpointNetns>,
         expected: Option<Blockage>,
     ) -> Result<Option<Blockage>> {
         let (from, outer, inner) = (self.from, port.outer, port.inner);

@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 
 use super::Blockage;
-use super::endpoint::{EgressRoute, TraceEndpoint};
+use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::host_topology::{HostTopology, free_address_placeholder};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::route_get;
 
-impl TraceEndpoint {
+impl TraceEndpointNetns {
     /// The outgoing interface for an address, or the reason why there is none.
     ///
     /// The kernel does the lookup, so policy rules, multipath routes and VRFs are honoured.

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use super::endpoint::TraceEndpoint;
+use super::endpoint::TraceEndpointNetns;
 use super::endpoint_lookup::{self, TraceDestination};
 use super::host_topology::HostTopology;
 use super::published_port::find_dnat_address;
@@ -99,7 +99,7 @@ impl Tracer<'_> {
 /// The traces to a port that the backends of a service publish; none if it is no such port.
 pub(super) fn trace_published_service_port(
     wiring: &HostTopology<'_>,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
     outer: SocketAddr,
 ) -> Result<Vec<TraceResult>> {
     let (here, ip, port) = (wiring.ctx.host.as_str(), outer.ip(), outer.port());
@@ -161,7 +161,7 @@ pub(super) fn trace_published_service_port(
 /// see no other source's own address.
 fn find_host_by_address(
     wiring: &HostTopology<'_>,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
     ip: IpAddr,
 ) -> Option<String> {
     if wiring.address_reaches_this_host(from, ip) {
@@ -190,7 +190,7 @@ fn tag_first_trace_with_service(
 /// Explains a name that was not found by the service of a tenant that the source is not in.
 pub(super) fn add_other_tenant_hint(
     wiring: &HostTopology<'_>,
-    from: &TraceEndpoint,
+    from: &TraceEndpointNetns,
     to: &TraceEndpointArg,
     error: Error,
 ) -> Error {
@@ -215,7 +215,7 @@ pub(super) fn add_other_tenant_hint(
 /// An address at which a source reaches a service.
 struct TracedFrontend<'a> {
     wiring: &'a HostTopology<'a>,
-    from: &'a TraceEndpoint,
+    from: &'a TraceEndpointNetns,
     service: &'a ServiceView,
     address: IpAddr,
 }
@@ -333,7 +333,7 @@ impl TracedFrontend<'_> {
         for backend in healthy.iter().filter(|one| one.host == ctx.host) {
             let router = self
                 .backend_attachment(backend)
-                .and_then(|it| TraceEndpoint::open_tenant_router(ctx, it).ok()?);
+                .and_then(|it| TraceEndpointNetns::open_tenant_router(ctx, it).ok()?);
             let Some((router, inner)) = router.zip(backend_dnat_address(backend, outer)) else {
                 continue;
             };

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::endpoint::{EgressRoute, TraceEndpoint};
+use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::isolation::attachment_has_address;
 use super::{Blockage, PathWalker};
 use crate::fabric as hosts;
@@ -62,7 +62,7 @@ impl<'a> PathWalker<'a> {
         {
             return Ok(Some(stop));
         }
-        self.router = TraceEndpoint::open_tenant_router(self.ctx, own.record)?;
+        self.router = TraceEndpointNetns::open_tenant_router(self.ctx, own.record)?;
         Ok(self.require_router_link_to(own).err())
     }
 

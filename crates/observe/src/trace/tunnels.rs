@@ -9,12 +9,12 @@ use crate::tunnels::compare::{
     TunnelFault, attachments_likely_share_network, describe_attachment_network, missing_peer_fault,
     missing_remote_end_fault, missing_remote_end_hint,
 };
-use crate::tunnels::probe::{TunnelToRemote, describe_outer_protocol};
+use crate::tunnels::probe::{TunnelProber, describe_outer_protocol};
 use crate::tunnels::topology::{DEFAULT_VLAN, TunnelEnd, attachment_host_bridge_vlan};
 use crate::tunnels::{find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::Result;
 use netpipe_host::bridge::loop_detection::LiveBridge;
-use netpipe_host::firewall_check::FirewallCheck;
+use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::tunnel;
 use netpipe_spec::{BridgeFlag, IfName, LinkKind, VlanId};
 
@@ -30,9 +30,9 @@ impl PathWalker<'_> {
         let bridge = near.bridge.name.parse::<IfName>().ok();
         all.retain(|it| bridge.is_some() && it.ours.record.bridge == bridge);
         let is_far = |end: &TunnelEnd| self.far.is_some_and(|it| it.owner.host == end.record.host);
-        let is_direct = |it: &TunnelToRemote<'_>| seen.site.ends_at_address(it.remote).any(is_far);
+        let is_direct = |it: &TunnelProber<'_>| seen.site.ends_at_address(it.remote).any(is_far);
         // Without a tunnel to the destination's host, any may lead to a hub.
-        let rank = |it: &TunnelToRemote<'_>| (it.ours.carries_vlan(vlan), is_direct(it));
+        let rank = |it: &TunnelProber<'_>| (it.ours.carries_vlan(vlan), is_direct(it));
         let best = all.iter().map(rank).max();
         all.retain(|it| Some(rank(it)) == best);
         let drift = all.iter().find_map(|it| {
@@ -58,7 +58,7 @@ impl PathWalker<'_> {
             .is_some_and(|far| reached.contains(&attachment_host_bridge_vlan(far)))
         {
             let compare =
-                |it: &TunnelToRemote<'_>| seen.site.find_config_mismatches(it.ours, it.remote);
+                |it: &TunnelProber<'_>| seen.site.find_config_mismatches(it.ours, it.remote);
             let mut faults = Vec::from_iter(all.iter().flat_map(compare));
             faults.retain(|it| it.vlan.is_none_or(|id| id == vlan));
             // A risk explains only why a known destination is not reached.
@@ -110,7 +110,7 @@ impl PathWalker<'_> {
         all.max_by_key(|it| (it.record.bridge.is_some(), it.carries_vlan(there.2)))
     }
 
-    fn no_answer_fault(&self, way: &TunnelToRemote<'_>) -> TunnelFault {
+    fn no_answer_fault(&self, way: &TunnelProber<'_>) -> TunnelFault {
         let record = &way.ours.record;
         let what = format!(
             "nobody answers for {}, here or behind tunnel `{}`",
@@ -142,14 +142,14 @@ impl PathWalker<'_> {
             self.tunnel_fault_to_blockage(
                 self.crossings
                     .iter()
-                    .find_map(TunnelToRemote::probe_delivery)?,
+                    .find_map(TunnelProber::probe_delivery)?,
             ),
         )
     }
 
     /// The same after only large packets were lost.
     pub(super) fn find_tunnel_mtu_fault(&self) -> Option<Blockage> {
-        let fault = |it: &TunnelToRemote<'_>| {
+        let fault = |it: &TunnelProber<'_>| {
             it.probe_mtu()
                 .or_else(|| it.site.check_mtu_mismatch(it.ours, it.theirs?))
         };
@@ -185,9 +185,11 @@ impl PathWalker<'_> {
     }
 
     /// What this host's firewall does to a tunnel's own packets.
-    fn check_underlay_firewall(&self, way: &TunnelToRemote<'_>) -> Result<Option<Blockage>> {
-        let (mut survey, mut encap) =
-            (FirewallCheck::new(self.ctx)?, way.ours.record.encap.clone());
+    fn check_underlay_firewall(&self, way: &TunnelProber<'_>) -> Result<Option<Blockage>> {
+        let (mut survey, mut encap) = (
+            FirewallBlockerCollector::new(self.ctx)?,
+            way.ours.record.encap.clone(),
+        );
         encap.remote = Some(way.remote);
         survey.check_tunnel(way.ours.record.name.as_str(), &encap, &[])?;
         Ok(survey.found.into_iter().next().map(|found| {
@@ -208,7 +210,7 @@ impl PathWalker<'_> {
     fn check_bridge_uplinks(
         &self,
         near: &TracedBridgePort,
-        likely: Option<&TunnelToRemote<'_>>,
+        likely: Option<&TunnelProber<'_>>,
     ) -> Option<Blockage> {
         let (name, vlan) = (&near.bridge.name, near.segment.pvid());
         let live = LiveBridge::read(self.ctx, name)?;

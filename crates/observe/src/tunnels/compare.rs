@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{EncapParams, IfName, LinkKind, NetworkName, TunnelKind, VlanId};
+use netpipe_spec::{IfName, LinkKind, NetworkName, TunnelEncapParams, TunnelKind, VlanId};
 
 #[derive(Debug, Default, PartialEq)]
 pub struct TunnelFault {
@@ -298,7 +298,7 @@ pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
 /// The command that makes the other end of a tunnel.
 pub fn missing_remote_end_hint(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
     let record = &end.record;
-    let EncapParams { kind, id, port, .. } = record.encap;
+    let TunnelEncapParams { kind, id, port, .. } = record.encap;
     let key = if kind.is_gre() { "--key" } else { "--vni" };
     let port = port.filter(|_| port != kind.default_udp_port());
     let bridge = bridge.or(record.bridge.as_ref());

@@ -16,17 +16,17 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, LinkKind, TunnelKind, VlanId};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{fdb, link};
-use probe::TunnelToRemote;
+use probe::TunnelProber;
 use topology::{TunnelEnd, TunnelTopology};
 
 #[derive(Default)]
-pub struct TunnelSnapshot {
+pub struct TunnelAndBridgeSnapshot {
     pub site: TunnelTopology,
     /// This host's bridges that have tunnels.
     pub bridges: BTreeMap<IfName, LiveBridge>,
 }
 
-impl TunnelSnapshot {
+impl TunnelAndBridgeSnapshot {
     pub fn read(ctx: &Context) -> Result<Self> {
         let (mut seen, mut netlink) = (Self::default(), ctx.open_host_netlink()?);
         let mut own = tunnel::list_records(ctx)?;
@@ -78,11 +78,11 @@ impl TunnelSnapshot {
         Some(bridge).zip(bridge.uplinks().find(|it| it.name == link.name.as_str()))
     }
 
-    pub fn local_tunnels_per_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelToRemote<'a>> {
+    pub fn local_tunnels_per_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelProber<'a>> {
         let (site, mut all) = (&self.site, Vec::new());
         for ours in site.ends.iter().filter(|it| it.record.host == ctx.host) {
             for link in ours.record.per_link_records() {
-                all.extend(link.remotes().map(|remote| TunnelToRemote {
+                all.extend(link.remotes().map(|remote| TunnelProber {
                     site,
                     ours,
                     remote,

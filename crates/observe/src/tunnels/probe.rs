@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::compare::{TunnelFault, mtu_change_hint};
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
 use netpipe_host::bridge::loop_detection::{LiveBridge, LivePort};
-use netpipe_spec::{EncapParams, TunnelKind, VlanId};
+use netpipe_spec::{TunnelEncapParams, TunnelKind, VlanId};
 use netpipe_sys::ping::{self, IcmpRejection};
 use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};
 use netpipe_sys::signal::Interrupt;
@@ -19,7 +19,7 @@ const MIN_IPV4_PACKET_BYTES: u32 = 576;
 
 /// A tunnel of this host, towards one of its remotes.
 #[derive(Clone, Copy)]
-pub struct TunnelToRemote<'a> {
+pub struct TunnelProber<'a> {
     pub site: &'a TunnelTopology,
     pub ours: &'a TunnelEnd,
     pub remote: IpAddr,
@@ -28,7 +28,7 @@ pub struct TunnelToRemote<'a> {
     pub interrupt: &'a Interrupt,
 }
 
-impl TunnelToRemote<'_> {
+impl TunnelProber<'_> {
     /// The gravest fault that the records or the probes show.
     pub fn find_fault(&self) -> Option<TunnelFault> {
         let Self { site, ours, .. } = *self;
@@ -204,7 +204,7 @@ fn as_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
 }
 
 /// What a firewall sees of a tunnel.
-pub fn describe_outer_protocol(encap: &EncapParams) -> String {
+pub fn describe_outer_protocol(encap: &TunnelEncapParams) -> String {
     let udp = |port| format!("UDP port {port}");
     encap
         .port

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{LinkPlanInput, set_owner_mark_step};
-use crate::step::new_link::{NewTargetLink, VirtualLinkKind};
+use crate::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
 use crate::step::nic_subinterface_step::{HostRouteToContainer, NewVlanLink, NicSubinterfaceStep};
 use crate::{NetnsSide, Step, teardown};
 use netpipe_base::{Error, Result};
-use netpipe_lookup::nic::{ParentNic, ShimState};
+use netpipe_lookup::nic::{HostShimKernelState, ParentNic};
 use netpipe_registry::nic_link::auto_vlan_owner_mark;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Mac, Sysctl};
@@ -35,7 +35,7 @@ pub fn attach_steps(wanted: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<S
         mac: own_mac.then_some(record.mac),
         birth: (!own_mac).then(|| record.owner_mark()),
         mtu: record.mtu,
-        what: VirtualLinkKind::OnNic {
+        what: DummyOrSubinterfaceSpec::OnNic {
             parent: on.parent.clone(),
             mode: on.mode,
             sources: on.sources.clone(),
@@ -83,7 +83,7 @@ fn parent_vlan_steps(record: &AttachmentRecord, nic: &ParentNic) -> Result<Vec<S
 /// of the network's: packets leave it with the NIC's. So it answers for those as well, but
 /// to containers alone, for whose addresses the route leads to it (arp_filter): others would
 /// come to know the host by an address that goes with the last container.
-pub fn host_shim_steps(site: &ShimState) -> Vec<Step> {
+pub fn host_shim_steps(site: &HostShimKernelState) -> Vec<Step> {
     let name = &site.shim.name;
     let mut steps = Vec::new();
     if !site.is_fully_configured() {
@@ -117,7 +117,7 @@ pub fn host_shim_steps(site: &ShimState) -> Vec<Step> {
 }
 
 /// The steps by which the host answers on its link for the addresses that it has on the NIC.
-fn host_shim_sysctl_steps(site: &ShimState) -> Vec<Step> {
+fn host_shim_sysctl_steps(site: &HostShimKernelState) -> Vec<Step> {
     let set = |key: &str, value: &str, before: &str| {
         let setting = Sysctl::new(key.replace("NAME", site.shim.name.as_str()), value);
         Step::new_set_sysctl(NetnsSide::Host, setting, before)
@@ -141,7 +141,7 @@ fn host_shim_sysctl_steps(site: &ShimState) -> Vec<Step> {
 /// The steps that give the host its ways to these addresses of the target.
 pub fn add_host_route_steps(
     record: &AttachmentRecord,
-    site: &ShimState,
+    site: &HostShimKernelState,
     addresses: &[IpNetwork],
 ) -> Vec<Step> {
     let route = |ip: &IpNetwork| {
@@ -160,6 +160,6 @@ pub fn add_host_route_steps(
 
 /// With ipvlan the answer to the host's question for a MAC comes in by the NIC, which did
 /// not ask (`ipvlan_xmit_mode_l2` in drivers/net/ipvlan/ipvlan_core.c). It is the NIC's.
-fn static_neighbour_mac(record: &AttachmentRecord, site: &ShimState) -> Option<Mac> {
+fn static_neighbour_mac(record: &AttachmentRecord, site: &HostShimKernelState) -> Option<Mac> {
     site.shim.mac.is_none().then_some(record.mac)
 }

@@ -9,7 +9,7 @@ pub mod veth;
 
 use crate::step::HostToTargetVeth;
 use crate::step::ipoib_step::{IpoibChild, IpoibStep};
-use crate::step::new_link::{NewTargetLink, VirtualLinkKind};
+use crate::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
 use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::attach_point::AttachPoint;
@@ -95,7 +95,7 @@ fn create_dummy_steps(record: &AttachmentRecord) -> Vec<Step> {
         mac: Some(record.mac),
         birth: None,
         mtu: record.mtu,
-        what: VirtualLinkKind::Dummy,
+        what: DummyOrSubinterfaceSpec::Dummy,
     };
     vec![Step::AddLink(link), set_owner_mark_step(record)]
 }

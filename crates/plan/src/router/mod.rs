@@ -13,4 +13,4 @@ pub mod tenant_snat_range;
 pub use netns_config_object::NetnsConfigObject;
 pub use overlay::{DesiredOverlayLink, LocalOverlayConfig};
 pub use port::desired_port_objects;
-pub use port_forward::{DnatPortMap, PortForward};
+pub use port_forward::{DnatPortMapKind, PortForward};

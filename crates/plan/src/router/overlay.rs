@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use super::{NetnsConfigObject, names};
 use netpipe_registry::fabric::{FabricHosts, NodeRecord, VtepRecord};
-use netpipe_spec::{EncapParams, FabricTransport, IPV6_MIN_MTU, IfName, Mac, StoreId, TunnelKind};
+use netpipe_spec::{
+    FabricTransport, IPV6_MIN_MTU, IfName, Mac, StoreId, TunnelEncapParams, TunnelKind,
+};
 use netpipe_sys::route::static_route::StaticRoute;
 
 /// That of the outer packets. An inherited one would end multicast at the first router.
@@ -34,7 +36,7 @@ pub struct LocalOverlayConfig {
 pub struct DesiredOverlayLink {
     pub name: IfName,
     /// None for WireGuard.
-    pub encap: Option<EncapParams>,
+    pub encap: Option<TunnelEncapParams>,
     pub mac: Option<Mac>,
     pub mtu: u32,
     /// That other namespace; none for the host's.
@@ -107,7 +109,7 @@ impl LocalOverlayConfig {
         let is_routed = name == names::routed_vxlan_ifname() || name == names::hub_probe_ifname();
         let port = self.port.filter(|_| !is_carried);
         DesiredOverlayLink {
-            encap: Some(EncapParams {
+            encap: Some(TunnelEncapParams {
                 kind: TunnelKind::Vxlan,
                 local: Some(self.vtep_address(self.number, self.local)),
                 remote: None,

@@ -13,13 +13,13 @@ use netpipe_sys::firewall::{
 
 /// A map from a protocol and a port to an address and a port.
 #[derive(Clone, Copy)]
-pub struct DnatPortMap {
+pub struct DnatPortMapKind {
     pub family: IpFamily,
     /// Whether its keys begin with the packet's destination address.
     pub by_address: bool,
 }
 
-impl DnatPortMap {
+impl DnatPortMapKind {
     /// The maps that the host's table and each router's table have.
     pub fn build_all_nft_maps() -> Vec<NftSet> {
         let set = |family, by_address| {
@@ -72,8 +72,8 @@ pub struct PortForward {
 }
 
 impl PortForward {
-    fn dnat_map(&self) -> DnatPortMap {
-        DnatPortMap {
+    fn dnat_map(&self) -> DnatPortMapKind {
+        DnatPortMapKind {
             family: IpFamily::from_ip(self.to.ip()),
             by_address: self.address.is_some(),
         }

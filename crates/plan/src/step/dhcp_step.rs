@@ -39,7 +39,7 @@ impl DhcpClientIdentity {
 
 /// One question to a server or to routers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeaseRequest {
+pub struct DhcpOrSlaacRequest {
     pub kind: LeaseKind,
     pub client: DhcpClientIdentity,
     pub before: Option<AddressLease>,
@@ -78,8 +78,8 @@ pub struct AddressWithLifetimes {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DhcpStep {
-    Ask(Box<LeaseRequest>),
-    Forget(Box<LeaseRequest>),
+    Ask(Box<DhcpOrSlaacRequest>),
+    Forget(Box<DhcpOrSlaacRequest>),
     Release(Box<(DhcpClientIdentity, AddressLease)>),
     Follow(AcceptRaConfig),
     /// Has a link follow routers no more, and drops what it has of them.
@@ -140,8 +140,8 @@ fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String
     )
 }
 
-fn format_request_command(question: &LeaseRequest, enter: &str) -> String {
-    let LeaseRequest {
+fn format_request_command(question: &DhcpOrSlaacRequest, enter: &str) -> String {
+    let DhcpOrSlaacRequest {
         kind,
         client,
         before,

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::step::shell_command::netns_path_from_nsenter;
 use crate::{NetnsSide, Step};
-use netpipe_spec::{IfName, Mac, NicMode};
+use netpipe_spec::{IfName, Mac, NicSubinterfaceMode};
 
 /// A link to be made in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,22 +16,22 @@ pub struct NewTargetLink {
     /// Its later mark, if it has no MAC of its own.
     pub birth: Option<String>,
     pub mtu: u32,
-    pub what: VirtualLinkKind,
+    pub what: DummyOrSubinterfaceSpec,
 }
 
 /// The kind of a new link, with its properties.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum VirtualLinkKind {
+pub enum DummyOrSubinterfaceSpec {
     Dummy,
     OnNic {
         parent: IfName,
-        mode: NicMode,
+        mode: NicSubinterfaceMode,
         /// The MACs that it accepts, in mode `source`.
         sources: Vec<Mac>,
     },
 }
 
-impl fmt::Display for VirtualLinkKind {
+impl fmt::Display for DummyOrSubinterfaceSpec {
     /// As the rest of a line of `ip link add`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -44,9 +44,9 @@ impl fmt::Display for VirtualLinkKind {
 }
 
 /// The rest of a line of `ip link add` or `ip link set` for a link on a NIC.
-pub fn format_type_and_mode_args(mode: NicMode, sources: &[Mac]) -> String {
+pub fn format_type_and_mode_args(mode: NicSubinterfaceMode, sources: &[Mac]) -> String {
     let mut text = format!("type {} mode {mode}", mode.link_kind());
-    if mode == NicMode::Source {
+    if mode == NicSubinterfaceMode::Source {
         text += " macaddr set";
         for mac in sources {
             text += &format!(" {mac}");
@@ -73,8 +73,8 @@ impl NewTargetLink {
         } = self;
         let netns = netns_path_from_nsenter(enter);
         let on = match what {
-            VirtualLinkKind::Dummy => String::new(),
-            VirtualLinkKind::OnNic { parent, .. } => format!("link {parent} "),
+            DummyOrSubinterfaceSpec::Dummy => String::new(),
+            DummyOrSubinterfaceSpec::OnNic { parent, .. } => format!("link {parent} "),
         };
         let address = self.mac.map(|mac| format!("address {mac} "));
         format!(

@@ -6,7 +6,7 @@ use crate::step::new_link::format_type_and_mode_args;
 use crate::step::shell_command::nsenter_prefix;
 use crate::{NetnsSide, teardown};
 use netpipe_registry::nic_link::HostShim;
-use netpipe_spec::{IfName, Mac, NicMode, VlanId, VlanProtocol};
+use netpipe_spec::{IfName, Mac, NicSubinterfaceMode, VlanId, VlanProtocol};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewVlanLink {
@@ -20,7 +20,7 @@ pub struct NewVlanLink {
 /// The mode of a link on a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MacvlanOrIpvlanMode {
-    pub mode: NicMode,
+    pub mode: NicSubinterfaceMode,
     /// The MACs it accepts, in mode `source`.
     pub sources: Vec<Mac>,
 }
@@ -29,7 +29,7 @@ impl MacvlanOrIpvlanMode {
     /// Whether the kernel lets a link of the one become the other: `passthru` is chosen when
     /// it is made (`macvlan_changelink` in drivers/net/macvlan.c).
     pub fn can_change_in_place_to(&self, wanted: &Self) -> bool {
-        let alone = |manner: &Self| manner.mode == NicMode::Passthru;
+        let alone = |manner: &Self| manner.mode == NicSubinterfaceMode::Passthru;
         alone(self) == alone(wanted) && self.mode.link_kind() == wanted.mode.link_kind()
     }
 }

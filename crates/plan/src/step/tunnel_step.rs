@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::step::shell_command::ip_family_flag;
-use netpipe_spec::{EncapParams, IfName, Mac, TunnelKind};
+use netpipe_spec::{IfName, Mac, TunnelEncapParams, TunnelKind};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewTunnelLink {
     pub name: IfName,
-    pub encap: EncapParams,
+    pub encap: TunnelEncapParams,
     pub dev: Option<IfName>,
     pub mac: Option<Mac>,
     pub mtu: u32,

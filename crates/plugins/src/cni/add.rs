@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::call::{CniCall, CniError};
+use super::call::{CniEnvParameters, CniError};
 use super::config::CniConfig;
 use super::delegate::IpamDelegate;
-use super::network::{CniNetwork, KnownIpsAndAutoPool, args_without_addresses, ip_to_address_spec};
+use super::network::{CniAddressPlan, CniNetwork, args_without_addresses, ip_to_address_spec};
 use super::reference_keys::HostGatewayOptions;
 use super::result::CniResult;
 use super::{labels, managed_network, routes};
@@ -28,7 +28,7 @@ use netpipe_sys::lock::FileLock;
 
 pub fn connect_container(
     ctx: &Context,
-    call: &CniCall,
+    call: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<Value, CniError> {
     let mut adding = AddOperation {
@@ -46,7 +46,7 @@ pub fn connect_container(
 
 struct AddOperation<'a> {
     ctx: &'a Context,
-    call: &'a CniCall,
+    call: &'a CniEnvParameters,
     config: &'a CniConfig,
     network: CniNetwork<'a>,
     delegate: Option<IpamDelegate<'a>>,
@@ -93,7 +93,7 @@ impl AddOperation<'_> {
             labels::read_container_labels(self.call, config, &|text| ctx.warn_once(text.into()))?;
         let mut args = self.network.build_attach_args(ctx, labels.lists?)?;
         let mut inside = None;
-        let KnownIpsAndAutoPool { mut given, pool } = match self.delegate {
+        let CniAddressPlan { mut given, pool } = match self.delegate {
             Some(_) => self.allocate_from_ipam_plugin(
                 inside.insert(engine_network::read_container_netns_snapshot(ctx, &target)?),
                 &mut args,
@@ -220,9 +220,9 @@ impl AddOperation<'_> {
         &mut self,
         inside: &NetnsSnapshot,
         args: &mut AttachLinkArgs,
-    ) -> Result<KnownIpsAndAutoPool, CniError> {
+    ) -> Result<CniAddressPlan, CniError> {
         let Some(delegate) = &self.delegate else {
-            return Ok(KnownIpsAndAutoPool::default());
+            return Ok(CniAddressPlan::default());
         };
         let masquerades = self.network.keys.masquerades;
         let (link, _, network) = self.network.resolve_link_and_network(self.ctx, args)?;
@@ -250,7 +250,7 @@ impl AddOperation<'_> {
         let given = delegate.call_add()?;
         let addresses = given.ips.iter().map(|ip| ip_to_address_spec(ip.address));
         args.addresses = addresses.collect::<Result<_>>()?;
-        Ok(KnownIpsAndAutoPool { given, pool: None })
+        Ok(CniAddressPlan { given, pool: None })
     }
 
     /// Makes the host the gateway of the container's addresses.

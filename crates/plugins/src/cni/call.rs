@@ -112,7 +112,7 @@ pub fn run_keeping_error_code<T>(
 /// The parameters in the environment.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Default))]
-pub(crate) struct CniCall {
+pub(crate) struct CniEnvParameters {
     pub command: String,
     pub container: String,
     pub netns: String,
@@ -120,7 +120,7 @@ pub(crate) struct CniCall {
     pub args: BTreeMap<String, String>,
 }
 
-impl CniCall {
+impl CniEnvParameters {
     pub fn from_env() -> Result<Self, CniError> {
         let get = |name: &str| match env::var(name) {
             Ok(value) => Ok(value),

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::call::{CniCall, CniError, SUPPORTED_VERSIONS};
+use super::call::{CniEnvParameters, CniError, SUPPORTED_VERSIONS};
 use netpipe_base::{Error, Result, file};
 use netpipe_spec::escape_truncated;
 
@@ -210,7 +210,7 @@ impl CniConfig {
 
     /// The addresses that were asked for this container. For each family, the first source that names
     /// one decides: nerdctl passes `--ip` in one and `--ip6` in another.
-    pub fn requested_ips(&self, call: &CniCall) -> Vec<String> {
+    pub fn requested_ips(&self, call: &CniEnvParameters) -> Vec<String> {
         let of_args = Vec::from_iter(call.get_cni_arg("IP").map(str::to_owned));
         let sources = [&self.runtime_config.ips, &self.args.cni.ips, &of_args];
         let of_family = |v6: bool| {
@@ -227,7 +227,7 @@ impl CniConfig {
         [of_family(false), of_family(true)].concat()
     }
 
-    pub fn requested_mac<'c>(&'c self, call: &'c CniCall) -> Option<&'c str> {
+    pub fn requested_mac<'c>(&'c self, call: &'c CniEnvParameters) -> Option<&'c str> {
         let asked = [&self.runtime_config.mac, &self.args.cni.mac];
         let asked = asked.into_iter().find_map(Option::as_deref);
         asked.or_else(|| call.get_cni_arg("MAC"))

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::call::{self, CniCall, CniError};
+use super::call::{self, CniEnvParameters, CniError};
 use super::config::{CniConfig, take_typed_key};
 use super::host_local::HostLocalConfig;
 use super::result::CniIpConfig;
@@ -26,7 +26,7 @@ pub fn is_invoked_as_ipam(config: &CniConfig) -> bool {
 }
 
 /// The addresses that were asked for the container. Their subnets tell the lengths.
-pub fn parse_requested_ips(call: &CniCall, config: &CniConfig) -> Result<Vec<IpAddr>> {
+pub fn parse_requested_ips(call: &CniEnvParameters, config: &CniConfig) -> Result<Vec<IpAddr>> {
     let all = config.requested_ips(call).into_iter();
     all.map(|ip| netpipe_spec::parse_ip(ip.split('/').next().unwrap_or_default()))
         .collect()
@@ -48,7 +48,7 @@ fn link_and_vlan_from_config(config: &CniConfig) -> (Option<IfName>, Option<Vlan
 
 /// A call for the addresses of one network.
 struct IpamCall<'a> {
-    call: &'a CniCall,
+    call: &'a CniEnvParameters,
     config: &'a CniConfig,
     name: NetworkName,
     holder: String,
@@ -112,8 +112,8 @@ impl IpamCall<'_> {
     }
 }
 
-pub fn handle_command(
-    call: &CniCall,
+pub fn run_ipam_command(
+    call: &CniEnvParameters,
     config: &CniConfig,
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::call::CniCall;
+use super::call::CniEnvParameters;
 use super::config::{CniConfig, deserialize_value};
 use netpipe_base::{Error, Result};
 use netpipe_containers::podman_database::find_container_if_podman_calls;
 use netpipe_spec::labels::{
-    AttachEntryPoint, IN_LABEL, OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL,
+    AttachEntryPointKind, IN_LABEL, OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL,
     remove_unsupported_and_warn,
 };
 use netpipe_spec::{AccessLists, ComposeIdentity, ContainerLabels};
@@ -24,7 +24,7 @@ struct Label {
 
 /// The places where runtimes put labels, in the order of their precedence.
 fn collect_label_sources(
-    call: &CniCall,
+    call: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<[BTreeMap<String, String>; 4]> {
     let annotations = config.runtime_config.annotations.clone();
@@ -53,7 +53,7 @@ fn collect_label_sources(
 
 /// For each label, the first source that has it decides. The keys `in` and `out` come after all sources.
 pub(super) fn read_container_labels(
-    call: &CniCall,
+    call: &CniEnvParameters,
     config: &CniConfig,
     warn: &dyn Fn(&str),
 ) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
@@ -71,9 +71,9 @@ pub(super) fn read_container_labels(
         });
     let mut all = sources.into_iter().rev().flatten().collect();
     let entry = if podmans.id.is_empty() {
-        AttachEntryPoint::Cni
+        AttachEntryPointKind::Cni
     } else {
-        AttachEntryPoint::Podman
+        AttachEntryPointKind::Podman
     };
     remove_unsupported_and_warn(&mut all, entry, warn);
     let role = podmans
@@ -89,7 +89,7 @@ pub(super) fn read_container_labels(
 }
 
 /// Refuses lists where another plugin makes the link.
-pub(super) fn reject_access_lists(call: &CniCall, config: &CniConfig) -> Result<()> {
+pub(super) fn reject_access_lists(call: &CniEnvParameters, config: &CniConfig) -> Result<()> {
     let keys = config.top_level_options();
     let lists = read_container_labels(call, config, &|_| ())?.0.lists?;
     if lists.without_image_lists().is_empty()

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
-use super::call::{CniCall, CniError};
+use super::call::{CniEnvParameters, CniError};
 use super::config::{CniConfig, deserialize_value};
 use super::reference_keys::ReferencePluginOptions;
 use super::result::CniResult;
@@ -17,7 +17,7 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
 use netpipe_spec::{
-    AttachRequest, IfName, LinkConfig, LinkKind, NetworkName, NetworkSpec, PortMapping,
+    AttachLinkOptions, AttachRequest, IfName, LinkKind, NetworkName, NetworkSpec, PortMapping,
 };
 use netpipe_sys::lock::{self, FileLock};
 
@@ -69,11 +69,11 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
 /// which a runtime may connect at the same time, from taking the same ports.
 pub(super) fn lock_and_add_ports_and_aliases(
     ctx: &Context,
-    call: &CniCall,
+    call: &CniEnvParameters,
     config: &CniConfig,
     name: &NetworkName,
     network: &NetworkSpec,
-    options: &mut LinkConfig,
+    options: &mut AttachLinkOptions,
 ) -> Result<Option<FileLock>, CniError> {
     let mut lock = None;
     if parse_port_mappings(config).is_ok_and(|all| all.is_empty()) {

@@ -20,7 +20,7 @@ use std::ffi::OsString;
 use serde_json::{Value, json};
 
 use crate::PluginReply;
-use call::{CniCall, CniError, SUPPORTED_VERSIONS, run_keeping_error_code};
+use call::{CniEnvParameters, CniError, SUPPORTED_VERSIONS, run_keeping_error_code};
 use config::CniConfig;
 use delegate::IpamDelegate;
 use netpipe_attach::{cni_ipmasq, engine_host, engine_network};
@@ -45,7 +45,7 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
         .as_ref()
         .ok()
         .and_then(|all| all.require_supported_version().ok());
-    let answer = CniCall::from_env().and_then(|call| match call.command.as_str() {
+    let answer = CniEnvParameters::from_env().and_then(|call| match call.command.as_str() {
         // Any configuration may ask this, or none.
         "VERSION" => Ok(Some(json!({
             "cniVersion": version.or(SUPPORTED_VERSIONS.last().copied()),
@@ -66,7 +66,7 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
 }
 
 fn dispatch_command(
-    call: &CniCall,
+    call: &CniEnvParameters,
     config: &CniConfig,
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {
@@ -75,7 +75,7 @@ fn dispatch_command(
         if call.command == "ADD" {
             labels::reject_access_lists(call, config)?;
         }
-        return ipam::handle_command(call, config, warn);
+        return ipam::run_ipam_command(call, config, warn);
     }
     // Only ADD and STATUS read the other keys: runtimes call DEL after a refused ADD, until it succeeds.
     let host = DriverOptions::new(network::top_level_and_ipam_options(config)).take_options();
@@ -96,7 +96,7 @@ fn dispatch_command(
 
 /// A call for one network.
 struct CniPlugin<'a> {
-    call: &'a CniCall,
+    call: &'a CniEnvParameters,
     config: &'a CniConfig,
     host: HostGlobalOptions,
     warn: WarningPrinter<'a>,

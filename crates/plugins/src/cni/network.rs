@@ -5,30 +5,30 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde_json::Value;
 
-use super::call::{CniCall, CniError};
+use super::call::{CniEnvParameters, CniError};
 use super::config::{CniConfig, CniConfigMap, deserialize_value};
 use super::host_local::HostLocalConfig;
 use super::ipam::parse_requested_ips;
 use super::reference_keys::{
-    ReferencePluginOptions, UplinkOrDeviceLink, find_ifname_of_sysfs_device,
+    ReferencePluginOptions, UnnamedLinkSelector, find_ifname_of_sysfs_device,
 };
 use super::result::{CniIpConfig, CniResult, CniRoute};
-use crate::options::{CniOrNetavarkOptions, set_or_fail_if_present};
+use crate::options::{PluginNetworkOptions, set_or_fail_if_present};
 use netpipe_attach::{attach, engine_host};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::allocation;
 use netpipe_spec::{
-    AccessLists, AddressSpec, AttachLinkArgs, AttachRequest, IPV6_MIN_MTU, LinkArg, LinkConfig,
-    NetworkName, NetworkSpec, StaticAddress, Sysctl, escape_truncated,
+    AccessLists, AddressSpec, AttachLinkArgs, AttachLinkOptions, AttachRequest, IPV6_MIN_MTU,
+    LinkArg, NetworkName, NetworkSpec, StaticAddress, Sysctl, escape_truncated,
 };
 use netpipe_sys::sysctl;
 use netpipe_tenants::ipam;
 
 pub struct CniNetwork<'a> {
-    call: &'a CniCall,
+    call: &'a CniEnvParameters,
     config: &'a CniConfig,
-    options: CniOrNetavarkOptions,
+    options: PluginNetworkOptions,
     pub keys: ReferencePluginOptions,
     ranges: HostLocalConfig,
     /// The value of `address`.
@@ -37,7 +37,7 @@ pub struct CniNetwork<'a> {
 
 /// A container's addresses before the attach: those that are known, and the pool from which `auto` chooses.
 #[derive(Default)]
-pub struct KnownIpsAndAutoPool {
+pub struct CniAddressPlan {
     /// The subnets with their gateways, the routes and the DNS settings.
     pub given: CniResult,
     pub pool: Option<NetworkSpec>,
@@ -57,7 +57,7 @@ pub fn args_without_addresses(args: &AttachLinkArgs) -> AttachLinkArgs {
     AttachLinkArgs {
         link: args.link.clone(),
         addresses: vec![AddressSpec::None],
-        options: LinkConfig {
+        options: AttachLinkOptions {
             reserved: false,
             dhcp_client_id: None,
             dhcp_hostname: None,
@@ -79,7 +79,10 @@ pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
 }
 
 impl<'a> CniNetwork<'a> {
-    pub fn from_config(call: &'a CniCall, config: &'a CniConfig) -> Result<Self, CniError> {
+    pub fn from_config(
+        call: &'a CniEnvParameters,
+        config: &'a CniConfig,
+    ) -> Result<Self, CniError> {
         let (mut all, mut ipam) = (config.top_level_options(), config.ipam_options());
         let mut ranges = HostLocalConfig::default();
         if config.uses_same_plugin_for_ipam() {
@@ -113,7 +116,7 @@ impl<'a> CniNetwork<'a> {
             &mut all,
             config.runtime_config.device.as_deref(),
         )?;
-        let options = CniOrNetavarkOptions::parse(all).map_err(CniError::invalid_config)?;
+        let options = PluginNetworkOptions::parse(all).map_err(CniError::invalid_config)?;
         let addresses = addresses.iter().flat_map(|text| text.split(','));
         Ok(Self {
             call,
@@ -129,10 +132,10 @@ impl<'a> CniNetwork<'a> {
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         match &self.keys.unnamed {
             None => Ok(self.options.build_attach_args(Vec::new(), hint)?.link),
-            Some(UplinkOrDeviceLink::OfDevice(key, path)) => {
+            Some(UnnamedLinkSelector::OfDevice(key, path)) => {
                 format!("phys:{}", find_ifname_of_sysfs_device(key, path)?).parse()
             }
-            Some(UplinkOrDeviceLink::OnUplink(kind)) => {
+            Some(UnnamedLinkSelector::OnUplink(kind)) => {
                 match engine_host::find_default_route_interface(ctx)? {
                     Some(name) => format!("{kind}:{name}").parse(),
                     None => Err(Error::not_found(
@@ -211,7 +214,7 @@ impl<'a> CniNetwork<'a> {
         &self,
         ctx: &Context,
         args: &mut AttachLinkArgs,
-    ) -> Result<KnownIpsAndAutoPool, CniError> {
+    ) -> Result<CniAddressPlan, CniError> {
         let asked = self.config.requested_ips(self.call);
         let texts = if asked.is_empty() {
             &self.addresses
@@ -309,7 +312,7 @@ impl<'a> CniNetwork<'a> {
             args.options.subnets.clone_from(&pool.subnets);
         }
         let pool = Some(pool).filter(|pool| !pool.subnets.is_empty());
-        Ok(KnownIpsAndAutoPool { given, pool })
+        Ok(CniAddressPlan { given, pool })
     }
 
     /// The network with the subnets of `address`, which tell the length of a wanted address too.

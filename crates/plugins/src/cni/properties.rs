@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::call::{CniCall, CniError, SUPPORTED_VERSIONS};
+use super::call::{CniEnvParameters, CniError, SUPPORTED_VERSIONS};
 use super::config::CniConfig;
 use super::network::CniNetwork;
 use super::result::CniResult;
 use super::routes;
 use netpipe_fuzz::assert_printable;
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_spec::{LinkConfig, RouteSpec};
+use netpipe_spec::{AttachLinkOptions, RouteSpec};
 
 const SAMPLE_CONFIGS: [&str; 4] = [
     r#"{"cniVersion":"1.1.0","name":"a","type":"netpipe","bridge":"br0","address":["10.0.0.5/24"],
@@ -47,7 +47,7 @@ fn parse_and_validate_config(text: &[u8]) -> Result<(), CniError> {
     let config = CniConfig::from_json_bytes(text.into())?;
     config.require_supported_version()?;
     CniResult::parse_prev_result(&config)?;
-    CniNetwork::from_config(&CniCall::default(), &config).map(drop)
+    CniNetwork::from_config(&CniEnvParameters::default(), &config).map(drop)
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn results_round_trip_without_route_clashes() {
         assert_eq!(parts(&again), parts(&given));
         assert_eq!(again.into_json(version), told);
 
-        let mut options = LinkConfig::default();
+        let mut options = AttachLinkOptions::default();
         let added = routes::merge_into_link_config(&given, &NetnsSnapshot::default(), &mut options);
         let Ok(defaults) = added.map_err(|why| assert_bad_input_error(&why)) else {
             return;

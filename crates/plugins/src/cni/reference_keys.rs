@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::call::CniError;
 use super::config::{CniConfigMap, take_typed_key};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{BridgeFlag, LinkKind, NicMode, escape_truncated};
+use netpipe_spec::{BridgeFlag, LinkKind, NicSubinterfaceMode, escape_truncated};
 
 /// netpipe's own keys for the link.
 const LINK_KEYS: [&str; 4] = ["bridge", "link", "ovs", "parent"];
@@ -56,7 +56,7 @@ const MACVLAN_DEFAULT_BC_QUEUE_LEN: u32 = 1000;
 
 /// A link that the configuration does not call by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum UplinkOrDeviceLink {
+pub(crate) enum UnnamedLinkSelector {
     /// A link of this kind on the interface of the host's default route.
     OnUplink(LinkKind),
     /// The interface of the device with this directory in sysfs, and the key that names it.
@@ -74,7 +74,7 @@ pub struct HostGatewayOptions {
 /// What the keys ask for beyond netpipe's options.
 #[derive(Debug, Default)]
 pub struct ReferencePluginOptions {
-    pub unnamed: Option<UplinkOrDeviceLink>,
+    pub unnamed: Option<UnnamedLinkSelector>,
     /// Whether the keys of `macvlan`, `ipvlan`, `vlan` or `host-device` name the link.
     pub is_on_lan: bool,
     pub flags: Vec<BridgeFlag>,
@@ -143,8 +143,8 @@ impl ReferencePluginOptions {
         );
         let has_network = has(&["network"]);
         let mode = all.get("mode").and_then(Value::as_str);
-        let mode = mode.and_then(|mode| mode.parse::<NicMode>().ok());
-        let kind = mode.map_or(LinkKind::Macvlan, NicMode::link_kind);
+        let mode = mode.and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());
+        let kind = mode.map_or(LinkKind::Macvlan, NicSubinterfaceMode::link_kind);
         let own = LINK_KEYS.into_iter().find(|key| all.contains_key(*key));
         let mut named = own.map(|key| (key, None));
         for (key, prefix) in [
@@ -166,18 +166,18 @@ impl ReferencePluginOptions {
         }
         // Multus adds `pciBusID` to the configuration of any plugin that has a device.
         let path = take_typed_key(all, "kernelpath")?
-            .map(|path| UplinkOrDeviceLink::OfDevice("kernelpath", path));
+            .map(|path| UnnamedLinkSelector::OfDevice("kernelpath", path));
         let pci: Option<String> = take_typed_key(all, "pciBusID")?;
         let pci = device
             .map(|id| ("deviceID", id))
             .or(pci.as_deref().map(|id| ("pciBusID", id)));
-        let pci = pci.map(|(key, id)| UplinkOrDeviceLink::OfDevice(key, device_sysfs_path(id)));
+        let pci = pci.map(|(key, id)| UnnamedLinkSelector::OfDevice(key, device_sysfs_path(id)));
         let link = match named {
             Some((_, link)) => link,
             None if has_network => None,
             None => {
                 self.unnamed = was_nic
-                    .then_some(UplinkOrDeviceLink::OnUplink(kind))
+                    .then_some(UnnamedLinkSelector::OnUplink(kind))
                     .or(path)
                     .or(pci);
                 None

@@ -13,7 +13,7 @@ use super::config::deserialize_value;
 use super::result::{CniResult, CniRoute, RT_SCOPE_LINK};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_spec::{LinkConfig, RouteSpec, escape_truncated};
+use netpipe_spec::{AttachLinkOptions, RouteSpec, escape_truncated};
 use netpipe_sys::route;
 
 /// The main table, and the usual scope of a route (linux/rtnetlink.h).
@@ -82,7 +82,7 @@ fn cni_route_to_spec(route: &CniRoute, near: Option<IpAddr>) -> Result<RouteSpec
 fn list_used_route_keys(
     given: &CniResult,
     inside: &NetnsSnapshot,
-    options: &LinkConfig,
+    options: &AttachLinkOptions,
 ) -> Vec<RouteKey> {
     let main = inside.routes.iter().map(|route| (None, route));
     let others = inside
@@ -115,7 +115,7 @@ fn list_used_route_keys(
 pub fn merge_into_link_config(
     given: &CniResult,
     inside: &NetnsSnapshot,
-    options: &mut LinkConfig,
+    options: &mut AttachLinkOptions,
 ) -> Result<Vec<RouteSpec>, CniError> {
     let mut taken = list_used_route_keys(given, inside, options);
     let (mut seen, mut defaults) = (Vec::new(), Vec::new());
@@ -165,7 +165,7 @@ pub fn merge_into_link_config(
 #[cfg(test)]
 mod tests {
     use netpipe_lookup::NetnsSnapshot;
-    use netpipe_spec::{LinkConfig, RouteSpec};
+    use netpipe_spec::{AttachLinkOptions, RouteSpec};
 
     /// The container's routes, the given ones, and the gateways and routes that come of them.
     const ROUTE_CASES: &str = r#"
@@ -197,7 +197,7 @@ mod tests {
             };
             let ips = r#"[{"address": "10.0.0.5/24", "gateway": "10.0.0.1"}]"#;
             let given = format!(r#"{{"ips": {ips}, "routes": [{routes}]}}"#);
-            let mut options = LinkConfig::default();
+            let mut options = AttachLinkOptions::default();
             let found = match super::merge_into_link_config(
                 &serde_json::from_str(&given).unwrap(),
                 &inside,

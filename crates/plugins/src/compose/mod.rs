@@ -11,10 +11,10 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::compose::{ComposeServiceRecord, NetworkAndIp};
 use netpipe_spec::{
-    ComposeName, ProviderRequest, comma_list_or_dash, reservation_label_to_env_name,
+    ComposeName, DeclaredNetworkResources, comma_list_or_dash, reservation_label_to_env_name,
 };
 use netpipe_tenants::compose;
-use netpipe_tenants::object_claims::NetworkBridgeOrTunnel;
+use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName;
 
 /// One line for Compose.
 pub enum ProviderMessage {
@@ -48,7 +48,7 @@ pub fn handle_up(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &ProviderRequest,
+    wanted: &DeclaredNetworkResources,
 ) -> Result<Vec<ProviderMessage>> {
     if let Some(known) = compose::find_service_record(ctx, project, service)?
         && compose::has_changed_options(&known, wanted)
@@ -124,9 +124,9 @@ pub fn dry_run_down(ctx: &Context, record: &ComposeServiceRecord) -> Result<Vec<
     }
     for object in compose::removable_objects(ctx, record)? {
         commands.push(match object {
-            NetworkBridgeOrTunnel::Tunnel(name) => format!("netpipe tunnel del {name}"),
-            NetworkBridgeOrTunnel::Network(name) => format!("netpipe network del {name}"),
-            NetworkBridgeOrTunnel::Bridge(name) => format!("netpipe bridge del {name}"),
+            NetworkBridgeOrTunnelName::Tunnel(name) => format!("netpipe tunnel del {name}"),
+            NetworkBridgeOrTunnelName::Network(name) => format!("netpipe network del {name}"),
+            NetworkBridgeOrTunnelName::Bridge(name) => format!("netpipe bridge del {name}"),
         });
     }
     Ok(commands)

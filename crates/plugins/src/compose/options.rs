@@ -6,9 +6,9 @@ use clap::builder::BoolishValueParser;
 use super::option_names::ParsedRenamedOptions;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
-    BridgeOptions, IfName, IpReservationSpec, LinkSpec, NetworkAddOptions, NetworkName,
-    NetworkSpec, ProviderBridge, ProviderRequest, TunnelBridgeAndIpOptions, TunnelEncapOptions,
-    TunnelKind, TunnelSpec, VlanId, format_as_shell_options,
+    BridgeOptions, DeclaredNetworkResources, IfName, IpReservationSpec, LinkSpec,
+    NetworkAddOptions, NetworkName, NetworkSpec, ProviderBridge, TunnelBridgeAndIpOptions,
+    TunnelEncapOptions, TunnelKind, TunnelSpec, VlanId, format_as_shell_options,
 };
 
 /// The options of a service. `metadata` returns the help text of each.
@@ -107,7 +107,7 @@ impl ProviderOptions {
         Ok(asked)
     }
 
-    pub fn to_validated_request(&self) -> Result<ProviderRequest> {
+    pub fn to_validated_request(&self) -> Result<DeclaredNetworkResources> {
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
             let why = "access lists cannot be enforced: a provider's network belongs to no tenant";
             return Err(Error::usage(why).with_hint(
@@ -119,7 +119,7 @@ impl ProviderOptions {
             .validated()
     }
 
-    fn into_request(self, asked: Vec<String>) -> Result<ProviderRequest> {
+    fn into_request(self, asked: Vec<String>) -> Result<DeclaredNetworkResources> {
         let trunk = self.trunk_as_text().map(|text| text.parse()).transpose()?;
         let bridge = self.bridge.map(|link| ProviderBridge {
             link,
@@ -140,7 +140,7 @@ impl ProviderOptions {
             ..link.merge_into_spec(self.ends.options.into_spec(self.kind, name))
         });
         let vlan = self.vlan.filter(|_| self.kind.carries_ethernet());
-        Ok(ProviderRequest {
+        Ok(DeclaredNetworkResources {
             bridge,
             network,
             vlan: self.vlan,
@@ -154,7 +154,7 @@ impl ProviderOptions {
 }
 
 /// The netpipe commands equivalent to `up`, for a service's options and their segment.
-pub fn dry_run_up(service: &ProviderOptions, segment: &ProviderRequest) -> Vec<String> {
+pub fn dry_run_up(service: &ProviderOptions, segment: &DeclaredNetworkResources) -> Vec<String> {
     let mut all = Vec::new();
     if let Some(bridge) = &segment.bridge {
         let options = format_as_shell_options(&bridge.options);

@@ -11,7 +11,7 @@ use netpipe_context::targets::target_state;
 use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{NetworkName, ProviderRequest};
+use netpipe_spec::{DeclaredNetworkResources, NetworkName};
 use netpipe_tenants::compose::ProviderEditCallbacks;
 
 pub struct ServiceEditCallbacks;
@@ -24,7 +24,7 @@ struct RecordedOptions {
 }
 
 impl ProviderEditCallbacks for ServiceEditCallbacks {
-    fn parse_options(&self, asked: &[String]) -> Result<ProviderRequest> {
+    fn parse_options(&self, asked: &[String]) -> Result<DeclaredNetworkResources> {
         let unreadable = "cannot read the service's recorded options";
         // These two are recorded as the kernel's numbers, which their options do not all accept.
         let (numbers, words): (Vec<_>, Vec<_>) = asked

@@ -219,7 +219,7 @@ fn probe_and_free_if_in_use(
         &note,
         link.as_ref(),
     );
-    let Err(error) = request.and_then(|request| request.check_reserved_address_free(ip)) else {
+    let Err(error) = request.and_then(|request| request.reclaim_and_probe_reserved_ip(ip)) else {
         return Ok(true);
     };
     let now = ContainerIpReservation {

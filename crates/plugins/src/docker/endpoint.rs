@@ -39,7 +39,7 @@ use netpipe_tenants::ipam::network;
 /// A call about a network or one of its endpoints.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct EndpointRequest {
+pub struct NetworkOrEndpointRequest {
     #[serde(rename = "NetworkID")]
     pub network: String,
     #[serde(rename = "EndpointID", default)]
@@ -64,7 +64,7 @@ struct EndpointInterface {
 pub fn create(
     driver: &DockerDriver,
     ctx: &Context,
-    call: &EndpointRequest,
+    call: &NetworkOrEndpointRequest,
     is_again: bool,
 ) -> Result<Value> {
     if is_again {
@@ -266,7 +266,11 @@ pub(super) fn find_accessible_netns_path(driver: &DockerDriver, sandbox: &str) -
 }
 
 /// `Join`: tells Docker which link to move into the container, and the routes there.
-pub fn handle_join(driver: &DockerDriver, ctx: &Context, call: &EndpointRequest) -> Result<Value> {
+pub fn handle_join(
+    driver: &DockerDriver,
+    ctx: &Context,
+    call: &NetworkOrEndpointRequest,
+) -> Result<Value> {
     let sandbox = find_accessible_netns_path(driver, &call.sandbox_key);
     driver.sandboxes.write_netns_path(&call.endpoint, &sandbox);
     let mut network = records::load_network(ctx, &call.network)?;
@@ -376,7 +380,7 @@ fn build_static_routes_json(record: &AttachmentRecord) -> Vec<Value> {
 pub fn finish_join_on_oper_info(
     driver: &DockerDriver,
     ctx: &Context,
-    call: &EndpointRequest,
+    call: &NetworkOrEndpointRequest,
 ) -> Value {
     let network = records::load_network(ctx, &call.network);
     let is_declared = network.is_ok_and(|it| it.declaration.is_some() && !it.gives_addresses);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::endpoint::{EndpointRequest, find_accessible_netns_path};
+use super::endpoint::{NetworkOrEndpointRequest, find_accessible_netns_path};
 use super::{DockerDriver, dns, records};
 use netpipe_base::Result;
 use netpipe_containers::StartingContainer;
@@ -27,7 +27,7 @@ const SANDBOX_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) fn spawn_dns_setup_if_needed(
     driver: &Arc<DockerDriver>,
     ctx: &Context,
-    call: EndpointRequest,
+    call: NetworkOrEndpointRequest,
 ) -> Result<()> {
     let is_late = driver.sandboxes.read_netns_path(&call.endpoint).is_none();
     if is_late
@@ -44,7 +44,7 @@ pub(super) fn spawn_dns_setup_if_needed(
 
 fn await_sandbox_and_set_up_dns(
     driver: &DockerDriver,
-    call: &EndpointRequest,
+    call: &NetworkOrEndpointRequest,
     record: &AttachmentRecord,
 ) -> Option<()> {
     let ctx = driver

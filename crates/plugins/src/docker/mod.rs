@@ -35,15 +35,15 @@ use serde_json::{Value, json};
 
 use crate::format_error_line;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
-use netpipe_context::records::membership::{FabricFile, STORE_SWITCH_LOCK};
+use netpipe_context::records::membership::{FabricFileName, STORE_SWITCH_LOCK};
 use netpipe_context::records::{ELECTION_TIMEOUT, STORE_RESTART_TIMEOUT, STORE_TIMEOUT_AT_BOOT};
-use netpipe_context::{Context, HostSettings, StoreAccessMode};
+use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_dns::DockerEndpointFiles;
 use netpipe_plan::RouteWithIfName;
 use netpipe_spec::{NetworkName, escape_truncated};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::services::allocate::CreatedServices;
+use netpipe_tenants::services::allocate::CreatedServiceIds;
 
 /// The lasting warning that Docker calls the driver, but does not listen at the agent's socket.
 pub const API_UNREACHABLE_WARNING: &str =
@@ -82,9 +82,9 @@ type DiscoveryClientCallback =
 
 /// What the driver remembers between Docker's calls. The server, the agent's queue and DNS share it.
 pub struct DockerDriver {
-    settings: HostSettings,
+    settings: ResolvedHostOptions,
     /// The settings for the moment between the end of a fabric's membership and the agent's restart.
-    alone: HostSettings,
+    alone: ResolvedHostOptions,
     /// Adds a cleanup to the agent's queue.
     queue: Box<dyn Fn(DockerCleanupTask) + Send + Sync>,
     /// Adds a warning to the agent's log. Docker shows none of a driver's.
@@ -108,7 +108,7 @@ pub struct DockerDriver {
     /// For each engine's socket, what was unclaimed and when.
     unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::UnclaimedResources)>>,
     /// For each endpoint, the services that its `Join` has created. They go again if the start fails.
-    new_services: Mutex<BTreeMap<String, CreatedServices>>,
+    new_services: Mutex<BTreeMap<String, CreatedServiceIds>>,
     /// For each joining endpoint, the routes of other links that have made way for its addresses.
     lifted: Mutex<BTreeMap<String, Vec<RouteWithIfName>>>,
     spared: gateway::PlaceholderGateways,
@@ -182,7 +182,7 @@ impl DockerDriver {
         let empty = |()| json!({});
         let (ipam, ids) = (
             deserialize_request::<address::IpamAddressRequest>,
-            deserialize_request::<endpoint::EndpointRequest>,
+            deserialize_request::<endpoint::NetworkOrEndpointRequest>,
         );
         Ok(Some(match method.split_once('.').unwrap_or_default() {
             ("Plugin", "Activate") => {
@@ -357,7 +357,7 @@ impl DockerDriver {
         let in_fabric = self.settings.membership.as_ref();
         let switch = in_fabric.map(|_| lock::acquire_shared(state_dir, class, name, &interrupt));
         let switch = switch.transpose()?;
-        let has_left = switch.is_some() && !FabricFile::Membership.path(state_dir).exists();
+        let has_left = switch.is_some() && !FabricFileName::Membership.path(state_dir).exists();
         let settings = if has_left {
             &self.alone
         } else {

@@ -20,11 +20,13 @@ use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_spec::{
     AddressSpec, AttachLinkArgs, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
-    NicMode, Trunk, TunnelEncapOptions, TunnelKind, TunnelSpec, VlanId,
+    NicSubinterfaceMode, Trunk, TunnelEncapOptions, TunnelKind, TunnelSpec, VlanId,
 };
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_tenants::ipam::{self, docker_declared, network};
-use netpipe_tenants::object_claims::{self, NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser};
+use netpipe_tenants::object_claims::{
+    self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
+};
 
 /// A new network. Docker's first question about it has the options alone.
 #[derive(Deserialize)]
@@ -105,7 +107,7 @@ pub(super) fn create(
     let _lock = lock_networks_and_delete_unfinished(ctx)?;
     let network = request.build_record(driver, ctx, &args, wanted)?;
     let mode = args.options.mode.and_then(LinkMode::nic_mode);
-    let mode = mode.or_else(|| NicMode::default_for_link_kind(kind?));
+    let mode = mode.or_else(|| NicSubinterfaceMode::default_for_link_kind(kind?));
     // Docker gives each container a MAC if netpipe gives the addresses.
     if let Some(mode) = mode.filter(|mode| mode.shares_parent_mac() && network.gives_addresses) {
         return Err(Error::usage(format!(
@@ -407,21 +409,21 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
 fn release_object_claim(
     ctx: &Context,
     network: &DockerNetworkRecord,
-    object: &NetworkBridgeOrTunnel,
+    object: &NetworkBridgeOrTunnelName,
     is_creator: bool,
 ) -> Result<()> {
     let _lock = object_claims::lock_object_users(ctx)?;
     let user = ObjectUser::Driver(network.id.clone());
     let is_last = || {
         Ok::<_, Error>(
-            ObjectUsageQuery::new(ctx)
+            ObjectUsageReader::new(ctx)
                 .read_usage(object)?
                 .is_removed_when_released_by(&user, is_creator),
         )
     };
 
     let stays = match object {
-        NetworkBridgeOrTunnel::Bridge(name) if is_last()? => {
+        NetworkBridgeOrTunnelName::Bridge(name) if is_last()? => {
             let made = bridge_record::find(ctx, name)?.and_then(|record| record.made);
             match made.filter(|_| !is_creator) {
                 Some(made) => !made.ovs && bridge::is_in_use(ctx, name, &made.addresses)?,
@@ -430,7 +432,7 @@ fn release_object_claim(
         }
         // `docker_declared::remove_unused_networks` removes a tenant's network, once stopped containers have left it
         // too.
-        NetworkBridgeOrTunnel::Network(name) if network.declaration.is_some() => {
+        NetworkBridgeOrTunnelName::Network(name) if network.declaration.is_some() => {
             let record = ctx.registry()?.network_record(name)?;
             record.is_none_or(|record| record.sharing.topologies.is_empty())
         }

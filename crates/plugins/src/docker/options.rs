@@ -14,8 +14,8 @@ use netpipe_containers::networks::TENANT_OPTION;
 use netpipe_context::HostGlobalOptions;
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
-    AccessLists, IfName, LinkConfig, NicMode, TenantExit, TenantName, Trunk, TunnelEncapOptions,
-    escape_truncated,
+    AccessLists, AttachLinkOptions, IfName, NicSubinterfaceMode, TenantExitSelector, TenantName,
+    Trunk, TunnelEncapOptions, escape_truncated,
 };
 
 const INTERNAL_OPTION: &str = "com.docker.network.internal";
@@ -95,7 +95,7 @@ pub(super) struct DockerNetworkOptions {
     pub link: Option<String>,
     /// The `options` as records store them.
     pub words: Vec<String>,
-    pub options: LinkConfig,
+    pub options: AttachLinkOptions,
     pub ends: Option<TunnelEncapOptions>,
     /// The `trunk` beside a `vlan`: it is the tunnel's, and not the containers'.
     pub trunk: Option<Trunk>,
@@ -111,7 +111,7 @@ pub(super) struct DockerNetworkOptions {
     /// The default access lists of that network.
     pub lists: AccessLists,
     /// The exit of that tenant.
-    pub exit: Option<TenantExit>,
+    pub exit: Option<TenantExitSelector>,
 }
 
 /// The user's options (`-o`) among those of a call.
@@ -173,7 +173,7 @@ impl DockerNetworkOptions {
         let mut given = DriverOptions::new(all);
         reject_agent_or_docker_owned_options(&given)?;
         let link = take_link_option(&mut given)?;
-        let words = given.to_args::<LinkConfig>()?;
+        let words = given.to_args::<AttachLinkOptions>()?;
         let options = take_attach_options(&mut given)?;
         options.check_port_security(tenant.as_ref().map(|_| netpipe_spec::LinkKind::Routed))?;
         let has_tunnel = given.first_present_key::<TunnelEncapOptions>().is_some();
@@ -192,7 +192,7 @@ impl DockerNetworkOptions {
             tenant,
             lists,
             exit,
-            on_link: has_parent && mode.is_some_and(NicMode::is_routed),
+            on_link: has_parent && mode.is_some_and(NicSubinterfaceMode::is_routed),
         })
     }
 }
@@ -228,11 +228,14 @@ fn take_access_lists(all: &mut DriverOptionMap, has_tenant: bool) -> Result<Acce
         )));
     }
     Ok(DriverOptions::new(given)
-        .take_options::<LinkConfig>()?
+        .take_options::<AttachLinkOptions>()?
         .access_lists())
 }
 
-fn take_exit_option(all: &mut DriverOptionMap, has_tenant: bool) -> Result<Option<TenantExit>> {
+fn take_exit_option(
+    all: &mut DriverOptionMap,
+    has_tenant: bool,
+) -> Result<Option<TenantExitSelector>> {
     let Some(text) = take_text_option(all, "exit") else {
         return Ok(None);
     };
@@ -267,10 +270,13 @@ const TUNNEL_OPTION_KEYS: [&str; 4] = ["group", "key", "remote", "vni"];
 
 /// Docker puts a macvlan or ipvlan without a parent on a dummy link, where containers reach only each
 /// other. A bridge does the same.
-fn drop_mode_without_parent(all: &mut DriverOptionMap, mode: NicMode) -> Result<()> {
+fn drop_mode_without_parent(all: &mut DriverOptionMap, mode: NicSubinterfaceMode) -> Result<()> {
     all.remove("mode");
     match mode {
-        NicMode::Bridge | NicMode::L2 | NicMode::L3 | NicMode::L3s => Ok(()),
+        NicSubinterfaceMode::Bridge
+        | NicSubinterfaceMode::L2
+        | NicSubinterfaceMode::L3
+        | NicSubinterfaceMode::L3s => Ok(()),
         _ => Err(
             Error::usage(format!("the mode `{mode}` needs a network interface"))
                 .with_hint("name one: -o parent=eth0"),

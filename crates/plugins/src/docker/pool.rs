@@ -23,7 +23,7 @@ use netpipe_spec::{
     subnets_overlap,
 };
 use netpipe_tenants::ipam::{self, address_with_subnet_prefix, network};
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, ObjectUser, release_object};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, ObjectUser, release_object};
 
 /// The placeholder user of a network that was just added.
 const NEW_NETWORK_PLACEHOLDER_USER: &str = "new";
@@ -264,7 +264,7 @@ impl DockerPool {
             return Ok(());
         };
         if !is_gateway_or_excluded(&before.spec, ip) {
-            network::require_gateway_ips_free(ctx, &self.network, &before.spec, &[ip])?;
+            network::reclaim_and_check_gateway_ips(ctx, &self.network, &before.spec, &[ip])?;
         }
         let user = self.token.clone();
         let kept = EngineExcludedAddress { ip, user };
@@ -344,7 +344,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
             // The store's transactions order the users of a network, so this needs no lock.
             match release_object(
                 ctx,
-                &NetworkBridgeOrTunnel::Network(name),
+                &NetworkBridgeOrTunnelName::Network(name),
                 &ObjectUser::Pool(NetworkRecord::PLACEHOLDER_USER.into()),
                 false,
             ) {

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::endpoint::{EndpointRequest, retry_after_deleting_stale};
+use super::endpoint::{NetworkOrEndpointRequest, retry_after_deleting_stale};
 use super::port_bindings::{self, RequestedPort};
 use super::{DockerDriver, deserialize_request, records, service_labels};
 use netpipe_attach::multihomed::INTERNAL_DEFAULT_ROUTE_METRIC;
@@ -33,7 +33,7 @@ const NO_PROXY_6TO4_OPTION: &str = "com.docker.network.driver.private.no_proxy_6
 pub(super) fn program_external_connectivity(
     driver: &DockerDriver,
     ctx: &Context,
-    call: EndpointRequest,
+    call: NetworkOrEndpointRequest,
 ) -> Result<()> {
     let (endpoint, mut options) = (&call.endpoint, call.options.unwrap_or_default());
     let asked: Option<Vec<DockerPortBinding>> =

@@ -2,7 +2,7 @@
 
 use super::options::DockerNetworkOptions;
 use netpipe_fuzz::assert_error_printable;
-use netpipe_spec::LinkConfig;
+use netpipe_spec::AttachLinkOptions;
 use netpipe_spec::options::DriverOptions;
 
 #[test]
@@ -22,7 +22,7 @@ fn options_round_trip_through_stored_args() {
     let samples = [&samples[..], &["bridge=\x1b[2J|parent=eth0"][..]].concat();
     netpipe_fuzz::fuzz_text(150, &samples, &|text| {
         if let Ok(wanted) = read(text).inspect_err(assert_error_printable) {
-            let again: LinkConfig = DriverOptions::from_args(&wanted.words)
+            let again: AttachLinkOptions = DriverOptions::from_args(&wanted.words)
                 .take_options()
                 .unwrap();
             assert_eq!(format!("{again:?}"), format!("{:?}", wanted.options));

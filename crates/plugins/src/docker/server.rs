@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use super::{DockerCleanupTask, DockerDriver, error_response};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::{HostGlobalOptions, HostSettings};
+use netpipe_context::{HostGlobalOptions, ResolvedHostOptions};
 use netpipe_sys::{fd_store, fd_store_connection::ConnectionKeptAcrossRestart, watch, watchdog};
 
 /// The start of the names of Docker's connections in systemd's descriptor store.
@@ -81,7 +81,9 @@ fn is_agent_in_docker_container() -> bool {
 }
 
 /// Listens at the default socket, if this agent is the host's own and systemd does not keep that socket.
-fn listen_on_default_socket(settings: &HostSettings) -> Option<(UnixListener, &'static Path)> {
+fn listen_on_default_socket(
+    settings: &ResolvedHostOptions,
+) -> Option<(UnixListener, &'static Path)> {
     let path = Path::new(DEFAULT_SOCKET);
     let is_own = settings.state_dir == HostGlobalOptions::default().state_dir_or_default()
         && !is_agent_in_docker_container();
@@ -94,7 +96,7 @@ fn listen_on_default_socket(settings: &HostSettings) -> Option<(UnixListener, &'
 /// Serves Docker beside the agent's other work, if there is a socket for it.
 pub fn start(
     options: &HostGlobalOptions,
-    settings: &HostSettings,
+    settings: &ResolvedHostOptions,
     path: Option<&Path>,
     queue: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
     warn: impl Fn(&str) + Send + Sync + 'static,
@@ -110,7 +112,7 @@ pub fn start(
     };
     let driver = Arc::new(DockerDriver {
         settings: settings.clone(),
-        alone: HostSettings {
+        alone: ResolvedHostOptions {
             host_name: settings.host_name.clone(),
             ..options
                 .with_settings_file_defaults()?

@@ -36,7 +36,7 @@ enum LinkChoice {
     Own,
 }
 
-pub(super) fn build_network_reply(
+pub(super) fn validate_and_complete_network(
     mut network: NetavarkNetwork,
     warn: WarningPrinter<'_>,
 ) -> Result<Value> {

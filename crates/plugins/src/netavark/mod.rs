@@ -30,8 +30,9 @@ use netpipe_host::bridge::ovs_bridge;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, EngineNetworkName};
 use netpipe_spec::labels::{intended_access_label, requests_discovery};
 use netpipe_spec::{
-    AccessLists, AddressSpec, AttachRequest, ContainerLabels, DhcpHostname, IPV6_MIN_MTU, IfName,
-    LinkConfig, LinkKind, NetworkSpec, ServicesAndPorts, Sysctl, Target, escape_truncated,
+    AccessLists, AddressSpec, AttachLinkOptions, AttachRequest, ContainerLabels, DhcpHostname,
+    IPV6_MIN_MTU, IfName, LinkKind, NetworkSpec, ServicesAndPorts, Sysctl, Target,
+    escape_truncated,
 };
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_sys::signal::Interrupt;
@@ -71,7 +72,9 @@ fn dispatch_command(words: &[OsString], warn: WarningPrinter<'_>) -> Result<Opti
         ["info"] => Ok(Some(
             json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }),
         )),
-        ["create"] => create::build_network_reply(read_request_from_stdin()?, warn).map(Some),
+        ["create"] => {
+            create::validate_and_complete_network(read_request_from_stdin()?, warn).map(Some)
+        }
         ["setup", netns] => handle_setup(read_request_from_stdin()?, netns, warn).map(Some),
         ["teardown", netns] => {
             handle_teardown(&read_request_from_stdin()?, netns, warn).map(|()| None)
@@ -118,7 +121,7 @@ struct PerContainerOptions {
 impl PerContainerOptions {
     fn merge_into_link_config(
         &self,
-        options: &mut LinkConfig,
+        options: &mut AttachLinkOptions,
         labelled: AccessLists,
         warn: WarningPrinter<'_>,
     ) -> Result<()> {

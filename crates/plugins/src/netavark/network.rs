@@ -10,12 +10,12 @@ use serde_json::Value;
 use crate::builtin_driver_options::{
     self, DriverOptionMap, take_bool_option, take_single_supported_value, unsupported_option_error,
 };
-use crate::options::{CniOrNetavarkOptions, has_link_option};
+use crate::options::{PluginNetworkOptions, has_link_option};
 use netpipe_base::{Error, Result};
 use netpipe_containers::networks::TENANT_OPTION;
 use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_spec::{
-    AddressRange, AddressSpec, AttachLinkArgs, IfName, LinkArg, LinkConfig, RouteSpec,
+    AddressRange, AddressSpec, AttachLinkArgs, AttachLinkOptions, IfName, LinkArg, RouteSpec,
 };
 use netpipe_tenants::ipam;
 
@@ -139,14 +139,14 @@ impl NetavarkNetwork {
         })
     }
 
-    pub fn parse_options(&self) -> Result<CniOrNetavarkOptions> {
+    pub fn parse_options(&self) -> Result<PluginNetworkOptions> {
         let TranslatedOptions {
             mut all, interface, ..
         } = self.translated_options()?;
         if let Some(name) = interface.filter(|_| !has_link_option(&all)) {
             all.insert("parent".into(), name.as_str().into());
         }
-        CniOrNetavarkOptions::parse(all)
+        PluginNetworkOptions::parse(all)
     }
 
     pub fn subnets(&self) -> impl Iterator<Item = &NetavarkSubnet> {
@@ -265,7 +265,7 @@ impl NetavarkNetwork {
     /// Adds the routes of the network, and a default route by the first gateway of each family.
     fn add_routes_to_link_config(
         &self,
-        options: &mut LinkConfig,
+        options: &mut AttachLinkOptions,
         mut gateways: Vec<IpAddr>,
         ifname: &IfName,
     ) -> Result<()> {

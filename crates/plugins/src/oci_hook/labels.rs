@@ -16,8 +16,8 @@ use netpipe_spec::labels::{
 };
 use netpipe_spec::options::format_clap_error;
 use netpipe_spec::{
-    AccessLists, AddressSpec, AttachLinkArgs, AttachRequest, ContainerLabels, LinkArg, LinkConfig,
-    NetworkName, PortMapping, ServicesAndPorts, StaticAddress, Target,
+    AccessLists, AddressSpec, AttachLinkArgs, AttachLinkOptions, AttachRequest, ContainerLabels,
+    LinkArg, NetworkName, PortMapping, ServicesAndPorts, StaticAddress, Target,
 };
 use netpipe_tenants::ipam::network;
 
@@ -118,7 +118,7 @@ impl<'l> OciHookLabels<'l> {
                     true => vec![AddressSpec::Auto],
                     false => own.into_iter().map(AddressSpec::Static).collect(),
                 },
-                options: LinkConfig::default(),
+                options: AttachLinkOptions::default(),
             };
             let mut request = attach::build_request(ctx, target.clone(), args)?;
             request.at_start = Some(line);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::{FabricPort, FabricPortsRecord, HostDrainRecord, ServiceId, ServiceRecord};
+use super::{FabricPortsRecord, FabricServicePortRange, HostDrainRecord, ServiceId, ServiceRecord};
 use crate::keys;
 use crate::lifecycle::LifecyclePhase;
 use crate::query::AttachmentFilter;
@@ -79,7 +79,7 @@ pub struct ServiceWithBackends {
 #[derive(Debug, Clone, Default)]
 pub struct ServiceCatalog {
     pub services: BTreeMap<ServiceId, ServiceWithBackends>,
-    pub ports: Vec<FabricPort>,
+    pub ports: Vec<FabricServicePortRange>,
     pub drained: BTreeMap<String, HostDrainRecord>,
 }
 

@@ -29,7 +29,7 @@ pub struct ServiceRecord {
 /// A service as its backends record it. They have a copy of the [`ServiceRecord`], so a change of one backend needs
 /// no other record, and a host can give the service back to a restored store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceOfBackend {
+pub struct BackendServiceMembership {
     pub name: ServiceName,
     /// Empty in a draft, until the service is claimed.
     #[serde(default)]
@@ -40,14 +40,14 @@ pub struct ServiceOfBackend {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRecord {
     /// Not empty. The attachment's published ports belong to the first.
-    pub services: Vec<ServiceOfBackend>,
+    pub services: Vec<BackendServiceMembership>,
     pub health: BackendHealth,
 }
 
 impl BackendRecord {
     /// A healthy backend of services that have yet to be claimed; none without services.
     pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
-        let draft = |name: &ServiceName| ServiceOfBackend {
+        let draft = |name: &ServiceName| BackendServiceMembership {
             name: name.clone(),
             addresses: Vec::new(),
         };
@@ -60,7 +60,7 @@ impl BackendRecord {
 
 impl AttachmentRecord {
     /// The services that it is a backend of.
-    pub fn services(&self) -> impl Iterator<Item = &ServiceOfBackend> {
+    pub fn services(&self) -> impl Iterator<Item = &BackendServiceMembership> {
         self.backend.iter().flat_map(|backend| &backend.services)
     }
 
@@ -111,7 +111,7 @@ impl AttachmentRecord {
 
 /// Ports that every host opens for a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FabricPort {
+pub struct FabricServicePortRange {
     pub tenant: TenantName,
     pub service: ServiceName,
     pub protocol: PortProtocol,
@@ -122,7 +122,7 @@ pub struct FabricPort {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricPortsRecord {
     pub version: u32,
-    pub ports: Vec<FabricPort>,
+    pub ports: Vec<FabricServicePortRange>,
 }
 
 /// A host whose backends get no new connections.

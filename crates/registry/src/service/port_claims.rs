@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{FabricPort, FabricPortsRecord, ServiceId};
+use super::{FabricPortsRecord, FabricServicePortRange, ServiceId};
 use crate::record::{AttachmentRecord, RECORD_VERSION, decode, encode};
 use crate::{Registry, keys};
 use netpipe_base::Result;
@@ -40,7 +40,7 @@ impl FabricPortClaims {
 
     /// A record that something else has written may have any size, so its entries count only up to a bound.
     pub fn from_record(record: &FabricPortsRecord) -> Self {
-        let each = |one: &FabricPort| {
+        let each = |one: &FabricServicePortRange| {
             let (protocol, service) = (one.protocol, (one.tenant.clone(), one.service.clone()));
             let ports = one.ports.clone();
             ports.map(move |port| ((protocol, port), service.clone()))
@@ -50,15 +50,15 @@ impl FabricPortClaims {
     }
 
     pub fn to_record(&self) -> FabricPortsRecord {
-        let mut ports: Vec<FabricPort> = Vec::new();
+        let mut ports: Vec<FabricServicePortRange> = Vec::new();
         for (&(protocol, port), (tenant, service)) in &self.0 {
-            let goes_on = |last: &&mut FabricPort| {
+            let goes_on = |last: &&mut FabricServicePortRange| {
                 (last.protocol, &last.tenant, &last.service) == (protocol, tenant, service)
                     && last.ports.end().checked_add(1) == Some(port)
             };
             match ports.last_mut().filter(goes_on) {
                 Some(last) => last.ports = *last.ports.start()..=port,
-                None => ports.push(FabricPort {
+                None => ports.push(FabricServicePortRange {
                     tenant: tenant.clone(),
                     service: service.clone(),
                     protocol,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::{HostDrainRecord, ServiceRecord};
-use crate::guarded_write::DiskSync;
+use crate::guarded_write::DiskSyncMode;
 use crate::host_republish::LocalRecordSnapshot;
 use crate::query::may_be_service_backend;
 use crate::record::{
@@ -175,7 +175,7 @@ impl Registry<'_> {
                 encode(&AddressRecord::new_service_reservation(name))?,
             ));
         }
-        self.commit_txn(&txn, DiskSync::Now)
+        self.commit_txn(&txn, DiskSyncMode::Now)
     }
 
     /// Removes the chosen services that have no backends but `gone`, and returns them.
@@ -232,7 +232,7 @@ impl Registry<'_> {
                 }
             }
         }
-        self.commit_txn(&txn, DiskSync::Now)
+        self.commit_txn(&txn, DiskSyncMode::Now)
     }
 
     /// Frees the addresses that are reserved for a service which does not have them, and returns them.
@@ -267,7 +267,7 @@ impl Registry<'_> {
                 let txn = Txn::when([no_new, seen.unchanged_guard()])
                     .then([seen.into_end_reservation_op()?]);
                 freed.extend(
-                    self.commit_txn(&txn, DiskSync::Now)?
+                    self.commit_txn(&txn, DiskSyncMode::Now)?
                         .then_some((network, ip)),
                 );
             }

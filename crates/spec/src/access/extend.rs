@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     AccessEntry, AccessList, DomainPattern, InboundClient, InboundEntry, InboundList,
     InboundSource, OutboundDestination, OutboundEntry, OutboundList, OutboundPeer, PortRange,
-    TrafficKind,
+    TrafficProtocolPort,
 };
 use crate::PortProtocol;
 
@@ -38,23 +38,23 @@ pub enum ListExtensionOutcome {
 }
 
 /// Ever wider words for one end of a connection, and its traffic.
-type ObservedTraffic<W> = ([W; 4], TrafficKind);
+type ObservedTraffic<W> = ([W; 4], TrafficProtocolPort);
 
 impl InboundList {
     /// Its entries, and those that the traffic needs, without `watch`.
     pub fn extended_to_allow(
         &self,
-        seen: &[(&InboundClient, TrafficKind)],
+        seen: &[(&InboundClient, TrafficProtocolPort)],
     ) -> (Self, ListExtensionOutcome) {
         let is_public = |client: &InboundClient| client.known_as.contains(&InboundSource::Internet);
-        let mut public: BTreeMap<TrafficKind, BTreeSet<InboundSource>> = BTreeMap::new();
+        let mut public: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> = BTreeMap::new();
         for (client, traffic) in seen.iter().filter(|(client, _)| is_public(client)) {
             public
                 .entry(*traffic)
                 .or_default()
                 .insert(client.preferred_source());
         }
-        let words = |&(client, traffic): &(&InboundClient, TrafficKind)| {
+        let words = |&(client, traffic): &(&InboundClient, TrafficProtocolPort)| {
             let own = client.preferred_source();
             let widest = client.known_as.last().unwrap_or(&own).clone();
             let wider = if is_public(client) { &widest } else { &own };
@@ -70,7 +70,7 @@ impl InboundList {
         };
         let seen = Vec::from_iter(seen.iter().map(words));
         let (mut list, fit) =
-            build_narrowest_extended_list(self, &seen, TrafficKind::Ping, |needs| {
+            build_narrowest_extended_list(self, &seen, TrafficProtocolPort::Ping, |needs| {
                 let mut by_ports: BTreeMap<Vec<PortRange>, Vec<InboundSource>> = BTreeMap::new();
                 for (who, ports) in needs {
                     let echo = || vec![PortRange::single(PortProtocol::Tcp, PING_PLACEHOLDER_PORT)];
@@ -91,7 +91,7 @@ impl OutboundList {
     /// Its entries, and those that the traffic needs, without `watch`.
     pub fn extended_to_allow(
         &self,
-        seen: &[(&OutboundPeer, TrafficKind)],
+        seen: &[(&OutboundPeer, TrafficProtocolPort)],
     ) -> (Self, ListExtensionOutcome) {
         let mut all = Vec::new();
         for (to, traffic) in seen {
@@ -106,7 +106,7 @@ impl OutboundList {
                 all.push(([own, wider, widest, to.lan_or_internet()], *traffic));
             }
         }
-        build_narrowest_extended_list(self, &all, TrafficKind::Lookup, |needs| {
+        build_narrowest_extended_list(self, &all, TrafficProtocolPort::Lookup, |needs| {
             let mut entries = Vec::new();
             for (to, ports) in needs {
                 let ports = ports.unwrap_or_default();
@@ -137,12 +137,12 @@ fn parent_domain_wildcard(domain: &DomainPattern) -> Option<OutboundDestination>
 fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntry>(
     list: &AccessList<E>,
     seen: &[ObservedTraffic<W>],
-    incidental: TrafficKind,
+    incidental: TrafficProtocolPort,
     write: impl Fn(Vec<(W, Option<Vec<PortRange>>)>) -> Vec<E>,
 ) -> (AccessList<E>, ListExtensionOutcome) {
     let with = |more: Vec<E>| AccessList::from_entries([list.entries.clone(), more].concat());
     for (width, as_ranges) in WIDENING_LEVELS {
-        let mut all: BTreeMap<&W, BTreeSet<TrafficKind>> = BTreeMap::new();
+        let mut all: BTreeMap<&W, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
         for (words, traffic) in seen {
             let own = all.entry(&words[width]).or_default();
             own.extend((*traffic != incidental).then_some(*traffic));
@@ -167,7 +167,10 @@ fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntry>(
 }
 
 /// Joins neighbouring ports, or all of each protocol. The result is empty if some of the traffic has no port.
-fn traffic_to_port_ranges(traffic: &BTreeSet<TrafficKind>, as_ranges: bool) -> Vec<PortRange> {
+fn traffic_to_port_ranges(
+    traffic: &BTreeSet<TrafficProtocolPort>,
+    as_ranges: bool,
+) -> Vec<PortRange> {
     let all: Option<Vec<PortRange>> = traffic.iter().map(|one| one.ports()).collect();
     let mut all = all.unwrap_or_default();
     all.dedup_by(|next, range| {
@@ -188,7 +191,7 @@ mod tests {
 
     fn extended_inbound_text(
         list: &str,
-        seen: &[(InboundClient, TrafficKind)],
+        seen: &[(InboundClient, TrafficProtocolPort)],
     ) -> (String, ListExtensionOutcome) {
         let seen = Vec::from_iter(seen.iter().map(|(from, traffic)| (from, *traffic)));
         let (list, fit) = list
@@ -207,7 +210,7 @@ mod tests {
 
     fn extended_outbound_text(
         list: &str,
-        seen: &[(OutboundPeer, TrafficKind)],
+        seen: &[(OutboundPeer, TrafficProtocolPort)],
     ) -> (String, ListExtensionOutcome) {
         let seen = Vec::from_iter(seen.iter().map(|(to, traffic)| (to, *traffic)));
         let (list, fit) = list
@@ -237,13 +240,19 @@ mod tests {
         let member = |name: &str| sample_client("10.1.0.5", &format!("{name} net:shop"));
         let seen = [
             (member("api"), tcp_traffic(5432)),
-            (member("api"), TrafficKind::Ping),
+            (member("api"), TrafficProtocolPort::Ping),
             (member("backup"), tcp_traffic(5432)),
             (member("web"), tcp_traffic(8000)),
             (member("web"), tcp_traffic(8001)),
-            (member("web"), TrafficKind::from_protocol_and_port(17, 53)),
-            (member("monitor"), TrafficKind::Ping),
-            (member("vpn"), TrafficKind::from_protocol_and_port(47, 0)),
+            (
+                member("web"),
+                TrafficProtocolPort::from_protocol_and_port(17, 53),
+            ),
+            (member("monitor"), TrafficProtocolPort::Ping),
+            (
+                member("vpn"),
+                TrafficProtocolPort::from_protocol_and_port(47, 0),
+            ),
             (member("vpn"), tcp_traffic(1723)),
         ];
         let expected = "vpn, 22 from lan, 7 from monitor, 5432 from api backup, \
@@ -288,11 +297,11 @@ mod tests {
             ),
             (
                 sample_destination("", "api.example.com"),
-                TrafficKind::Lookup,
+                TrafficProtocolPort::Lookup,
             ),
             (
                 sample_destination("", "new.example.com"),
-                TrafficKind::Lookup,
+                TrafficProtocolPort::Lookup,
             ),
             (sample_destination("2001:db8::1", ""), tcp_traffic(25)),
         ];

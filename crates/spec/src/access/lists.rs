@@ -8,7 +8,7 @@ use super::{
     AccessList, InboundList, MAX_ENTRIES, OutboundDestination, OutboundEntry, OutboundList,
     PortRange,
 };
-use crate::{LinkConfig, NetworkName, NetworkSpec, PortProtocol, Target};
+use crate::{AttachLinkOptions, NetworkName, NetworkSpec, PortProtocol, Target};
 use netpipe_base::{Error, Result};
 
 /// An attachment's own lists, or a network's defaults.
@@ -206,7 +206,7 @@ impl AccessLists {
     }
 }
 
-impl LinkConfig {
+impl AttachLinkOptions {
     pub fn access_lists(&self) -> AccessLists {
         AccessLists {
             inbound: self.inbound.clone(),

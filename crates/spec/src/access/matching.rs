@@ -16,7 +16,7 @@ use crate::{DnsAlias, PortProtocol};
 /// The part of a connection that the ports of an entry are compared with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum TrafficKind {
+pub enum TrafficProtocolPort {
     Port(PortProtocol, u16),
     Ping,
     /// A protocol without ports, by its number.
@@ -25,7 +25,7 @@ pub enum TrafficKind {
     Lookup,
 }
 
-impl TrafficKind {
+impl TrafficProtocolPort {
     /// From the number of an IP protocol. No entry can name port 0.
     pub fn from_protocol_and_port(protocol: u8, port: u16) -> Self {
         match (protocol, port) {
@@ -48,7 +48,7 @@ impl TrafficKind {
     }
 }
 
-impl fmt::Display for TrafficKind {
+impl fmt::Display for TrafficProtocolPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Port(protocol, port) => PortRange::single(protocol, port).fmt(f),
@@ -83,7 +83,7 @@ impl InboundClient {
     }
 
     /// The entry that would allow this traffic from it.
-    pub fn suggest_allow_entry(&self, traffic: TrafficKind) -> InboundEntry {
+    pub fn suggest_allow_entry(&self, traffic: TrafficProtocolPort) -> InboundEntry {
         InboundEntry {
             ports: traffic.ports().into_iter().collect(),
             from: vec![self.preferred_source()],
@@ -139,7 +139,7 @@ impl OutboundPeer {
     }
 
     /// The entries that would allow this traffic to it.
-    pub fn suggest_allow_entries(&self, traffic: TrafficKind) -> Vec<OutboundEntry> {
+    pub fn suggest_allow_entries(&self, traffic: TrafficProtocolPort) -> Vec<OutboundEntry> {
         let ports = traffic.ports();
         let words = self.preferred_destinations().into_iter();
         words.map(|to| OutboundEntry { to, ports }).collect()
@@ -172,11 +172,11 @@ impl InboundList {
     pub fn find_allowing_entry<'l>(
         &'l self,
         client: &'l InboundClient,
-        traffic: TrafficKind,
+        traffic: TrafficProtocolPort,
     ) -> Option<&'l InboundEntry> {
         self.entries_for_client(client).find(|entry| {
             entry.ports.is_empty()
-                || traffic == TrafficKind::Ping
+                || traffic == TrafficProtocolPort::Ping
                 || entry
                     .ports
                     .iter()
@@ -200,10 +200,10 @@ impl OutboundList {
     pub fn find_allowing_entry<'l>(
         &'l self,
         to: &'l OutboundPeer,
-        traffic: TrafficKind,
+        traffic: TrafficProtocolPort,
     ) -> Option<&'l OutboundEntry> {
         match traffic {
-            TrafficKind::Lookup => self.entries.iter().find(|entry| match &entry.to {
+            TrafficProtocolPort::Lookup => self.entries.iter().find(|entry| match &entry.to {
                 OutboundDestination::Internet => true,
                 OutboundDestination::Subnet(_) => false,
                 other => to.matches_destination(other),
@@ -238,8 +238,8 @@ pub(super) mod tests {
         }
     }
 
-    pub fn tcp_traffic(port: u16) -> TrafficKind {
-        TrafficKind::from_protocol_and_port(6, port)
+    pub fn tcp_traffic(port: u16) -> TrafficProtocolPort {
+        TrafficProtocolPort::from_protocol_and_port(6, port)
     }
 
     #[test]
@@ -253,16 +253,24 @@ pub(super) mod tests {
             (&api, tcp_traffic(80), Some("80 53/udp from api")),
             (
                 &api,
-                TrafficKind::from_protocol_and_port(17, 53),
+                TrafficProtocolPort::from_protocol_and_port(17, 53),
                 Some("80 53/udp from api"),
             ),
-            (&api, TrafficKind::from_protocol_and_port(17, 80), None),
             (
                 &api,
-                TrafficKind::from_protocol_and_port(58, 0),
+                TrafficProtocolPort::from_protocol_and_port(17, 80),
+                None,
+            ),
+            (
+                &api,
+                TrafficProtocolPort::from_protocol_and_port(58, 0),
                 Some("80 53/udp from api"),
             ),
-            (&api, TrafficKind::from_protocol_and_port(47, 0), None),
+            (
+                &api,
+                TrafficProtocolPort::from_protocol_and_port(47, 0),
+                None,
+            ),
             (&api, tcp_traffic(9000), None),
             (&job, tcp_traffic(9010), Some("9000-9010 from net:back lan")),
             (&job, tcp_traffic(443), Some("443 from any")),
@@ -284,7 +292,7 @@ pub(super) mod tests {
             assert_eq!(found.as_deref(), expected, "{from:?} {traffic}");
         }
         assert_eq!(
-            InboundList::NONE.find_allowing_entry(&api, TrafficKind::Ping),
+            InboundList::NONE.find_allowing_entry(&api, TrafficProtocolPort::Ping),
             None
         );
     }
@@ -295,17 +303,27 @@ pub(super) mod tests {
         let list: OutboundList = list.parse().unwrap();
         for (address, names, traffic, expected) in [
             ("203.0.113.1", "api.example.com", tcp_traffic(443), Some(0)),
-            ("203.0.113.1", "api.example.com", TrafficKind::Ping, None),
+            (
+                "203.0.113.1",
+                "api.example.com",
+                TrafficProtocolPort::Ping,
+                None,
+            ),
             ("203.0.113.1", "", tcp_traffic(443), None),
-            ("", "api.example.com", TrafficKind::Lookup, Some(0)),
-            ("203.0.113.1", "a.b.example.org", TrafficKind::Ping, Some(1)),
+            ("", "api.example.com", TrafficProtocolPort::Lookup, Some(0)),
+            (
+                "203.0.113.1",
+                "a.b.example.org",
+                TrafficProtocolPort::Ping,
+                Some(1),
+            ),
             ("192.168.1.9", "a.example.org", tcp_traffic(80), None),
             ("192.168.1.9", "api.example.com", tcp_traffic(443), Some(0)),
             ("198.51.100.7", "mail.example.net", tcp_traffic(25), Some(2)),
             (
                 "198.51.100.7",
                 "mail.example.net",
-                TrafficKind::Lookup,
+                TrafficProtocolPort::Lookup,
                 None,
             ),
             ("192.168.1.9", "", tcp_traffic(631), Some(3)),
@@ -324,8 +342,8 @@ pub(super) mod tests {
     fn the_missing_entry_can_be_read_and_allows_the_traffic() {
         let all = [
             tcp_traffic(80),
-            TrafficKind::from_protocol_and_port(17, 53),
-            TrafficKind::Ping,
+            TrafficProtocolPort::from_protocol_and_port(17, 53),
+            TrafficProtocolPort::Ping,
             tcp_traffic(0),
         ];
         for traffic in all {

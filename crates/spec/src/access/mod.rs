@@ -16,7 +16,7 @@ pub use extend::{ListExtensionOutcome, PING_PLACEHOLDER_PORT};
 pub use inbound::{InboundEntry, InboundList, InboundSource};
 pub use intersect::record_serde;
 pub use lists::AccessLists;
-pub use matching::{InboundClient, OutboundPeer, TrafficKind};
+pub use matching::{InboundClient, OutboundPeer, TrafficProtocolPort};
 pub use outbound::{DomainPattern, OutboundDestination, OutboundEntry, OutboundList};
 pub use ports::PortRange;
 

@@ -8,7 +8,7 @@ use super::definitions::{
     COMPOSE_HASH_LABEL, COMPOSE_ONE_OFF_LABEL, COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL,
     SERVICE_LABEL,
 };
-use crate::{ComposeName, DnsAlias, ServiceLabel};
+use crate::{ComposeName, DnsAlias, ParsedServiceLabel};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComposeIdentity {
@@ -25,7 +25,8 @@ pub struct ComposeIdentity {
 impl ComposeIdentity {
     pub fn parse(all: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
         let (project, service) = compose_project_and_service(all)?;
-        let label: Option<ServiceLabel> = all.get(SERVICE_LABEL).and_then(|text| text.parse().ok());
+        let label: Option<ParsedServiceLabel> =
+            all.get(SERVICE_LABEL).and_then(|text| text.parse().ok());
         let backed = label
             .iter()
             .flat_map(|it| &it.services)

@@ -1,11 +1,11 @@
 //! All labels that netpipe reads, and where each of them counts. docs/reference.md shows the same table.
 
-use self::AttachEntryPoint::{Attach, Cni, Device, DockerNetwork, Podman};
-use crate::ServiceLabel;
+use self::AttachEntryPointKind::{Attach, Cni, Device, DockerNetwork, Podman};
+use crate::ParsedServiceLabel;
 
 pub const IN_LABEL: &str = "netpipe.in";
 pub const OUT_LABEL: &str = "netpipe.out";
-pub const SERVICE_LABEL: &str = ServiceLabel::LABEL_KEY;
+pub const SERVICE_LABEL: &str = ParsedServiceLabel::LABEL_KEY;
 pub const PUBLISH_LABEL: &str = "netpipe.publish";
 pub const ATTACH_LABEL: &str = "netpipe.attach";
 pub const ADDRESS_LABEL: &str = "netpipe.address";
@@ -24,7 +24,7 @@ pub const COMPOSE_HOOK_LABEL: &str = "com.docker.compose.hook";
 
 /// A way in which a container gets a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AttachEntryPoint {
+pub enum AttachEntryPointKind {
     DockerNetwork,
     /// The OCI hook, which gets Docker's labels and Podman's annotations.
     Device,
@@ -63,14 +63,14 @@ pub struct LabelDefinition {
     pub name: &'static str,
     pub grammar: LabelValueKind,
     pub from_image: ImageLabelPolicy,
-    pub entry_points: &'static [AttachEntryPoint],
+    pub entry_points: &'static [AttachEntryPointKind],
 }
 
-const ALL_ENTRY_POINTS: &[AttachEntryPoint] = &[DockerNetwork, Device, Podman, Cni, Attach];
-const ENGINE_ENTRY_POINTS: &[AttachEntryPoint] = &[DockerNetwork, Device, Podman, Cni];
+const ALL_ENTRY_POINTS: &[AttachEntryPointKind] = &[DockerNetwork, Device, Podman, Cni, Attach];
+const ENGINE_ENTRY_POINTS: &[AttachEntryPointKind] = &[DockerNetwork, Device, Podman, Cni];
 
 #[rustfmt::skip]
-const LABEL_DEFINITIONS: [(&str, LabelValueKind, ImageLabelPolicy, &[AttachEntryPoint]); 13] = [
+const LABEL_DEFINITIONS: [(&str, LabelValueKind, ImageLabelPolicy, &[AttachEntryPointKind]); 13] = [
     (ATTACH_LABEL,          LabelValueKind::Links,      ImageLabelPolicy::Ignored, &[Device]),
     (ADDRESS_LABEL,         LabelValueKind::Addresses,  ImageLabelPolicy::Ignored, &[Device]),
     (PUBLISH_LABEL,         LabelValueKind::Ports,      ImageLabelPolicy::Ignored, ENGINE_ENTRY_POINTS),
@@ -102,7 +102,7 @@ impl LabelDefinition {
     }
 
     /// The warning for this label, unless it counts at one of a container's entry points.
-    pub fn no_effect_warning(&self, used: &[AttachEntryPoint]) -> Option<String> {
+    pub fn no_effect_warning(&self, used: &[AttachEntryPointKind]) -> Option<String> {
         let is_ignored = !used.iter().any(|it| self.entry_points.contains(it));
         let places = self.entry_points.iter().map(|it| match it {
             DockerNetwork => "netpipe's Docker networks",

@@ -9,7 +9,7 @@ use strsim::osa_distance;
 
 use crate::access::{AccessEntry, AccessList, MAX_SUGGESTION_BYTES};
 use crate::{
-    AccessLists, PortMapping, ServiceLabel, ServiceName, escape_truncated, find_similar_name,
+    AccessLists, ParsedServiceLabel, PortMapping, ServiceName, escape_truncated, find_similar_name,
     join_with_commas,
 };
 use netpipe_base::{Error, Result};
@@ -134,7 +134,7 @@ pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
 /// list or in a backend's labels stays, and so fails the start.
 pub fn remove_unsupported_and_warn(
     all: &mut BTreeMap<String, String>,
-    entry: AttachEntryPoint,
+    entry: AttachEntryPointKind,
     warn: &dyn Fn(&str),
 ) {
     let (is_backend, is_job) = (declares_service_backend(all), is_one_off(all));
@@ -267,7 +267,7 @@ fn parse_access_list<E: AccessEntry>(
 fn parse_services_and_ports(all: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
     let label = all.get(SERVICE_LABEL).map(|text| text.parse()).transpose();
     let label = label.map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?;
-    let ServiceLabel { services, .. } = label.unwrap_or_default();
+    let ParsedServiceLabel { services, .. } = label.unwrap_or_default();
     if !services.is_empty() && is_one_off(all) {
         return Ok(ServicesAndPorts::default());
     }
@@ -410,7 +410,7 @@ mod tests {
             ),
         ] {
             let (mut all, count) = (labels_from_text(text), std::cell::Cell::new(0));
-            remove_unsupported_and_warn(&mut all, AttachEntryPoint::Cni, &|_| {
+            remove_unsupported_and_warn(&mut all, AttachEntryPointKind::Cni, &|_| {
                 count.set(count.get() + 1);
             });
             assert_eq!(

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::super::{
     AddressSpec, AttachRequest, IfName, LinkKind, LinkMode, LinkSpec, LiteralOrHashedMac, Mac,
-    NicMode, StaticAddress, Target, escape_truncated,
+    NicSubinterfaceMode, StaticAddress, Target, escape_truncated,
 };
 use super::address::{PipeworkAddress, onlink_route_for_gateway};
 use super::{DEFAULT_IFNAME, InterfaceOptions};
@@ -229,7 +229,7 @@ impl PipeworkAttachArgs {
                 // The script makes that link and moves it. A passthru macvlan on it is as
                 // exclusive, has its MAC, and the link goes with it.
                 request.link = self::build_link_spec(LinkKind::Macvlan, &request.link.name);
-                request.mode = Some(LinkMode::Nic(NicMode::Passthru));
+                request.mode = Some(LinkMode::Nic(NicSubinterfaceMode::Passthru));
                 request.vlan = Some(text.parse()?);
             }
             _ => request.vlan = Some(text.parse()?),

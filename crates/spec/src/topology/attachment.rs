@@ -11,8 +11,8 @@ use super::problem::{FilePosition, FileProblems};
 use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
 use super::yaml_writer::MappingBuilder;
 use crate::{
-    AddressSpec, AttachRequest, IfName, LinkArg, LinkConfig, LinkKind, LinkSpec, Sysctl, Target,
-    TargetArg, TrafficShape, VethPeerSpec,
+    AddressSpec, AttachLinkOptions, AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, Sysctl,
+    Target, TargetArg, TrafficShape, VethPeerSpec,
 };
 use netpipe_base::{Error, Result};
 
@@ -22,7 +22,7 @@ const DEFAULT_WAIT_SECS: u32 = 60;
 /// The longest wait, a day.
 const MAX_WAIT_SECS: u32 = 86_400;
 
-static ATTACH_OPTIONS: LazyLock<OptionKeys<LinkConfig>> = LazyLock::new(OptionKeys::new);
+static ATTACH_OPTIONS: LazyLock<OptionKeys<AttachLinkOptions>> = LazyLock::new(OptionKeys::new);
 static SHAPE_OPTIONS: LazyLock<OptionKeys<TrafficShape>> = LazyLock::new(OptionKeys::new);
 
 /// The keys of an attachment.
@@ -180,7 +180,7 @@ fn build_attach_request(
     target: Target,
     link: &LinkArg,
     addresses: Vec<AddressSpec>,
-    config: LinkConfig,
+    config: AttachLinkOptions,
 ) -> AttachRequest {
     let (kind, name) = (None, IfName::eth_numbered(0));
     let mut request = AttachRequest::new(target, LinkSpec { kind, name }, addresses);
@@ -199,10 +199,10 @@ fn build_attach_request(
     request
 }
 
-fn parse_link_config(found: &MappingFields<'_>, problems: &mut FileProblems) -> LinkConfig {
+fn parse_link_config(found: &MappingFields<'_>, problems: &mut FileProblems) -> AttachLinkOptions {
     // Files have their own message for a bad number, and may give sysctls as a mapping.
     let options = ATTACH_OPTIONS.read_options(found, &["metric", "sysctl"], problems);
-    let config = LinkConfig {
+    let config = AttachLinkOptions {
         metric: found.parse_one_with("metric", problems, parse_u32),
         sysctls: parse_sysctls(found, problems),
         ..options.unwrap_or_default()
@@ -216,7 +216,7 @@ fn parse_link_config(found: &MappingFields<'_>, problems: &mut FileProblems) -> 
 }
 
 /// Adds the options that are set to an attachment's other keys, and sorts all keys.
-pub fn add_link_config_to_yaml(out: &mut MappingBuilder, config: &LinkConfig) {
+pub fn add_link_config_to_yaml(out: &mut MappingBuilder, config: &AttachLinkOptions) {
     out.add_options(config);
     out.sort_keys(EXPORT_KEY_ORDER);
 }
@@ -267,7 +267,7 @@ fn parse_shape(
 #[cfg(test)]
 mod tests {
     use super::{MappingBuilder, add_link_config_to_yaml};
-    use crate::topology::OutputNode;
+    use crate::topology::YamlOutputNode;
     use crate::{Topology, join_with_commas, option_samples};
 
     #[test]
@@ -278,7 +278,7 @@ mod tests {
             out.add_value("link", needed.split(' ').next().unwrap());
             out.add_value("address", join_with_commas(&args.addresses));
             add_link_config_to_yaml(&mut out, &args.options);
-            let item = serde_json::to_string(&OutputNode::from(out)).unwrap();
+            let item = serde_json::to_string(&YamlOutputNode::from(out)).unwrap();
             let file = format!("version: 1\nattachments: {{web: {item}}}");
             let read = Topology::parse(&file).unwrap();
             assert_eq!(read.attachments[0].request.config, args.options, "{item}");

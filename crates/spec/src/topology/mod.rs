@@ -14,7 +14,7 @@ pub use attachment::{AttachmentItem, add_link_config_to_yaml};
 pub use compose_outline::{ServiceHookCounts, find_mac_address};
 pub use problem::{FilePosition, FileProblem, FileProblems};
 pub use sections::{BridgeItem, BridgePortItem, NetworkItem, PortVlanItem, TunnelItem};
-pub use yaml_writer::{MappingBuilder, OutputNode};
+pub use yaml_writer::{MappingBuilder, YamlOutputNode};
 
 use crate::{is_valid_name, validated_string_type};
 use field_reader::{AllowedYamlKeys, parse_mapping};

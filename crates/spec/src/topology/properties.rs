@@ -1,7 +1,7 @@
 //! What holds for every file, and for everything that `export` can write.
 
 use super::yaml_tree::{self, YamlNode, YamlValue};
-use super::{FileProblems, MappingBuilder, OutputNode, Topology};
+use super::{FileProblems, MappingBuilder, Topology, YamlOutputNode};
 use crate::{DhcpClientId, IfName, LinkArg, Sysctl, Target};
 use netpipe_fuzz::{ValueGenerator, assert_error_printable};
 
@@ -76,35 +76,35 @@ fn arbitrary_scalar(draw: &mut ValueGenerator<'_>) -> String {
     }
 }
 
-fn arbitrary_mapping(draw: &mut ValueGenerator<'_>, depth: usize) -> OutputNode {
+fn arbitrary_mapping(draw: &mut ValueGenerator<'_>, depth: usize) -> YamlOutputNode {
     let item = |draw: &mut ValueGenerator<'_>| match depth > 0 && draw.gen_bool() {
         true => arbitrary_mapping(draw, depth - 1),
-        false => OutputNode::Text(arbitrary_scalar(draw)),
+        false => YamlOutputNode::Text(arbitrary_scalar(draw)),
     };
     let mut entries = draw.gen_vec(3, |draw| match draw.gen_bool() {
         true => (
             arbitrary_scalar(draw),
-            OutputNode::List(draw.gen_vec(3, item)),
+            YamlOutputNode::List(draw.gen_vec(3, item)),
         ),
         false => (arbitrary_scalar(draw), item(draw)),
     });
     entries.sort_by(|one, other| one.0.cmp(&other.0));
     entries.dedup_by(|one, other| one.0 == other.0);
-    OutputNode::Map(entries)
+    YamlOutputNode::Map(entries)
 }
 
-fn parsed_node_to_output_node(node: &YamlNode) -> OutputNode {
+fn parsed_node_to_output_node(node: &YamlNode) -> YamlOutputNode {
     match &node.value {
         YamlValue::Empty => panic!("nothing at {}", node.spot),
-        YamlValue::Text(text) => OutputNode::Text(text.clone()),
-        YamlValue::List(list) => OutputNode::List(
+        YamlValue::Text(text) => YamlOutputNode::Text(text.clone()),
+        YamlValue::List(list) => YamlOutputNode::List(
             list.iter()
                 .map(|item| parsed_node_to_output_node(item))
                 .collect(),
         ),
         YamlValue::Map(entries) => {
             let each = entries.iter();
-            OutputNode::Map(
+            YamlOutputNode::Map(
                 each.map(|it| (it.key.clone(), parsed_node_to_output_node(&it.node)))
                     .collect(),
             )
@@ -152,12 +152,12 @@ fn written_option_values_parse_back() {
             MappingBuilder::new(),
         );
         bridges.add_node(format!("bridge:{name}"), MappingBuilder::new().into());
-        targets.add_node(&target, OutputNode::List(vec![attachment.into()]));
+        targets.add_node(&target, YamlOutputNode::List(vec![attachment.into()]));
         file.add_value("version", 1);
         file.add_section("bridges", bridges);
         file.add_section("attachments", targets);
 
-        let text = OutputNode::from(file).to_yaml();
+        let text = YamlOutputNode::from(file).to_yaml();
         let read = Topology::parse(&text).unwrap_or_else(|why| panic!("{text}\n{why:?}"));
         assert_eq!(read.bridges[0].name, name);
         let request = &read.attachments[0].request;

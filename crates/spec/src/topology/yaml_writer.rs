@@ -8,16 +8,16 @@ use crate::{join_with_commas, list_options};
 
 /// A part of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OutputNode {
+pub enum YamlOutputNode {
     Text(String),
-    List(Vec<OutputNode>),
+    List(Vec<YamlOutputNode>),
     /// A mapping, in order.
-    Map(Vec<(String, OutputNode)>),
+    Map(Vec<(String, YamlOutputNode)>),
 }
 
 /// A mapping being filled.
 #[derive(Debug, Default)]
-pub struct MappingBuilder(Vec<(String, OutputNode)>);
+pub struct MappingBuilder(Vec<(String, YamlOutputNode)>);
 
 impl MappingBuilder {
     pub fn new() -> Self {
@@ -25,13 +25,13 @@ impl MappingBuilder {
     }
 
     #[allow(clippy::needless_pass_by_value)] // Whatever can be written, owned or not.
-    pub fn add_node(&mut self, key: impl ToString, part: OutputNode) {
+    pub fn add_node(&mut self, key: impl ToString, part: YamlOutputNode) {
         self.0.push((key.to_string(), part));
     }
 
     #[allow(clippy::needless_pass_by_value)] // As above.
     pub fn add_value(&mut self, key: &str, value: impl ToString) {
-        self.add_node(key, OutputNode::Text(value.to_string()));
+        self.add_node(key, YamlOutputNode::Text(value.to_string()));
     }
 
     /// Adds a value if there is one.
@@ -52,10 +52,10 @@ impl MappingBuilder {
     pub fn add_values(&mut self, key: &str, values: impl IntoIterator<Item = impl ToString>) {
         let parts = values
             .into_iter()
-            .map(|value| OutputNode::Text(value.to_string()));
-        let mut parts: Vec<OutputNode> = parts.collect();
+            .map(|value| YamlOutputNode::Text(value.to_string()));
+        let mut parts: Vec<YamlOutputNode> = parts.collect();
         if parts.len() > 1 {
-            self.add_node(key, OutputNode::List(parts));
+            self.add_node(key, YamlOutputNode::List(parts));
         } else if let Some(part) = parts.pop() {
             self.add_node(key, part);
         }
@@ -91,13 +91,13 @@ impl MappingBuilder {
     }
 }
 
-impl From<MappingBuilder> for OutputNode {
+impl From<MappingBuilder> for YamlOutputNode {
     fn from(filled: MappingBuilder) -> Self {
         Self::Map(filled.0)
     }
 }
 
-impl OutputNode {
+impl YamlOutputNode {
     pub fn to_yaml(&self) -> String {
         let mut out = String::new();
         self.append_yaml(&mut out, 0, false);
@@ -168,7 +168,7 @@ fn quote_if_needed(text: &str) -> String {
     }
 }
 
-impl Serialize for OutputNode {
+impl Serialize for YamlOutputNode {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Text(text) => out.serialize_str(text),
@@ -180,20 +180,20 @@ impl Serialize for OutputNode {
 
 #[cfg(test)]
 mod tests {
-    use super::{MappingBuilder, OutputNode};
+    use super::{MappingBuilder, YamlOutputNode};
     use crate::topology::problem::FileProblems;
     use crate::topology::yaml_tree::{YamlNode, YamlValue, parse};
 
-    fn node_to_output(node: &YamlNode) -> OutputNode {
+    fn node_to_output(node: &YamlNode) -> YamlOutputNode {
         match &node.value {
             YamlValue::Empty => panic!("{} has no value", node.spot),
-            YamlValue::Text(text) => OutputNode::Text(text.clone()),
+            YamlValue::Text(text) => YamlOutputNode::Text(text.clone()),
             YamlValue::List(list) => {
-                OutputNode::List(list.iter().map(|node| node_to_output(node)).collect())
+                YamlOutputNode::List(list.iter().map(|node| node_to_output(node)).collect())
             }
             YamlValue::Map(entries) => {
                 let entries = entries.iter();
-                OutputNode::Map(
+                YamlOutputNode::Map(
                     entries
                         .map(|one| (one.key.clone(), node_to_output(&one.node)))
                         .collect(),
@@ -213,14 +213,15 @@ mod tests {
             one.add_value("key", text);
             one.add_values("list", [text, text]);
             // As the ports of a bridge: names, then mappings.
-            let mapping = OutputNode::Map(vec![(text.into(), OutputNode::Text(text.into()))]);
+            let mapping =
+                YamlOutputNode::Map(vec![(text.into(), YamlOutputNode::Text(text.into()))]);
             one.add_node(
                 "mixed",
-                OutputNode::List(vec![OutputNode::Text(text.into()), mapping]),
+                YamlOutputNode::List(vec![YamlOutputNode::Text(text.into()), mapping]),
             );
             let mut file = MappingBuilder::new();
-            file.add_node(format!("k{text}"), OutputNode::List(vec![one.into()]));
-            let file = OutputNode::from(file);
+            file.add_node(format!("k{text}"), YamlOutputNode::List(vec![one.into()]));
+            let file = YamlOutputNode::from(file);
             let root = parse(&file.to_yaml(), &mut FileProblems::default()).unwrap();
             assert_eq!(node_to_output(&root), file);
         }

@@ -58,7 +58,7 @@ fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
         .cycle()
         .take(TRIES_PER_NAMESERVER * servers.len())
     {
-        match query_nameserver(SocketAddr::new(*server, DNS_PORT), name) {
+        match query_srv_records(SocketAddr::new(*server, DNS_PORT), name) {
             Ok(found) => return Ok(found),
             // dnsmasq refuses a name that it has no record of; another server may have one.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => refused = true,
@@ -91,7 +91,7 @@ fn invalid_data_error(cause: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, cause.to_string())
 }
 
-fn query_nameserver(server: SocketAddr, name: &str) -> io::Result<Vec<String>> {
+fn query_srv_records(server: SocketAddr, name: &str) -> io::Result<Vec<String>> {
     let id = (RandomState::new().hash_one(name) & u64::from(u16::MAX)) as u16;
     let mut question = Packet::new_query(id);
     question.set_flags(PacketFlag::RECURSION_DESIRED);

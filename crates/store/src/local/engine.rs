@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use super::checkpoint_db::{self, REDB_HEADER_BYTES};
 use super::disk::StorageFile;
-use super::file_header::{self, CHECKPOINT_DB_OFFSET, FORMAT_VERSION, StoreFileHeader};
+use super::file_header::{self, CHECKPOINT_DB_OFFSET, FORMAT_VERSION, StoreFileHeaderKind};
 use super::journal::JournalCursor;
 use crate::state::{
     MvccReader, MvccTables, MvccWriter, SnapshotRow, UnixMillis, mark_old_revisions_compacted,
@@ -111,7 +111,7 @@ impl<D: StorageFile> StorageEngine<D> {
             None => {
                 self.made
                     && file_header::read(&*self.disk)?
-                        == StoreFileHeader::Store(FORMAT_VERSION, false)
+                        == StoreFileHeaderKind::Store(FORMAT_VERSION, false)
             }
         };
         let same = same && self.journal.matches_disk(&*self.disk)?;
@@ -277,15 +277,15 @@ fn validate_file_header(disk: &impl StorageFile) -> KvResult<Option<bool>> {
         return Err(damaged_store_error("the file was cut off"));
     }
     match file_header::read(disk)? {
-        StoreFileHeader::Blank => Ok(None),
-        StoreFileHeader::Foreign => Err(not_a_store_error()),
-        StoreFileHeader::Store(format, _) if format != FORMAT_VERSION => {
+        StoreFileHeaderKind::Blank => Ok(None),
+        StoreFileHeaderKind::Foreign => Err(not_a_store_error()),
+        StoreFileHeaderKind::Store(format, _) if format != FORMAT_VERSION => {
             Err(wrong_file_version_error(format))
         }
-        StoreFileHeader::Store(..) if len < CHECKPOINT_DB_OFFSET => {
+        StoreFileHeaderKind::Store(..) if len < CHECKPOINT_DB_OFFSET => {
             Err(damaged_store_error("the file was cut off"))
         }
-        StoreFileHeader::Store(_, image) => Ok(Some(image)),
+        StoreFileHeaderKind::Store(_, image) => Ok(Some(image)),
     }
 }
 

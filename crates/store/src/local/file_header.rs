@@ -31,7 +31,7 @@ const HEADER_BYTES: usize = 16;
 
 /// The contents of the first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StoreFileHeader {
+pub(super) enum StoreFileHeaderKind {
     /// Zeroes: the file was being made and never held anything that was acknowledged.
     Blank,
     /// Something that netpipe did not write.
@@ -40,17 +40,17 @@ pub(super) enum StoreFileHeader {
     Store(u32, bool),
 }
 
-pub(super) fn read(disk: &impl StorageFile) -> io::Result<StoreFileHeader> {
+pub(super) fn read(disk: &impl StorageFile) -> io::Result<StoreFileHeaderKind> {
     let mut bytes = [0; HEADER_BYTES];
     disk.read(0, &mut bytes)?;
     let [magic @ .., f0, f1, f2, f3, i0, i1, i2, i3] = bytes;
     Ok(match &magic {
-        _ if bytes == [0; HEADER_BYTES] => StoreFileHeader::Blank,
-        magic if magic == MAGIC => StoreFileHeader::Store(
+        _ if bytes == [0; HEADER_BYTES] => StoreFileHeaderKind::Blank,
+        magic if magic == MAGIC => StoreFileHeaderKind::Store(
             u32::from_be_bytes([f0, f1, f2, f3]),
             u32::from_be_bytes([i0, i1, i2, i3]) != 0,
         ),
-        _ => StoreFileHeader::Foreign,
+        _ => StoreFileHeaderKind::Foreign,
     })
 }
 

@@ -84,12 +84,12 @@ impl fmt::Display for FirewallBackend {
 /// and what a record says must never become another table or a program's option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum IptablesTable {
+pub enum IptablesTableName {
     /// `filter`, iptables' default table.
     Filter,
 }
 
-impl IptablesTable {
+impl IptablesTableName {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Filter => "filter",
@@ -97,9 +97,9 @@ impl IptablesTable {
     }
 }
 
-/// The chain a rule sits in; see [`IptablesTable`] for why it is a type.
+/// The chain a rule sits in; see [`IptablesTableName`] for why it is a type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum IptablesChain {
+pub enum IptablesChainName {
     /// The chain Docker keeps for its user's rules and never flushes. Earlier netpipes put
     /// their rules there.
     #[serde(rename = "DOCKER-USER")]
@@ -108,7 +108,7 @@ pub enum IptablesChain {
     Forward,
 }
 
-impl IptablesChain {
+impl IptablesChainName {
     /// In the order in which a packet meets their rules.
     pub const ALL: [Self; 2] = [Self::DockerUser, Self::Forward];
 
@@ -129,8 +129,8 @@ impl IptablesChain {
 pub struct BridgeAcceptRule {
     pub family: IpFamily,
     pub backend: FirewallBackend,
-    pub table: IptablesTable,
-    pub chain: IptablesChain,
+    pub table: IptablesTableName,
+    pub chain: IptablesChainName,
     pub bridge: RuleBridgeName,
 }
 
@@ -141,13 +141,13 @@ impl fmt::Display for BridgeAcceptRule {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AcceptedTraffic {
+pub enum AcceptRuleMatch {
     Bridge(RuleBridgeName),
     Route(RuleSubnet, MatchDirection),
     Nat(LinkAndSubnetMatch),
 }
 
-impl AcceptedTraffic {
+impl AcceptRuleMatch {
     pub(super) fn owner_comment(&self) -> String {
         match self {
             Self::Bridge(bridge) => bridge.owner_comment(),
@@ -181,22 +181,22 @@ impl AcceptedTraffic {
 pub struct ForwardAcceptRule {
     pub family: IpFamily,
     pub backend: FirewallBackend,
-    pub table: IptablesTable,
-    pub chain: IptablesChain,
-    pub subject: AcceptedTraffic,
+    pub table: IptablesTableName,
+    pub chain: IptablesChainName,
+    pub subject: AcceptRuleMatch,
 }
 
 impl ForwardAcceptRule {
     pub(super) fn new(
         family: IpFamily,
         backend: FirewallBackend,
-        chain: IptablesChain,
-        subject: AcceptedTraffic,
+        chain: IptablesChainName,
+        subject: AcceptRuleMatch,
     ) -> Self {
         Self {
             family,
             backend,
-            table: IptablesTable::Filter,
+            table: IptablesTableName::Filter,
             chain,
             subject,
         }
@@ -224,21 +224,21 @@ impl From<&Self> for ForwardAcceptRule {
 
 impl From<&BridgeAcceptRule> for ForwardAcceptRule {
     fn from(rule: &BridgeAcceptRule) -> Self {
-        let subject = AcceptedTraffic::Bridge(rule.bridge.clone());
+        let subject = AcceptRuleMatch::Bridge(rule.bridge.clone());
         Self::new(rule.family, rule.backend, rule.chain, subject)
     }
 }
 
 impl From<&RouteAcceptRule> for ForwardAcceptRule {
     fn from(rule: &RouteAcceptRule) -> Self {
-        let subject = AcceptedTraffic::Route(rule.subnet, rule.direction);
+        let subject = AcceptRuleMatch::Route(rule.subnet, rule.direction);
         Self::new(rule.family, rule.backend, rule.chain, subject)
     }
 }
 
 impl ForwardAcceptRule {
     pub(super) fn into_bridge_rule(self) -> Option<BridgeAcceptRule> {
-        let AcceptedTraffic::Bridge(bridge) = self.subject else {
+        let AcceptRuleMatch::Bridge(bridge) = self.subject else {
             return None;
         };
         Some(BridgeAcceptRule {
@@ -251,7 +251,7 @@ impl ForwardAcceptRule {
     }
 
     pub(super) fn into_route_rule(self) -> Option<RouteAcceptRule> {
-        let AcceptedTraffic::Route(subnet, direction) = self.subject else {
+        let AcceptRuleMatch::Route(subnet, direction) = self.subject else {
             return None;
         };
         Some(RouteAcceptRule {
@@ -284,13 +284,13 @@ mod tests {
     fn sample_bridge_rule(
         family: IpFamily,
         backend: FirewallBackend,
-        chain: IptablesChain,
+        chain: IptablesChainName,
     ) -> BridgeAcceptRule {
         let bridge = RuleBridgeName::new("br0").unwrap();
         BridgeAcceptRule {
             family,
             backend,
-            table: IptablesTable::Filter,
+            table: IptablesTableName::Filter,
             chain,
             bridge,
         }
@@ -301,7 +301,7 @@ mod tests {
         let nft = sample_bridge_rule(
             IpFamily::V4,
             FirewallBackend::Nft,
-            IptablesChain::DockerUser,
+            IptablesChainName::DockerUser,
         );
         assert_eq!(
             nft.to_string(),
@@ -310,7 +310,7 @@ mod tests {
         let legacy = sample_bridge_rule(
             IpFamily::V6,
             FirewallBackend::Legacy,
-            IptablesChain::Forward,
+            IptablesChainName::Forward,
         );
         assert!(
             legacy
@@ -324,7 +324,7 @@ mod tests {
         let good = sample_bridge_rule(
             IpFamily::V6,
             FirewallBackend::Nft,
-            IptablesChain::DockerUser,
+            IptablesChainName::DockerUser,
         );
         let json = serde_json::to_string(&good).unwrap();
         assert_eq!(

@@ -6,7 +6,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::accept_rule::{AcceptedTraffic, IpFamily};
+use super::accept_rule::{AcceptRuleMatch, IpFamily};
 use super::bridge_name::{IFNAMSIZ, RuleBridgeName};
 use super::foreign_rules::find_verdict_attribute;
 use super::nat_subnet_accept::LinkAndSubnetMatch;
@@ -19,17 +19,17 @@ use crate::netlink::attribute::{AttributeReader, AttributeWriter, parse_c_string
 const UDATA_COMMENT: u8 = 0;
 
 /// Writes the attributes of the new rule that follow its table and chain.
-pub(super) fn encode_rule(body: &mut AttributeWriter, subject: &AcceptedTraffic) {
+pub(super) fn encode_rule(body: &mut AttributeWriter, subject: &AcceptRuleMatch) {
     body.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
         match subject {
-            AcceptedTraffic::Bridge(bridge) => {
+            AcceptRuleMatch::Bridge(bridge) => {
                 encode_ifname_match(list, MatchDirection::From, bridge.as_str());
                 encode_ifname_match(list, MatchDirection::To, bridge.as_str());
             }
-            AcceptedTraffic::Route(subnet, direction) => {
+            AcceptRuleMatch::Route(subnet, direction) => {
                 nft_expr::emit_subnet_match(list, direction.packet_side(), subnet.get());
             }
-            AcceptedTraffic::Nat(flow) => {
+            AcceptRuleMatch::Nat(flow) => {
                 encode_ifname_match(list, flow.direction, &flow.link);
                 nft_expr::emit_subnet_match(list, flow.direction.packet_side(), flow.subnet);
             }
@@ -72,7 +72,7 @@ pub(super) fn encode_comment(mark: &str) -> Vec<u8> {
 /// Reads a rule from the kernel: `Some` if it is exactly the rule [`encode_rule`] makes. A rule
 /// with anything more or less to it, or without the mark, is somebody else's. The first part is
 /// the handle, which is never given twice in a table.
-pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptedTraffic)> {
+pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRuleMatch)> {
     let handle = rule.find_be64(NFTA_RULE_HANDLE)?;
     let mut shape = AcceptRuleParser::default();
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
@@ -123,19 +123,19 @@ struct AcceptRuleParser<'a> {
 
 impl<'a> AcceptRuleParser<'a> {
     /// The subject of the rule's conditions; none for conditions that no rule of netpipe's has.
-    fn matched_traffic(&self) -> Option<AcceptedTraffic> {
+    fn matched_traffic(&self) -> Option<AcceptRuleMatch> {
         match (&self.input, &self.output, self.route) {
             (Some(input), Some(output), None) if input == output => {
-                RuleBridgeName::new(input).ok().map(AcceptedTraffic::Bridge)
+                RuleBridgeName::new(input).ok().map(AcceptRuleMatch::Bridge)
             }
             (None, None, Some((subnet, direction))) => {
-                Some(AcceptedTraffic::Route(subnet, direction))
+                Some(AcceptRuleMatch::Route(subnet, direction))
             }
             (Some(link), None, Some((subnet, direction @ MatchDirection::From)))
             | (None, Some(link), Some((subnet, direction @ MatchDirection::To))) => {
                 LinkAndSubnetMatch::try_new(link, subnet.get(), direction)
                     .ok()
-                    .map(AcceptedTraffic::Nat)
+                    .map(AcceptRuleMatch::Nat)
             }
             _ => None,
         }
@@ -259,21 +259,21 @@ mod tests {
     use super::*;
 
     fn round_trip_bridge_rule(name: &str, edit: impl FnOnce(&mut Vec<u8>)) -> Option<String> {
-        let subject = AcceptedTraffic::Bridge(RuleBridgeName::new(name).unwrap());
+        let subject = AcceptRuleMatch::Bridge(RuleBridgeName::new(name).unwrap());
         match round_trip_rule(&subject, edit)? {
-            AcceptedTraffic::Bridge(bridge) => Some(bridge.as_str().to_owned()),
+            AcceptRuleMatch::Bridge(bridge) => Some(bridge.as_str().to_owned()),
             other => panic!("{other:?}"),
         }
     }
 
-    fn route_traffic(subnet: &str, direction: MatchDirection) -> AcceptedTraffic {
-        AcceptedTraffic::Route(RuleSubnet::new(subnet.parse().unwrap()).unwrap(), direction)
+    fn route_traffic(subnet: &str, direction: MatchDirection) -> AcceptRuleMatch {
+        AcceptRuleMatch::Route(RuleSubnet::new(subnet.parse().unwrap()).unwrap(), direction)
     }
 
     fn round_trip_rule(
-        subject: &AcceptedTraffic,
+        subject: &AcceptRuleMatch,
         edit: impl FnOnce(&mut Vec<u8>),
-    ) -> Option<AcceptedTraffic> {
+    ) -> Option<AcceptRuleMatch> {
         let mut writer = AttributeWriter::default();
         writer.put(NFTA_RULE_HANDLE, &9u64.to_be_bytes());
         encode_rule(&mut writer, subject);
@@ -314,7 +314,7 @@ mod tests {
             for value in 0..=u8::MAX {
                 let found = round_trip_rule(&subject, |bytes| bytes[at] = value);
                 // The mark names the subnet; both directions are netpipe's.
-                let mark = found.as_ref().map(AcceptedTraffic::owner_comment);
+                let mark = found.as_ref().map(AcceptRuleMatch::owner_comment);
                 let same = mark.is_none_or(|mark| mark == subject.owner_comment());
                 assert!(same, "byte {at} = {value}: {found:?}");
             }

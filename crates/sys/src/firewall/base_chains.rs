@@ -2,8 +2,8 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
-use super::accept_rule::{FirewallBackend, IpFamily, IptablesChain, IptablesTable};
-use super::forward_state::{ChainPolicy, FilterTableState};
+use super::accept_rule::{FirewallBackend, IpFamily, IptablesChainName, IptablesTableName};
+use super::forward_state::{ChainPolicy, FilterTableForwardPolicy};
 use super::nfnetlink::NfnetlinkSocket;
 use super::table::{TABLE_NAME_PREFIX, family_name};
 use super::uapi::*;
@@ -19,11 +19,11 @@ const HOOK_FORWARD: u32 = 2;
 pub(super) fn read_filter_table_state(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
-) -> KernelResult<Option<FilterTableState>> {
-    let forward = query_chain_policy(nf, family, IptablesChain::Forward)?;
-    let docker_user = query_chain_policy(nf, family, IptablesChain::DockerUser)?;
+) -> KernelResult<Option<FilterTableForwardPolicy>> {
+    let forward = query_chain_policy(nf, family, IptablesChainName::Forward)?;
+    let docker_user = query_chain_policy(nf, family, IptablesChainName::DockerUser)?;
     Ok(
-        (forward.is_some() || docker_user.is_some()).then(|| FilterTableState {
+        (forward.is_some() || docker_user.is_some()).then(|| FilterTableForwardPolicy {
             backend: FirewallBackend::Nft,
             forward_policy: forward.flatten(),
             docker_user: docker_user.is_some(),
@@ -36,16 +36,16 @@ pub(super) fn is_forward_policy_drop(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<bool> {
-    let forward = query_chain_policy(nf, family, IptablesChain::Forward)?;
+    let forward = query_chain_policy(nf, family, IptablesChainName::Forward)?;
     Ok(forward.flatten() == Some(ChainPolicy::Drop))
 }
 
 fn query_chain_policy(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
-    chain: IptablesChain,
+    chain: IptablesChainName,
 ) -> KernelResult<Option<Option<ChainPolicy>>> {
-    let mut table = nf.table_reader(family.nfproto(), IptablesTable::Filter.as_str());
+    let mut table = nf.table_reader(family.nfproto(), IptablesTableName::Filter.as_str());
     table.get_chain(chain.as_str(), &|chain| Some(parse_forward_policy(chain)))
 }
 
@@ -80,7 +80,7 @@ impl BaseChain {
 
     pub(super) fn is_iptables_filter_chain(&self) -> bool {
         matches!(self.family, NFPROTO_IPV4 | NFPROTO_IPV6)
-            && self.table == IptablesTable::Filter.as_str()
+            && self.table == IptablesTableName::Filter.as_str()
             && ["INPUT", "FORWARD", "OUTPUT"].contains(&self.name.as_str())
     }
 }

@@ -1,7 +1,7 @@
 //! Rules of others: whether they may stop packets that a rule of netpipe's accepts.
 
 use super::accept_rule::{
-    AcceptedTraffic, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain,
+    AcceptRuleMatch, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName,
 };
 use super::route_accept::MatchDirection;
 use super::uapi::*;
@@ -39,9 +39,9 @@ const NON_TERMINATING_TARGETS: [&str; 19] = [
 pub(super) enum ForwardChainEntry {
     /// One of netpipe's. The kernel gives a handle once in a table; legacy rules have none.
     Own {
-        chain: IptablesChain,
+        chain: IptablesChainName,
         handle: u64,
-        subject: AcceptedTraffic,
+        subject: AcceptRuleMatch,
     },
     /// The jump to DOCKER-USER, whose rules come before all others of the list.
     ToDockerUser,
@@ -56,7 +56,9 @@ impl ForwardChainEntry {
         obstacle: ForeignBlockingRule,
     ) -> Option<Self> {
         match target {
-            Some(name) if name == IptablesChain::DockerUser.as_str() => Some(Self::ToDockerUser),
+            Some(name) if name == IptablesChainName::DockerUser.as_str() => {
+                Some(Self::ToDockerUser)
+            }
             Some("ACCEPT" | "RETURN") => None,
             Some(name) if NON_TERMINATING_TARGETS.contains(&name) => None,
             Some(name)
@@ -95,15 +97,15 @@ pub(super) struct ForeignBlockingRule {
 }
 
 impl ForeignBlockingRule {
-    fn may_match_traffic(&self, subject: &AcceptedTraffic) -> bool {
+    fn may_match_traffic(&self, subject: &AcceptRuleMatch) -> bool {
         let (input, output) = (self.input.as_deref(), self.output.as_deref());
         match subject {
-            AcceptedTraffic::Bridge(bridge) => {
+            AcceptRuleMatch::Bridge(bridge) => {
                 matches_ifname_pattern(input, bridge.as_str())
                     && matches_ifname_pattern(output, bridge.as_str())
             }
-            AcceptedTraffic::Route(..) => true,
-            AcceptedTraffic::Nat(flow) => {
+            AcceptRuleMatch::Route(..) => true,
+            AcceptRuleMatch::Nat(flow) => {
                 let pattern = match flow.direction {
                     MatchDirection::From => input,
                     MatchDirection::To => output,
@@ -131,7 +133,7 @@ pub(super) fn matches_ifname_pattern(pattern: Option<&str>, name: &str) -> bool 
 /// from. So it undoes nothing but the policy.
 pub(super) fn is_own_rule_after_blockers(
     rules: &[ForwardChainEntry],
-    subject: &AcceptedTraffic,
+    subject: &AcceptRuleMatch,
 ) -> bool {
     let mut rules = rules.iter();
     let own = rules.find_map(|rule| match rule {
@@ -144,7 +146,7 @@ pub(super) fn is_own_rule_after_blockers(
     });
     let stops = |rule: &ForwardChainEntry| match rule {
         ForwardChainEntry::Own { .. } => false,
-        ForwardChainEntry::ToDockerUser => own == Some(IptablesChain::Forward),
+        ForwardChainEntry::ToDockerUser => own == Some(IptablesChainName::Forward),
         ForwardChainEntry::Other(other) => other.may_match_traffic(subject),
     };
     own.is_some() && !rules.any(stops)
@@ -238,9 +240,9 @@ mod tests {
 
     #[test]
     fn a_rule_is_settled_behind_all_that_may_stop_its_packets() {
-        let subject = AcceptedTraffic::Bridge(RuleBridgeName::new("br0").unwrap());
+        let subject = AcceptRuleMatch::Bridge(RuleBridgeName::new("br0").unwrap());
         let own = || ForwardChainEntry::Own {
-            chain: IptablesChain::Forward,
+            chain: IptablesChainName::Forward,
             handle: 1,
             subject: subject.clone(),
         };
@@ -269,7 +271,7 @@ mod tests {
         }
         // DOCKER-USER is called before, or a rule of an earlier netpipe is in it.
         let earlier = ForwardChainEntry::Own {
-            chain: IptablesChain::DockerUser,
+            chain: IptablesChainName::DockerUser,
             handle: 1,
             subject: subject.clone(),
         };

@@ -31,14 +31,14 @@ impl fmt::Display for ChainPolicy {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct FilterTableState {
+pub struct FilterTableForwardPolicy {
     pub backend: FirewallBackend,
     /// The policy of FORWARD; `None` if the table has no such base chain.
     pub forward_policy: Option<ChainPolicy>,
     pub docker_user: bool,
 }
 
-impl FilterTableState {
+impl FilterTableForwardPolicy {
     pub(super) fn is_forward_policy_drop(&self) -> bool {
         self.forward_policy == Some(ChainPolicy::Drop)
     }
@@ -52,7 +52,7 @@ pub struct IpFamilyFilterState {
     pub bridge_netfilter: bool,
     /// The bridges that have it done with their own packets, whatever the setting for all.
     pub bridges: Vec<String>,
-    pub filters: Vec<FilterTableState>,
+    pub filters: Vec<FilterTableForwardPolicy>,
     pub unread: Option<UnreadableTableWarning>,
 }
 
@@ -91,7 +91,7 @@ fn read_ip_family_filter_state(
     links: &[Link],
     nft: &mut NftBackend,
 ) -> Result<IpFamilyFilterState> {
-    let mut filters: Vec<FilterTableState> =
+    let mut filters: Vec<FilterTableForwardPolicy> =
         nft.read_filter_table_state(family)?.into_iter().collect();
     let mut unread = None;
     match iptables_legacy::read_filter_table(family) {

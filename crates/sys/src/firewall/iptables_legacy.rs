@@ -14,13 +14,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::accept_rule::{
-    AcceptedTraffic, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain, IptablesTable,
+    AcceptRuleMatch, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName,
+    IptablesTableName,
 };
 use super::bridge_name::RuleBridgeName;
 use super::foreign_rules::{
     self, ForeignBlockingRule, ForwardChainEntry, is_own_rule_after_blockers,
 };
-use super::forward_state::{ChainPolicy, FilterTableState};
+use super::forward_state::{ChainPolicy, FilterTableForwardPolicy};
 use super::nat_subnet_accept::LinkAndSubnetMatch;
 use super::route_accept::{MatchDirection, RuleSubnet};
 use crate::procfile;
@@ -33,8 +34,8 @@ const LOCK_FILE_ENV_VAR: &str = "XTABLES_LOCKFILE";
 /// Where the programs live when PATH, as in a cron job, does not say so.
 const FALLBACK_PROGRAM_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/local/sbin", "/usr/bin"];
 
-pub(super) struct FilterTableSnapshot {
-    pub(super) filter: FilterTableState,
+pub(super) struct ForwardRulesSnapshot {
+    pub(super) filter: FilterTableForwardPolicy,
     /// The rules of both chains, in the order in which a packet meets them.
     pub(super) listed: Vec<ForwardChainEntry>,
 }
@@ -50,7 +51,7 @@ pub(super) fn has_filter_table(family: IpFamily) -> Result<bool> {
     match procfile::read(path) {
         Ok(names) => Ok(names
             .lines()
-            .any(|name| name == IptablesTable::Filter.as_str())),
+            .any(|name| name == IptablesTableName::Filter.as_str())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(Error::failed(format!("cannot read {path}"))
             .with_cause(error)
@@ -58,7 +59,7 @@ pub(super) fn has_filter_table(family: IpFamily) -> Result<bool> {
     }
 }
 
-pub(super) fn read_filter_table(family: IpFamily) -> Result<Option<FilterTableSnapshot>> {
+pub(super) fn read_filter_table(family: IpFamily) -> Result<Option<ForwardRulesSnapshot>> {
     Ok(dump_filter_table(family)?.map(|listing| parse_filter_table(family, &listing)))
 }
 
@@ -150,13 +151,13 @@ fn append_or_delete_rule(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
 
 /// Reads what `iptables -S` prints: `-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`; or the same from
 /// `iptables-save`, which has `:FORWARD DROP [0:0]` and `:DOCKER-USER - [0:0]`.
-pub(super) fn parse_filter_table(family: IpFamily, listing: &str) -> FilterTableSnapshot {
-    let mut filter = FilterTableState {
+pub(super) fn parse_filter_table(family: IpFamily, listing: &str) -> ForwardRulesSnapshot {
+    let mut filter = FilterTableForwardPolicy {
         backend: FirewallBackend::Legacy,
         forward_policy: None,
         docker_user: false,
     };
-    let mut chains = IptablesChain::ALL.map(|_| Vec::new());
+    let mut chains = IptablesChainName::ALL.map(|_| Vec::new());
     for line in listing.lines() {
         let chain = line.split_once(" [").filter(|_| line.starts_with(':'));
         match chain.map_or(line, |(chain, _counters)| chain) {
@@ -166,16 +167,17 @@ pub(super) fn parse_filter_table(family: IpFamily, listing: &str) -> FilterTable
             }
             "-N DOCKER-USER" | ":DOCKER-USER -" => filter.docker_user = true,
             _ => {
-                let of =
-                    |chain: &IptablesChain| line.strip_prefix("-A ")?.strip_prefix(chain.as_str());
-                for (chain, rules) in IptablesChain::ALL.iter().zip(&mut chains) {
+                let of = |chain: &IptablesChainName| {
+                    line.strip_prefix("-A ")?.strip_prefix(chain.as_str())
+                };
+                for (chain, rules) in IptablesChainName::ALL.iter().zip(&mut chains) {
                     let rest = of(chain).filter(|rest| rest.starts_with(' '));
                     rules.extend(rest.and_then(|rest| parse_rule_line(family, line, rest)));
                 }
             }
         }
     }
-    FilterTableSnapshot {
+    ForwardRulesSnapshot {
         filter,
         listed: chains.into_iter().flatten().collect(),
     }
@@ -211,10 +213,10 @@ fn parse_rule_line(family: IpFamily, line: &str, rest: &str) -> Option<ForwardCh
 
 fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     let mut words = line.strip_prefix("-A ")?.splitn(6, ' ');
-    let chain = IptablesChain::from_name(words.next()?)?;
+    let chain = IptablesChainName::from_name(words.next()?)?;
     let (option, value) = (words.next()?, words.next()?);
     let subject = match option {
-        "-i" => AcceptedTraffic::Bridge(RuleBridgeName::new(value).ok()?),
+        "-i" => AcceptRuleMatch::Bridge(RuleBridgeName::new(value).ok()?),
         _ => {
             let known = MatchDirection::BOTH.into_iter();
             let direction = known
@@ -225,11 +227,11 @@ fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
                 let link = words.next()?;
                 let prefix = link.strip_suffix('+').map(|start| format!("{start}*"));
                 let link = prefix.as_deref().unwrap_or(link);
-                AcceptedTraffic::Nat(
+                AcceptRuleMatch::Nat(
                     LinkAndSubnetMatch::try_new(link, subnet.get(), direction).ok()?,
                 )
             } else {
-                AcceptedTraffic::Route(subnet, direction)
+                AcceptRuleMatch::Route(subnet, direction)
             }
         }
     };
@@ -273,7 +275,7 @@ fn run_iptables(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Resul
     let output = command
         .args(args)
         .args(
-            ["-t", IptablesTable::Filter.as_str()]
+            ["-t", IptablesTableName::Filter.as_str()]
                 .iter()
                 .filter(|_| args != [NAT_TABLE_ARG]),
         )
@@ -402,9 +404,9 @@ mod tests {
         assert_eq!(
             found,
             [
-                ours(IptablesChain::DockerUser, "netpipe:br0"),
-                ours(IptablesChain::DockerUser, "netpipe:route:10.2.0.0/24"),
-                ours(IptablesChain::Forward, "netpipe:a\"b"),
+                ours(IptablesChainName::DockerUser, "netpipe:br0"),
+                ours(IptablesChainName::DockerUser, "netpipe:route:10.2.0.0/24"),
+                ours(IptablesChainName::Forward, "netpipe:a\"b"),
             ]
         );
     }

@@ -54,14 +54,15 @@ use netpipe_base::Result;
 use nft_backend::NftBackend;
 
 pub use accept_rule::{
-    AcceptedTraffic, BridgeAcceptRule, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain,
-    IptablesTable,
+    AcceptRuleMatch, BridgeAcceptRule, FirewallBackend, ForwardAcceptRule, IpFamily,
+    IptablesChainName, IptablesTableName,
 };
 pub use bridge_name::RuleBridgeName;
 pub use conntrack_helper::ConntrackHelper;
 pub use drop_counters::{DropRule, list_counted_drop_rules, rules_with_new_drops};
 pub use forward_state::{
-    ChainPolicy, FilterTableState, ForwardFilterState, IpFamilyFilterState, UnreadableTableWarning,
+    ChainPolicy, FilterTableForwardPolicy, ForwardFilterState, IpFamilyFilterState,
+    UnreadableTableWarning,
 };
 pub use kernel_features::NftFeature;
 pub use legacy_watch::XtablesLockWatcher;
@@ -73,12 +74,12 @@ pub use route_accept::{MatchDirection, RouteAcceptRule, RuleSubnet};
 pub use rule_scan::{addresses_in_foreign_rules, list_dnat_ports};
 pub use set::{NftDataType, NftSet, NftValue, NftVerdict, SetElement, SetElementChanges};
 pub use simulate::{
-    AllowRuleConditions, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlocker,
+    AllowRuleConditions, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlockerAdvice,
     FirewallSimulator, FlowProtocol, SimulatedFlow,
 };
 pub use table::{
-    CountedSetElement, DesiredChainsAndElements, NfHook, NftChain, NftFamily, NftRule, NftTable,
-    NftTableConnection, NftTableDiff, NftTablePatch, NftTableSnapshot, PortIngressTable,
+    DesiredChainsAndElements, ExpiringSetElement, NfHook, NftChain, NftFamily, NftRule, NftTable,
+    NftTableDiff, NftTablePatch, NftTableSnapshot, OpenNftTable, PortIngressTable,
     SocketOwnedTable, build_connmark_cache_rules, docker_dns,
 };
 
@@ -95,7 +96,7 @@ pub fn missing_bridge_accept_rules(
         if !is_bridge_netfilter_on(family, own)? {
             continue;
         }
-        let subjects = || Ok(vec![AcceptedTraffic::Bridge(RuleBridgeName::new(bridge)?)]);
+        let subjects = || Ok(vec![AcceptRuleMatch::Bridge(RuleBridgeName::new(bridge)?)]);
         let rules = plan_forward_accept_rules(family, subjects, true)?.into_iter();
         missing.extend(rules.filter_map(ForwardAcceptRule::into_bridge_rule));
     }
@@ -142,7 +143,7 @@ pub fn missing_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptR
 }
 
 fn plan_route_accept_rules(subnet: RuleSubnet, only_missing: bool) -> Result<Vec<RouteAcceptRule>> {
-    let both = MatchDirection::BOTH.map(|direction| AcceptedTraffic::Route(subnet, direction));
+    let both = MatchDirection::BOTH.map(|direction| AcceptRuleMatch::Route(subnet, direction));
     let rules =
         plan_forward_accept_rules(subnet.family(), || Ok(both.to_vec()), only_missing)?.into_iter();
     Ok(rules
@@ -157,7 +158,7 @@ pub fn missing_nat_subnet_accept_rules(
     let family = |flow: &LinkAndSubnetMatch| IpFamily::from_ip(flow.subnet.ip());
     let subject = |flow: &LinkAndSubnetMatch| {
         LinkAndSubnetMatch::try_new(&flow.link, flow.subnet, flow.direction)
-            .map(AcceptedTraffic::Nat)
+            .map(AcceptRuleMatch::Nat)
     };
     let mut missing = BTreeSet::new();
     for used in BTreeSet::from_iter(flows.iter().map(family)) {
@@ -175,7 +176,7 @@ pub fn missing_nat_subnet_accept_rules(
 /// filter the subjects are not built, so a name that no rule could have is no error.
 fn plan_forward_accept_rules(
     family: IpFamily,
-    subjects: impl Fn() -> Result<Vec<AcceptedTraffic>>,
+    subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
     only_missing: bool,
 ) -> Result<Vec<ForwardAcceptRule>> {
     let (mut nft, mut dropping) = (NftBackend::open()?, Vec::new());
@@ -192,7 +193,7 @@ fn plan_forward_accept_rules(
                 rules.push(ForwardAcceptRule::new(
                     family,
                     backend,
-                    IptablesChain::Forward,
+                    IptablesChainName::Forward,
                     subject,
                 ));
             }
@@ -228,7 +229,7 @@ where
     ForwardAcceptRule: From<&'a R>,
 {
     // One that is recorded may be an earlier netpipe's, for DOCKER-USER.
-    let chain = IptablesChain::Forward;
+    let chain = IptablesChainName::Forward;
     let rules = rules.iter().map(|rule| ForwardAcceptRule {
         chain,
         ..ForwardAcceptRule::from(rule)
@@ -299,7 +300,7 @@ pub fn list_own_bridge_accept_rules(bridge: Option<&str>) -> Result<Vec<BridgeAc
 pub fn list_own_nat_subnet_accept_rules() -> Result<Vec<ForwardAcceptRule>> {
     let rules = list_own_accept_rules()?.into_iter();
     Ok(rules
-        .filter(|rule| matches!(rule.subject, AcceptedTraffic::Nat(_)))
+        .filter(|rule| matches!(rule.subject, AcceptRuleMatch::Nat(_)))
         .collect())
 }
 

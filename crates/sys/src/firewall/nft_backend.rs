@@ -4,12 +4,12 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use nix::errno::Errno;
 
 use super::accept_rule::{
-    FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain, IptablesTable,
+    FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName, IptablesTableName,
 };
 use super::accept_rule_codec;
 use super::base_chains;
 use super::foreign_rules::{self, ForwardChainEntry, is_own_rule_after_blockers};
-use super::forward_state::FilterTableState;
+use super::forward_state::FilterTableForwardPolicy;
 use super::nfnetlink::{self, NfnetlinkSocket, is_nftables_unsupported};
 use super::uapi::*;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
@@ -37,7 +37,7 @@ impl NftBackend {
     pub(super) fn read_filter_table_state(
         &mut self,
         family: IpFamily,
-    ) -> Result<Option<FilterTableState>> {
+    ) -> Result<Option<FilterTableForwardPolicy>> {
         self.query_or_default("cannot look up the nf_tables chains", |nf| {
             base_chains::read_filter_table_state(nf, family)
         })
@@ -74,7 +74,7 @@ impl NftBackend {
             if is_own_rule_after_blockers(all, &rule.subject) {
                 return Vec::new();
             }
-            let mut edits = build_delete_requests(rule, all, &IptablesChain::ALL);
+            let mut edits = build_delete_requests(rule, all, &IptablesChainName::ALL);
             edits.push(build_append_request(rule));
             edits
         });
@@ -164,9 +164,9 @@ fn list_forward_rules(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<Vec<ForwardChainEntry>> {
-    let mut table = nf.table_reader(family.nfproto(), IptablesTable::Filter.as_str());
+    let mut table = nf.table_reader(family.nfproto(), IptablesTableName::Filter.as_str());
     let mut all = Vec::new();
-    for chain in IptablesChain::ALL {
+    for chain in IptablesChainName::ALL {
         let read = |rule: AttributeReader<'_>| {
             let own = accept_rule_codec::parse_own_rule(rule).map(|(handle, subject)| {
                 ForwardChainEntry::Own {
@@ -186,7 +186,7 @@ fn list_forward_rules(
 fn build_delete_requests(
     rule: &ForwardAcceptRule,
     all: &[ForwardChainEntry],
-    from: &[IptablesChain],
+    from: &[IptablesChainName],
 ) -> Vec<NetlinkRequest> {
     let deletion = |listed: &ForwardChainEntry| match listed {
         ForwardChainEntry::Own {
@@ -218,7 +218,11 @@ fn build_append_request(rule: &ForwardAcceptRule) -> NetlinkRequest {
     })
 }
 
-fn encode_table_and_chain(body: &mut AttributeWriter, table: IptablesTable, chain: IptablesChain) {
+fn encode_table_and_chain(
+    body: &mut AttributeWriter,
+    table: IptablesTableName,
+    chain: IptablesChainName,
+) {
     body.put_str(NFTA_TABLE, table.as_str());
     body.put_str(NFTA_RULE_CHAIN, chain.as_str());
 }

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::accept_rule::{
-    FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain, IptablesTable,
+    FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName, IptablesTableName,
 };
 use super::nft_expr::PacketSide;
 use netpipe_base::{Error, Result};
@@ -92,8 +92,8 @@ impl MatchDirection {
 pub struct RouteAcceptRule {
     pub family: IpFamily,
     pub backend: FirewallBackend,
-    pub table: IptablesTable,
-    pub chain: IptablesChain,
+    pub table: IptablesTableName,
+    pub chain: IptablesChainName,
     pub subnet: RuleSubnet,
     pub direction: MatchDirection,
 }
@@ -107,7 +107,7 @@ impl fmt::Display for RouteAcceptRule {
 #[cfg(test)]
 mod tests {
     use super::{MatchDirection, RouteAcceptRule, RuleSubnet};
-    use crate::firewall::{FirewallBackend, IptablesChain, IptablesTable};
+    use crate::firewall::{FirewallBackend, IptablesChainName, IptablesTableName};
 
     #[test]
     fn shows_the_command_it_equals_and_a_record_smuggles_nothing_in() {
@@ -115,8 +115,8 @@ mod tests {
         let rule = RouteAcceptRule {
             family: subnet.family(),
             backend: FirewallBackend::Nft,
-            table: IptablesTable::Filter,
-            chain: IptablesChain::DockerUser,
+            table: IptablesTableName::Filter,
+            chain: IptablesChainName::DockerUser,
             subnet,
             direction: MatchDirection::From,
         };

@@ -15,7 +15,7 @@ use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, Link
 
 use crate::netlink::{KernelResult, NetlinkSocket, false_if_not_found};
 use netpipe_spec::{
-    BridgeFlag, IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol,
+    BridgeFlag, IfName, Mac, NicSubinterfaceMode, StoreId, VlanId, VlanProtocol,
     link_creation_group_for_owner_mark,
 };
 
@@ -58,7 +58,7 @@ pub struct Link {
     pub vlan_protocol: VlanProtocol,
     /// The VLAN that new ports of this bridge are in.
     pub default_pvid: Option<VlanId>,
-    pub nic_mode: Option<NicMode>,
+    pub nic_mode: Option<NicSubinterfaceMode>,
     pub sources: Vec<Mac>,
     /// Which VLAN of the link below this is.
     pub vlan: Option<(VlanId, VlanProtocol)>,

@@ -17,7 +17,8 @@ use rtnetlink::{LinkDummy, LinkIpVlan, LinkMacVlan, LinkMessageBuilder, LinkUnsp
 use crate::netlink::attribute::AttributeWriter;
 use crate::netlink::{KernelResult, NetlinkSocket};
 use netpipe_spec::{
-    IfName, IpoibOptions, Mac, NicMode, VlanId, VlanProtocol, link_creation_group_for_owner_mark,
+    IfName, IpoibOptions, Mac, NicSubinterfaceMode, VlanId, VlanProtocol,
+    link_creation_group_for_owner_mark,
 };
 
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +66,7 @@ pub fn add_macvlan_or_ipvlan(
     netlink: &mut NetlinkSocket,
     link: &NewLinkParams<'_>,
     parent: u32,
-    mode: NicMode,
+    mode: NicSubinterfaceMode,
     sources: &[Mac],
 ) -> KernelResult<()> {
     match nic_mode_to_ipvlan_mode(mode) {
@@ -77,29 +78,32 @@ pub fn add_macvlan_or_ipvlan(
     }
 }
 
-fn nic_mode_to_ipvlan_mode(mode: NicMode) -> Option<IpVlanMode> {
+fn nic_mode_to_ipvlan_mode(mode: NicSubinterfaceMode) -> Option<IpVlanMode> {
     match mode {
-        NicMode::L2 => Some(IpVlanMode::L2),
-        NicMode::L3 => Some(IpVlanMode::L3),
-        NicMode::L3s => Some(IpVlanMode::L3S),
+        NicSubinterfaceMode::L2 => Some(IpVlanMode::L2),
+        NicSubinterfaceMode::L3 => Some(IpVlanMode::L3),
+        NicSubinterfaceMode::L3s => Some(IpVlanMode::L3S),
         _ => None,
     }
 }
 
 fn builder_with_macvlan_mode(
     builder: LinkMessageBuilder<LinkMacVlan>,
-    mode: NicMode,
+    mode: NicSubinterfaceMode,
     sources: &[Mac],
 ) -> LinkMessageBuilder<LinkMacVlan> {
     let number = match mode {
-        NicMode::Private => MacVlanMode::Private,
-        NicMode::Vepa => MacVlanMode::Vepa,
-        NicMode::Passthru => MacVlanMode::Passthrough,
-        NicMode::Source => MacVlanMode::Source,
-        NicMode::Bridge | NicMode::L2 | NicMode::L3 | NicMode::L3s => MacVlanMode::Bridge,
+        NicSubinterfaceMode::Private => MacVlanMode::Private,
+        NicSubinterfaceMode::Vepa => MacVlanMode::Vepa,
+        NicSubinterfaceMode::Passthru => MacVlanMode::Passthrough,
+        NicSubinterfaceMode::Source => MacVlanMode::Source,
+        NicSubinterfaceMode::Bridge
+        | NicSubinterfaceMode::L2
+        | NicSubinterfaceMode::L3
+        | NicSubinterfaceMode::L3s => MacVlanMode::Bridge,
     };
     let builder = builder.mode(number);
-    if mode != NicMode::Source {
+    if mode != NicSubinterfaceMode::Source {
         return builder;
     }
     let macs = sources.iter().map(|mac| InfoMacVlan::MacAddr(mac.0));
@@ -116,7 +120,7 @@ fn builder_with_macvlan_mode(
 pub fn set_macvlan_or_ipvlan_mode(
     netlink: &mut NetlinkSocket,
     name: &IfName,
-    mode: NicMode,
+    mode: NicSubinterfaceMode,
     sources: &[Mac],
 ) -> KernelResult<()> {
     let message = match nic_mode_to_ipvlan_mode(mode) {

@@ -7,7 +7,7 @@ use crate::netlink::attribute::{
     AttributeReader, find_attribute, parse_string_lossy, parse_u32, strip_trailing_nul,
 };
 use crate::procfile::escape_invalid_utf8;
-use netpipe_spec::{BridgeFlag, Mac, NicMode, VlanId, VlanProtocol};
+use netpipe_spec::{BridgeFlag, Mac, NicSubinterfaceMode, VlanId, VlanProtocol};
 
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
 pub(crate) const IFINFOMSG_BYTES: usize = 16;
@@ -98,9 +98,9 @@ fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
         Some(b"ipvlan" | b"ipvtap") => {
             link.nic_mode =
                 match find_two_byte_attribute(data, IFLA_IPVLAN_MODE).map(u16::from_ne_bytes) {
-                    Some(0) => Some(NicMode::L2),
-                    Some(1) => Some(NicMode::L3),
-                    Some(2) => Some(NicMode::L3s),
+                    Some(0) => Some(NicSubinterfaceMode::L2),
+                    Some(1) => Some(NicSubinterfaceMode::L3),
+                    Some(2) => Some(NicSubinterfaceMode::L3s),
                     _ => None,
                 };
         }
@@ -170,11 +170,11 @@ fn fill_bridge_fields(link: &mut Link, data: AttributeReader<'_>) {
 
 fn fill_macvlan_fields(link: &mut Link, data: AttributeReader<'_>) {
     link.nic_mode = match data.find(IFLA_MACVLAN_MODE).and_then(parse_u32) {
-        Some(1) => Some(NicMode::Private),
-        Some(2) => Some(NicMode::Vepa),
-        Some(4) => Some(NicMode::Bridge),
-        Some(8) => Some(NicMode::Passthru),
-        Some(16) => Some(NicMode::Source),
+        Some(1) => Some(NicSubinterfaceMode::Private),
+        Some(2) => Some(NicSubinterfaceMode::Vepa),
+        Some(4) => Some(NicSubinterfaceMode::Bridge),
+        Some(8) => Some(NicSubinterfaceMode::Passthru),
+        Some(16) => Some(NicSubinterfaceMode::Source),
         _ => None,
     };
     let listed = data

@@ -10,10 +10,10 @@ use rtnetlink::LinkBridgeVlan;
 
 use super::attribute::{AttributeReader, AttributeWriter};
 use super::{NLMSG_DONE, NLMSG_ERROR, NLMSGHDR_BYTES, NetlinkRequest, RawMessageIter};
-use crate::qdisc::{self, Netem, RootQdisc, ShapingQdiscs, Tbf};
+use crate::qdisc::{self, Netem, RootQdiscOwnership, ShapingQdiscs, Tbf};
 use crate::{bridge_vlan, link, tunnel};
 use netpipe_fuzz::ValueGenerator;
-use netpipe_spec::{EncapParams, Mac, PortVlans, TunnelKind, VlanId, VlanSet};
+use netpipe_spec::{Mac, PortVlans, TunnelEncapParams, TunnelKind, VlanId, VlanSet};
 
 fn encode_link_message(link: LinkMessage) -> Vec<u8> {
     let mut request = NetlinkRequest::from_rtnetlink(&RouteNetlinkMessage::NewLink(link), 0);
@@ -123,7 +123,7 @@ fn gen_and_round_trip_tunnel(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && draw.gen_bool();
     let mut end = || Some(draw.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
     let (local, remote) = (end(), end());
-    let encap = EncapParams {
+    let encap = TunnelEncapParams {
         kind,
         local: local.filter(|_| kind != TunnelKind::Geneve),
         remote,
@@ -255,7 +255,8 @@ fn fuzz_rtnetlink_parsers() {
             assert_eq!(tagged.without(untagged), *tagged);
         }
         if let Some(queue) = qdisc::parse_qdisc_message(body) {
-            let root: RootQdisc = qdisc::find_root(std::slice::from_ref(&queue), queue.link);
+            let root: RootQdiscOwnership =
+                qdisc::find_root(std::slice::from_ref(&queue), queue.link);
             netpipe_fuzz::assert_printable(&root.to_string());
         }
     });

@@ -15,7 +15,7 @@ pub use change::{
 };
 pub use client::{OvsdbClient, OvsdbTransactionError};
 pub use read::{
-    OWNER_MARK_EXTERNAL_ID, OvsBridgeAndDatapaths, OvsBridgeRow, OvsInterfaceRow, OvsPortRow,
+    OWNER_MARK_EXTERNAL_ID, OvsBridgeAndDatapathTypes, OvsBridgeRow, OvsInterfaceRow, OvsPortRow,
     find_port_and_bridge, list_bridges, query_bridge_and_datapaths,
 };
 pub use vlan::vsctl_vlan_column_values;

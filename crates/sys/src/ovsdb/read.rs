@@ -104,7 +104,7 @@ impl OvsInterfaceRow {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OvsBridgeAndDatapaths {
+pub struct OvsBridgeAndDatapathTypes {
     pub datapath_types: Vec<String>,
     pub bridge: Option<OvsBridgeRow>,
     pub tunnels: bool,
@@ -121,7 +121,7 @@ const TUNNEL_INTERFACE_TYPES: [&str; 5] = ["gre", "vxlan", "geneve", "ip6gre", "
 pub fn query_bridge_and_datapaths(
     client: &mut OvsdbClient,
     bridge: &str,
-) -> Result<OvsBridgeAndDatapaths> {
+) -> Result<OvsBridgeAndDatapathTypes> {
     let mut asked = vec![
         build_select_op("Open_vSwitch", &json!([]), "datapath_types"),
         build_select_op("Bridge", &json!([["name", "==", bridge]]), BRIDGE_COLUMNS),
@@ -135,7 +135,7 @@ pub fn query_bridge_and_datapaths(
         .next()
         .map(|row| &row["datapath_types"]);
     let text = |value: &Value| value.as_str().map(str::to_owned);
-    Ok(OvsBridgeAndDatapaths {
+    Ok(OvsBridgeAndDatapathTypes {
         datapath_types: types
             .map(|types| {
                 value::parse_set(types)

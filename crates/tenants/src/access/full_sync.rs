@@ -15,7 +15,7 @@ use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::names;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{NftTableConnection, NftTablePatch, NftTableSnapshot};
+use netpipe_sys::firewall::{NftTablePatch, NftTableSnapshot, OpenNftTable};
 
 /// The change that a router's table needs. Unless `is_whole`, a table with an intact frame needs none.
 pub(crate) fn plan_table_change(
@@ -41,7 +41,7 @@ pub(crate) fn plan_table_change(
 /// Whether the table has all that an attachment's lists depend on. The cost does not grow with the attachments.
 pub(super) fn is_base_ruleset_intact(
     ctx: &Context,
-    table: &mut NftTableConnection,
+    table: &mut OpenNftTable,
     served: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {

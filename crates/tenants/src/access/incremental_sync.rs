@@ -9,7 +9,7 @@ use super::kernel_table::{ACCESS_TABLE, has_table};
 use crate::change_plan::ConvergePlan;
 use crate::incremental_table::group_attachments_by_tenant;
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::MeshMember;
+use crate::mesh::member::MeshAttachmentIdentity;
 use crate::mesh::model::MeshChange;
 use crate::{access, lookup, router_snapshot};
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -17,12 +17,12 @@ use netpipe_context::Context;
 use netpipe_exec::dry_run;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{DesiredChainsAndElements, NftTableConnection, NftTableSnapshot};
+use netpipe_sys::firewall::{DesiredChainsAndElements, NftTableSnapshot, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
 /// The holder of an address, and the chains and elements that the table has for it.
 fn read_entries_for_address(
-    table: &mut NftTableConnection,
+    table: &mut OpenNftTable,
     ip: IpAddr,
 ) -> KernelResult<(Option<AddressOwnerAndNames>, NftTableSnapshot)> {
     let mut seen = NftTableSnapshot::default();
@@ -101,7 +101,9 @@ pub(crate) fn converge_renamed_attachment(
     after: &AttachmentRecord,
 ) -> Result<bool> {
     // A record that is detaching may still have its link, and so needs its lists.
-    if after.detaching || MeshMember::from_record(before) == MeshMember::from_record(after) {
+    if after.detaching
+        || MeshAttachmentIdentity::from_record(before) == MeshAttachmentIdentity::from_record(after)
+    {
         return Ok(false);
     }
     converge_attachments(ctx, &[before, after], false)
@@ -219,7 +221,7 @@ fn collect_entries_for_address(
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
-    let holding = AddressOwnerAndNames::new(&MeshMember::from_record(record), true);
+    let holding = AddressOwnerAndNames::new(&MeshAttachmentIdentity::from_record(record), true);
     wanted.elements.extend(holding.build_set_elements(ip));
     access::desired::collect_attachment_chains(wanted, served, record, ip);
     access::desired::preserve_lost_network_chains(seen, served, record, ip);

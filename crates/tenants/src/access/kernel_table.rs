@@ -3,8 +3,8 @@
 use ipnetwork::IpNetwork;
 
 use super::desired::{
-    self, DenyCounters, DenyLogEntry, HostLan, RESOLVED_IP_TIMEOUT, ResolvedIpEntry, TABLE_NAME,
-    deny_log_sets,
+    self, AllowedDnsAnswer, DeniedFlowLogEntry, DenyCounters, HostLanAddresses,
+    RESOLVED_IP_TIMEOUT, TABLE_NAME, deny_log_sets,
 };
 use crate::incremental_table::IncrementalNftTable;
 use netpipe_base::{Result, ResultExt as _};
@@ -14,7 +14,7 @@ use netpipe_plan::router::names;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::InterfaceAddress;
-use netpipe_sys::firewall::NftTableConnection;
+use netpipe_sys::firewall::OpenNftTable;
 use netpipe_sys::netlink::NetlinkSocket;
 
 pub(super) const ACCESS_TABLE: IncrementalNftTable = IncrementalNftTable {
@@ -32,10 +32,12 @@ pub fn has_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
 }
 
 /// The LAN of the host whose namespace this thread is in.
-pub fn read_host_lan() -> Result<HostLan> {
+pub fn read_host_lan() -> Result<HostLanAddresses> {
     let netlink = NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into());
     let all = links::list_non_tenant_addresses(&mut netlink?)?;
-    Ok(HostLan::new(all.iter().map(widen_dhcpv6_address_to_subnet)))
+    Ok(HostLanAddresses::new(
+        all.iter().map(widen_dhcpv6_address_to_subnet),
+    ))
 }
 
 /// DHCPv6 gives an address without its subnet, which is a /64 (RFC 4291 section 2.5.1).
@@ -50,11 +52,11 @@ fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
 /// takes no lock, and does nothing in a router without lists.
 pub fn update_resolved_ips(
     router: &str,
-    new: &[ResolvedIpEntry],
-    gone: &[ResolvedIpEntry],
+    new: &[AllowedDnsAnswer],
+    gone: &[AllowedDnsAnswer],
 ) -> Result<()> {
     let [new, mut gone] = [new, gone]
-        .map(|all| Vec::from_iter(all.iter().filter_map(ResolvedIpEntry::to_set_element)));
+        .map(|all| Vec::from_iter(all.iter().filter_map(AllowedDnsAnswer::to_set_element)));
     ACCESS_TABLE
         .open_in_netns(find_netns(router)?.as_ref())?
         .map_or(Ok(()), |mut table| {
@@ -76,8 +78,8 @@ pub fn update_resolved_ips(
 /// Those of these that the router with this name has learnt.
 pub fn find_in_resolved_ips_set(
     router: &str,
-    mut all: Vec<ResolvedIpEntry>,
-) -> Result<Vec<ResolvedIpEntry>> {
+    mut all: Vec<AllowedDnsAnswer>,
+) -> Result<Vec<AllowedDnsAnswer>> {
     let mut table = ACCESS_TABLE.open_in_netns(find_netns(router)?.as_ref())?;
     all.retain(|one| {
         let left = table
@@ -90,14 +92,18 @@ pub fn find_in_resolved_ips_set(
 }
 
 /// The pairs that a tenant's lists have denied or watched on this host.
-pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DenyLogEntry>> {
+pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DeniedFlowLogEntry>> {
     let mut all = Vec::new();
     if let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? {
         for set in deny_log_sets() {
             let counted = table
                 .read_element_counters(&set)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
-            all.extend(counted.iter().filter_map(DenyLogEntry::from_set_element));
+            all.extend(
+                counted
+                    .iter()
+                    .filter_map(DeniedFlowLogEntry::from_set_element),
+            );
         }
     }
     Ok(all)
@@ -105,7 +111,7 @@ pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DenyLogEn
 
 /// The totals of those packets. None if the tenant has no lists on this host.
 pub fn read_deny_counters(ctx: &Context, tenant: &TenantName) -> Result<Option<DenyCounters>> {
-    let read = |mut table: NftTableConnection| {
+    let read = |mut table: OpenNftTable| {
         DenyCounters::from_chain_counters(|chain| table.read_chain_packet_count(chain))
     };
     let denied = ACCESS_TABLE.open_for_tenant(ctx, tenant)?.map(read);

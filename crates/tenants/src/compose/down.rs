@@ -1,11 +1,11 @@
 //! Removes the objects of a Compose service.
 
 use super::is_bridge_created_by_service;
-use crate::object_claims::{NetworkBridgeOrTunnel, ObjectUsageQuery, release_object};
+use crate::object_claims::{NetworkBridgeOrTunnelName, ObjectUsageReader, release_object};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault_injection;
-use netpipe_host::bridge::{self, BridgeRequest, bridge_record};
+use netpipe_host::bridge::{self, DesiredBridgeConfig, bridge_record};
 use netpipe_registry::compose::{BridgeClaim, ComposeServiceRecord, NetworkClaim, TunnelClaim};
 use netpipe_registry::record::AttachmentId;
 
@@ -58,19 +58,19 @@ pub(super) fn remove_objects_and_record(
 pub(super) fn release_dropped_objects(
     ctx: &Context,
     record: &ComposeServiceRecord,
-    drops: impl Fn(&NetworkBridgeOrTunnel) -> bool,
+    drops: impl Fn(&NetworkBridgeOrTunnelName) -> bool,
 ) -> Result<(ComposeServiceRecord, Vec<String>)> {
     let mut kept = record.clone();
     let dropped = ComposeServiceRecord {
         bridge: kept
             .bridge
-            .take_if(|claim| drops(&NetworkBridgeOrTunnel::Bridge(claim.name.clone()))),
+            .take_if(|claim| drops(&NetworkBridgeOrTunnelName::Bridge(claim.name.clone()))),
         network: kept
             .network
-            .take_if(|claim| drops(&NetworkBridgeOrTunnel::Network(claim.name.clone()))),
+            .take_if(|claim| drops(&NetworkBridgeOrTunnelName::Network(claim.name.clone()))),
         tunnel: kept
             .tunnel
-            .take_if(|claim| drops(&NetworkBridgeOrTunnel::Tunnel(claim.name.clone()))),
+            .take_if(|claim| drops(&NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()))),
         ..record.clone()
     };
 
@@ -229,7 +229,7 @@ fn release_tunnel_claim(
             .zip(claim.encap.as_ref())
             .is_some_and(|(known, encap)| known.encap != *encap);
 
-    let object = NetworkBridgeOrTunnel::Tunnel(name.clone());
+    let object = NetworkBridgeOrTunnelName::Tunnel(name.clone());
     let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
     outcome.record_removal_result(object.to_string(), gone)
 }
@@ -251,7 +251,7 @@ fn release_network_claim(
     let is_replaced = record.edit.is_none()
         && known.is_some_and(|known| known.spec != claim.spec && known.kept_off.is_empty());
 
-    let object = NetworkBridgeOrTunnel::Network(name.clone());
+    let object = NetworkBridgeOrTunnelName::Network(name.clone());
     let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
     outcome.record_removal_result(object.to_string(), gone)
 }
@@ -268,8 +268,8 @@ fn release_bridge_claim(
     let name = &claim.name;
     let is_user = |one: &&ComposeServiceRecord| claimed_bridge_name(one) == Some(name.as_str());
     let users: Vec<_> = others.iter().filter(is_user).collect();
-    let object = NetworkBridgeOrTunnel::Bridge(name.clone());
-    let usage = ObjectUsageQuery::new(ctx).read_usage(&object)?;
+    let object = NetworkBridgeOrTunnelName::Bridge(name.clone());
+    let usage = ObjectUsageReader::new(ctx).read_usage(&object)?;
 
     // No repair may make a missing bridge between the look and the end of its record.
     let lock = ctx.lock_bridge(name)?;
@@ -296,9 +296,9 @@ fn release_bridge_claim(
     if is_creator && !claim.ovs && found.is_some_and(|found| !found.stays) {
         // `up` was killed before marking the bridge, or an attachment created it. Finish it as `up`
         // would.
-        let wanted = BridgeRequest {
+        let wanted = DesiredBridgeConfig {
             compose: true,
-            ..BridgeRequest::with_defaults(name)
+            ..DesiredBridgeConfig::with_defaults(name)
         };
         bridge::add(ctx, &wanted)?;
     }

@@ -9,24 +9,24 @@ use super::up::{self, ComposeUpOutcome, build_bridge_request};
 use super::{down, resolve_link_altnames};
 use crate::ipam::network_update::validate_network_change;
 use crate::object_claims::{
-    NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser, mark_removable_by_last_user,
+    NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, mark_removable_by_last_user,
     objects_of_compose_service,
 };
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault_injection;
-use netpipe_host::bridge::{self, BridgeRequest};
+use netpipe_host::bridge::{self, DesiredBridgeConfig};
 use netpipe_host::tunnel;
 use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_registry::record::{NetworkRecord, RecordState};
-use netpipe_spec::{NetworkName, NetworkSpec, ProviderRequest, join_with_commas};
+use netpipe_spec::{DeclaredNetworkResources, NetworkName, NetworkSpec, join_with_commas};
 
 const COMPOSE_DOWN_FIRST_HINT: &str = "take the project down first: docker compose down";
 
 /// What an edit needs from the crates above this one.
 pub trait ProviderEditCallbacks {
     /// Reads the options in a service's record.
-    fn parse_options(&self, asked: &[String]) -> Result<ProviderRequest>;
+    fn parse_options(&self, asked: &[String]) -> Result<DeclaredNetworkResources>;
 
     /// Changes a network together with its members.
     fn change_network(
@@ -39,7 +39,10 @@ pub trait ProviderEditCallbacks {
 }
 
 /// Whether a service's options change in more than its reserved addresses.
-pub fn has_changed_options(known: &ComposeServiceRecord, wanted: &ProviderRequest) -> bool {
+pub fn has_changed_options(
+    known: &ComposeServiceRecord,
+    wanted: &DeclaredNetworkResources,
+) -> bool {
     let is_of_object = |option: &&String| !option.starts_with("address=");
     known
         .asked
@@ -53,7 +56,7 @@ pub(super) fn apply_edit(
     ctx: &Context,
     support: &dyn ProviderEditCallbacks,
     known: &ComposeServiceRecord,
-    wanted: &ProviderRequest,
+    wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     let from = &read_former_options(ctx, support, known)?;
     let to = &resolve_link_altnames(ctx, wanted.clone())?;
@@ -109,7 +112,7 @@ fn read_former_options(
     ctx: &Context,
     support: &dyn ProviderEditCallbacks,
     record: &ComposeServiceRecord,
-) -> Result<ProviderRequest> {
+) -> Result<DeclaredNetworkResources> {
     let mut former = resolve_link_altnames(ctx, support.parse_options(&record.asked)?)?;
     former.asked.clone_from(&record.asked);
     if let Some(((name, spec), claim)) = former.network.as_mut().zip(record.network.as_ref())
@@ -140,16 +143,16 @@ fn read_former_options(
 }
 
 /// The bridge that a service asks for, in a form that can be compared. `up` reports invalid options.
-fn requested_bridge(segment: &ProviderRequest) -> Option<BridgeRequest> {
+fn requested_bridge(segment: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
     let asked = segment.bridge.as_ref()?;
     build_bridge_request(asked, asked.is_ovs()).ok()
 }
 
 /// Ignores the order of the lists that a service's record has only sorted.
 fn has_same_options(
-    object: &NetworkBridgeOrTunnel,
-    one: &ProviderRequest,
-    other: &ProviderRequest,
+    object: &NetworkBridgeOrTunnelName,
+    one: &DeclaredNetworkResources,
+    other: &DeclaredNetworkResources,
 ) -> bool {
     let sorted_bridge = |segment| {
         let mut bridge = requested_bridge(segment)?;
@@ -157,7 +160,7 @@ fn has_same_options(
         bridge.ports.sort();
         Some(bridge)
     };
-    let sorted_tunnel = |segment: &ProviderRequest| {
+    let sorted_tunnel = |segment: &DeclaredNetworkResources| {
         let mut tunnel = segment.tunnel.clone()?;
         tunnel.peers.extend(tunnel.remote.take());
         tunnel.peers.sort();
@@ -167,17 +170,17 @@ fn has_same_options(
     };
 
     match object {
-        NetworkBridgeOrTunnel::Bridge(_) => sorted_bridge(one) == sorted_bridge(other),
-        NetworkBridgeOrTunnel::Network(_) => one.network == other.network,
-        NetworkBridgeOrTunnel::Tunnel(_) => sorted_tunnel(one) == sorted_tunnel(other),
+        NetworkBridgeOrTunnelName::Bridge(_) => sorted_bridge(one) == sorted_bridge(other),
+        NetworkBridgeOrTunnelName::Network(_) => one.network == other.network,
+        NetworkBridgeOrTunnelName::Tunnel(_) => sorted_tunnel(one) == sorted_tunnel(other),
     }
 }
 
 struct ServiceEdit<'a> {
     ctx: &'a Context,
     support: &'a dyn ProviderEditCallbacks,
-    from: &'a ProviderRequest,
-    to: &'a ProviderRequest,
+    from: &'a DeclaredNetworkResources,
+    to: &'a DeclaredNetworkResources,
 }
 
 impl ServiceEdit<'_> {
@@ -185,7 +188,7 @@ impl ServiceEdit<'_> {
     fn would_release_object(
         &self,
         record: &ComposeServiceRecord,
-        object: &NetworkBridgeOrTunnel,
+        object: &NetworkBridgeOrTunnelName,
     ) -> bool {
         let is_ovs = |segment| requested_bridge(segment).map(|bridge| bridge.ovs);
         let drops_bridge = record.bridge.as_ref().is_some_and(|claim| {
@@ -194,12 +197,12 @@ impl ServiceEdit<'_> {
             changes_kind || self.to.bridge_name() != Some(&claim.name)
         });
         match object {
-            NetworkBridgeOrTunnel::Bridge(_) => drops_bridge,
-            NetworkBridgeOrTunnel::Network(name) => {
+            NetworkBridgeOrTunnelName::Bridge(_) => drops_bridge,
+            NetworkBridgeOrTunnelName::Network(name) => {
                 self.to.network.as_ref().is_none_or(|(new, _)| new != name)
             }
             // A bridge cannot be removed while a tunnel is its port.
-            NetworkBridgeOrTunnel::Tunnel(name) => {
+            NetworkBridgeOrTunnelName::Tunnel(name) => {
                 drops_bridge || self.to.tunnel.as_ref().is_none_or(|new| new.name != *name)
             }
         }
@@ -209,9 +212,9 @@ impl ServiceEdit<'_> {
     fn find_other_users(
         &self,
         record: &ComposeServiceRecord,
-        object: &NetworkBridgeOrTunnel,
+        object: &NetworkBridgeOrTunnelName,
     ) -> Result<Vec<ObjectUser>> {
-        let usage = ObjectUsageQuery::new(self.ctx).read_usage(object)?;
+        let usage = ObjectUsageReader::new(self.ctx).read_usage(object)?;
         if !usage.is_removed_with_last_user() {
             return Ok(vec![ObjectUser::Command]);
         }
@@ -225,8 +228,8 @@ impl ServiceEdit<'_> {
                 continue;
             }
             let its = read_former_options(self.ctx, self.support, &sibling)?;
-            let only_names_it = matches!(object, NetworkBridgeOrTunnel::Bridge(name)
-                if requested_bridge(&its) == Some(BridgeRequest { compose: true, ..BridgeRequest::with_defaults(name) }));
+            let only_names_it = matches!(object, NetworkBridgeOrTunnelName::Bridge(name)
+                if requested_bridge(&its) == Some(DesiredBridgeConfig { compose: true, ..DesiredBridgeConfig::with_defaults(name) }));
             if !only_names_it
                 && !has_same_options(object, &its, self.from)
                 && !has_same_options(object, &its, self.to)
@@ -255,15 +258,15 @@ impl ServiceEdit<'_> {
     fn require_no_attachments(
         &self,
         record: &ComposeServiceRecord,
-        object: &NetworkBridgeOrTunnel,
+        object: &NetworkBridgeOrTunnelName,
     ) -> Result<()> {
         let is_used = match object {
-            NetworkBridgeOrTunnel::Bridge(name) => self.ctx.is_link_used(name)?,
-            NetworkBridgeOrTunnel::Network(name) => {
+            NetworkBridgeOrTunnelName::Bridge(name) => self.ctx.is_link_used(name)?,
+            NetworkBridgeOrTunnelName::Network(name) => {
                 let taken = self.ctx.registry()?.used_addresses(Some(name))?;
                 taken.iter().any(|(.., held)| held.owner.is_some())
             }
-            NetworkBridgeOrTunnel::Tunnel(_) => false,
+            NetworkBridgeOrTunnelName::Tunnel(_) => false,
         };
         if !is_used {
             return Ok(());
@@ -283,12 +286,12 @@ impl ServiceEdit<'_> {
     fn validate_in_place_change(
         &self,
         record: &ComposeServiceRecord,
-        object: &NetworkBridgeOrTunnel,
+        object: &NetworkBridgeOrTunnelName,
     ) -> Result<()> {
         let ctx = self.ctx;
         let others = self.find_other_users(record, object)?;
         if others.is_empty() {
-            let siblings = ObjectUsageQuery::new(ctx)
+            let siblings = ObjectUsageReader::new(ctx)
                 .read_usage(object)?
                 .users_besides(&record.into());
             if !siblings.is_empty() {
@@ -300,7 +303,7 @@ impl ServiceEdit<'_> {
         }
 
         let is_fulfilled = match (object, &self.to.network, &self.to.tunnel) {
-            (NetworkBridgeOrTunnel::Network(name), Some((_, spec)), _) => {
+            (NetworkBridgeOrTunnelName::Network(name), Some((_, spec)), _) => {
                 let differing = ctx
                     .registry()?
                     .network_record(name)?
@@ -318,7 +321,7 @@ impl ServiceEdit<'_> {
                 }
             }
             _ if others.is_empty() => return Ok(()),
-            (NetworkBridgeOrTunnel::Tunnel(_), _, Some(spec)) => {
+            (NetworkBridgeOrTunnelName::Tunnel(_), _, Some(spec)) => {
                 tunnel::dry_run_add(ctx, spec, false).is_ok_and(|steps| steps.is_empty())
             }
             // `up` never changes such a bridge, and checks that it has what the service needs.
@@ -344,8 +347,8 @@ impl ServiceEdit<'_> {
             .with_hint("or remove its other users first"))
     }
 
-    fn desired_bridge(&self, record: &ComposeServiceRecord) -> Option<BridgeRequest> {
-        Some(BridgeRequest {
+    fn desired_bridge(&self, record: &ComposeServiceRecord) -> Option<DesiredBridgeConfig> {
+        Some(DesiredBridgeConfig {
             ovs: record.bridge.as_ref()?.ovs,
             ..requested_bridge(self.to)?
         })
@@ -390,10 +393,10 @@ impl ServiceEdit<'_> {
     fn change_object(
         &self,
         record: &ComposeServiceRecord,
-        object: &NetworkBridgeOrTunnel,
+        object: &NetworkBridgeOrTunnelName,
     ) -> Result<()> {
         match object {
-            NetworkBridgeOrTunnel::Bridge(name) => {
+            NetworkBridgeOrTunnelName::Bridge(name) => {
                 // A missing bridge is created later, under a claim that says so.
                 if let Some(wanted) = self.desired_bridge(record)
                     && super::link_exists(self.ctx, name)?
@@ -401,12 +404,12 @@ impl ServiceEdit<'_> {
                     bridge::change::apply_exact_options(self.ctx, &wanted)?;
                 }
             }
-            NetworkBridgeOrTunnel::Network(name) => {
+            NetworkBridgeOrTunnelName::Network(name) => {
                 if let Some((_, spec)) = &self.to.network {
                     self.change_network(record, name, spec)?;
                 }
             }
-            NetworkBridgeOrTunnel::Tunnel(_) => {
+            NetworkBridgeOrTunnelName::Tunnel(_) => {
                 if let Some(spec) = &self.to.tunnel {
                     crate::tunnel::apply_exact_options(self.ctx, spec)?;
                 }

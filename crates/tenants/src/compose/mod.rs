@@ -19,7 +19,7 @@ pub use down::ComposeDownOutcome;
 pub use edit::{ProviderEditCallbacks, has_changed_options};
 pub use up::ComposeUpOutcome;
 
-use crate::object_claims::{self, NetworkBridgeOrTunnel, ObjectUsageQuery, lock_object_users};
+use crate::object_claims::{self, NetworkBridgeOrTunnelName, ObjectUsageReader, lock_object_users};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
@@ -28,7 +28,7 @@ use netpipe_registry::compose::{BridgeClaim, ComposeServiceRecord, NetworkAndIp}
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::keys;
 use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, RecordState};
-use netpipe_spec::{ComposeName, IfName, ProviderRequest};
+use netpipe_spec::{ComposeName, DeclaredNetworkResources, IfName};
 
 /// Creates the objects that a service requests, or those that are missing, and applies edited options.
 ///
@@ -40,7 +40,7 @@ pub fn bring_up_service(
     support: &dyn ProviderEditCallbacks,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &ProviderRequest,
+    wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     with_error_context(&format!("cannot bring up `{project}/{service}`"), || {
         let _lock = lock_object_users(ctx)?;
@@ -69,7 +69,7 @@ fn undo_unfinished_operation(
     ctx: &Context,
     support: &dyn ProviderEditCallbacks,
     record: ComposeServiceRecord,
-    wanted: &ProviderRequest,
+    wanted: &DeclaredNetworkResources,
 ) -> Result<Option<ComposeServiceRecord>> {
     if *record.edit.as_ref().unwrap_or(&record.asked) == wanted.asked {
         return Ok(Some(record));
@@ -106,7 +106,10 @@ pub fn undo_interrupted_edit(
 }
 
 /// A service's request with alternative link names replaced by the recorded ones.
-fn resolve_link_altnames(ctx: &Context, mut wanted: ProviderRequest) -> Result<ProviderRequest> {
+fn resolve_link_altnames(
+    ctx: &Context,
+    mut wanted: DeclaredNetworkResources,
+) -> Result<DeclaredNetworkResources> {
     if let Some(bridge) = &mut wanted.bridge {
         bridge.link.name = ctx.canonical_link_name(&bridge.link.name)?;
     }
@@ -166,8 +169,8 @@ pub fn list_reserved_addresses(
 pub fn removable_objects(
     ctx: &Context,
     record: &ComposeServiceRecord,
-) -> Result<Vec<NetworkBridgeOrTunnel>> {
-    let mut query = ObjectUsageQuery::new(ctx);
+) -> Result<Vec<NetworkBridgeOrTunnelName>> {
+    let mut query = ObjectUsageReader::new(ctx);
     let mut objects = Vec::new();
     for (object, made) in object_claims::objects_of_compose_service(record) {
         if query

@@ -10,7 +10,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault_injection;
 use netpipe_host::address::{AddressRequester, unrecorded_use};
-use netpipe_host::bridge::{self, BridgeRequest, ovs_bridge};
+use netpipe_host::bridge::{self, DesiredBridgeConfig, ovs_bridge};
 use netpipe_host::tunnel as tunnels;
 use netpipe_registry::compose::{
     BridgeClaim, ComposeServiceRecord, NetworkAndIp, NetworkClaim, TunnelClaim,
@@ -18,7 +18,7 @@ use netpipe_registry::compose::{
 use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::{Registry, pool};
 use netpipe_spec::{
-    ComposeName, NetworkName, NetworkSpec, ProviderBridge, ProviderRequest, TunnelSpec,
+    ComposeName, DeclaredNetworkResources, NetworkName, NetworkSpec, ProviderBridge, TunnelSpec,
 };
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(super) fn create_service_objects(
     known: Option<&ComposeServiceRecord>,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &ProviderRequest,
+    wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     let was_up = known.is_some_and(|old| old.state == RecordState::Active && !old.leaving);
     let mut record = restore_bridge_and_build_record(ctx, known, project, service, wanted)?;
@@ -70,7 +70,7 @@ pub(super) fn create_service_objects(
 pub(super) fn create_objects_and_commit_edit(
     ctx: &Context,
     known: &ComposeServiceRecord,
-    wanted: &ProviderRequest,
+    wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     let mut record = ComposeServiceRecord {
         asked: known.asked.clone(),
@@ -87,12 +87,15 @@ pub(super) fn create_objects_and_commit_edit(
     work.create_and_commit(wanted, true).map(|()| work.outcome)
 }
 
-pub(super) fn build_bridge_request(asked: &ProviderBridge, ovs: bool) -> Result<BridgeRequest> {
+pub(super) fn build_bridge_request(
+    asked: &ProviderBridge,
+    ovs: bool,
+) -> Result<DesiredBridgeConfig> {
     let item = asked.options.clone().into_bridge_item(&asked.link)?;
-    Ok(BridgeRequest {
+    Ok(DesiredBridgeConfig {
         ovs,
         compose: true,
-        ..BridgeRequest::from(&item)
+        ..DesiredBridgeConfig::from(&item)
     })
 }
 
@@ -102,7 +105,7 @@ fn restore_bridge_and_build_record(
     known: Option<&ComposeServiceRecord>,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &ProviderRequest,
+    wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeServiceRecord> {
     let mut record = ComposeServiceRecord {
         version: RECORD_VERSION,
@@ -216,7 +219,7 @@ impl<'a> UpOperation<'a> {
         }
     }
 
-    fn create_and_commit(&mut self, wanted: &ProviderRequest, was_up: bool) -> Result<()> {
+    fn create_and_commit(&mut self, wanted: &DeclaredNetworkResources, was_up: bool) -> Result<()> {
         fault_injection::inject_if_due("the reservation")?;
         self.create_objects(wanted)?;
         self.ctx.interrupt.fail_if_interrupted()?;
@@ -228,7 +231,7 @@ impl<'a> UpOperation<'a> {
         }
     }
 
-    fn create_objects(&mut self, wanted: &ProviderRequest) -> Result<()> {
+    fn create_objects(&mut self, wanted: &DeclaredNetworkResources) -> Result<()> {
         if let Some(asked) = &wanted.bridge {
             self.ensure_bridge(asked)?;
             self.check_interrupt()?;
@@ -292,7 +295,7 @@ impl<'a> UpOperation<'a> {
     }
 
     /// Marks the record active, and reserves and frees its addresses, in one transaction.
-    fn commit_record_and_addresses(&mut self, wanted: &ProviderRequest) -> Result<()> {
+    fn commit_record_and_addresses(&mut self, wanted: &DeclaredNetworkResources) -> Result<()> {
         let mut done = self.outcome.record.clone();
         done.state = RecordState::Active;
         done.edit = None;
@@ -367,7 +370,7 @@ struct AddressSelection {
 }
 
 /// The bridge's own addresses and the given ones.
-fn addresses_excluded_from_auto(wanted: &ProviderRequest) -> Vec<IpAddr> {
+fn addresses_excluded_from_auto(wanted: &DeclaredNetworkResources) -> Vec<IpAddr> {
     let on_bridge = wanted.bridge.iter().flat_map(|bridge| &bridge.addresses);
     let on_bridge = on_bridge.map(|address| address.ip.ip());
     let fixed = wanted.addresses.iter().filter_map(|one| one.ip);
@@ -380,7 +383,7 @@ impl AddressSelection {
         record: &ComposeServiceRecord,
         name: &NetworkName,
         spec: &NetworkSpec,
-        wanted: &ProviderRequest,
+        wanted: &DeclaredNetworkResources,
     ) -> Result<Self> {
         let registry = &ctx.registry()?;
         let mut held = registry.compose_reservations(record, name)?;
@@ -399,7 +402,7 @@ impl AddressSelection {
             let known = held.iter().position(fits).map(|at| held.swap_remove(at).0);
             let ip = match (known, one.ip) {
                 (Some(ip), _) => ip,
-                (None, Some(ip)) => require_address_free(ctx, record, name, spec, ip)?,
+                (None, Some(ip)) => reclaim_and_require_ip_free(ctx, record, name, spec, ip)?,
                 (None, None) => find_free_address(registry, name, spec, &used)?,
             };
             if known.is_none() {
@@ -435,7 +438,7 @@ fn find_free_address(
 }
 
 /// Returns the address unless another owner has it.
-fn require_address_free(
+fn reclaim_and_require_ip_free(
     ctx: &Context,
     record: &ComposeServiceRecord,
     name: &NetworkName,

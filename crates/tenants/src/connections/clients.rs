@@ -26,7 +26,7 @@ const MAX_REPORTED_CLIENTS: usize = 8;
 
 /// The inbound connections of a backend, whichever address they were made to.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct BackendConnections {
+pub struct BackendConnectionCounts {
     pub owner: AttachmentId,
     pub open: usize,
     /// Only for a drain: its first clients.
@@ -86,8 +86,8 @@ fn visit_container_connections(
 /// The connections that hold up this host's drain. `tracked` has those of the backends, as their routers count them.
 pub(super) fn list_connections_blocking_drain(
     ctx: &Context,
-    tracked: &[BackendConnections],
-) -> Result<Vec<BackendConnections>> {
+    tracked: &[BackendConnectionCounts],
+) -> Result<Vec<BackendConnectionCounts>> {
     let mut all = Vec::new();
     visit_container_connections(ctx, |record, _, connections| {
         let (mut clients, mut let_go) = (BTreeMap::<IpAddr, OpenAndIdleCounts>::new(), 0);
@@ -105,7 +105,7 @@ pub(super) fn list_connections_blocking_drain(
         // A router that has lost a connection's entry makes a new one only at the next packet.
         let of_askers = connections.iter().filter(|(asks, _)| *asks).count();
         let open = tracked.map_or(connections.len(), |it| it.open.max(of_askers));
-        all.extend((open > let_go).then(|| BackendConnections {
+        all.extend((open > let_go).then(|| BackendConnectionCounts {
             owner: record.owner.clone(),
             open: open - let_go,
             clients,

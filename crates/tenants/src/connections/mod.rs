@@ -2,7 +2,7 @@
 
 mod clients;
 
-pub use clients::BackendConnections;
+pub use clients::BackendConnectionCounts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,11 +24,11 @@ use netpipe_sys::conntrack;
 pub struct HostConnectionReport {
     version: u32,
     /// One entry for each backend of the host.
-    pub connections: Vec<BackendConnections>,
+    pub connections: Vec<BackendConnectionCounts>,
     /// The ports on every host that something else holds on this one.
     pub conflicts: Vec<FabricPortConflict>,
     /// On a drained host, the containers whose connections hold up the drain.
-    pub awaited: Option<Vec<BackendConnections>>,
+    pub awaited: Option<Vec<BackendConnectionCounts>>,
     /// The number of connections that it has closed on request, or why it could not.
     pub closed: Option<std::result::Result<usize, String>>,
 }
@@ -54,7 +54,7 @@ impl HostConnectionReport {
 }
 
 /// Counts the connections of this host's backends, with one dump for each router.
-pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnections>> {
+pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnectionCounts>> {
     let (mut routers, mut all) = (BTreeMap::new(), Vec::new());
     for record in ctx.registry()?.local_backends()? {
         let Some(tenant) = &record.tenant else {
@@ -65,7 +65,7 @@ pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnections
         }
         let own = record.static_and_leased_addresses().into_iter();
         let open = own.filter_map(|held| routers.get(tenant)?.get(&held.ip()));
-        all.push(BackendConnections {
+        all.push(BackendConnectionCounts {
             open: open.sum(),
             owner: record.owner.clone(),
             clients: BTreeMap::new(),
@@ -86,7 +86,7 @@ fn count_router_flows_by_server(
 }
 
 /// Writes this host's report to the store, for the hosts that have asked for it.
-pub fn publish_connection_report(ctx: &Context, subject: HostQueryKind) -> Result<()> {
+pub fn close_if_asked_and_publish_report(ctx: &Context, subject: HostQueryKind) -> Result<()> {
     let value = encode(&HostConnectionReport::collect_and_close_if_requested(
         ctx, subject,
     )?)?;
@@ -112,7 +112,9 @@ pub fn query_or_close_connections(
     }
     let agents = host::list_running_agents(ctx.records.kv()?)?;
     others.retain(|host| agents.contains_key(host) && !ctx.records.is_offline());
-    let answers = ctx.records.query_hosts(subject, &others, &ctx.interrupt);
+    let answers = ctx
+        .records
+        .publish_query_and_wait(subject, &others, &ctx.interrupt);
     ctx.interrupt.fail_if_interrupted()?;
     let answers = answers.inspect_err(|error| tracing::info!(%error, "cannot ask other hosts"));
     for (host, value) in answers.unwrap_or_default() {

@@ -3,7 +3,7 @@
 mod wait;
 
 pub use wait::{
-    DEFAULT_DRAIN_TIMEOUT, DrainImpact, DrainWaiter, PROXY_GRACE_PERIOD, RemainingConnections,
+    DEFAULT_DRAIN_TIMEOUT, DrainImpact, DrainWaitOptions, PROXY_GRACE_PERIOD, RemainingConnections,
     close_remaining_connections,
 };
 

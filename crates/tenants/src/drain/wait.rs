@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::connections::{BackendConnections, query_or_close_connections};
+use crate::connections::{BackendConnectionCounts, query_or_close_connections};
 use crate::mesh::{self, unreachable_hosts};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -117,7 +117,7 @@ fn format_truncated_list(all: impl ExactSizeIterator<Item = String>) -> String {
 
 /// The backends that still have connections; none if the host does not answer.
 #[derive(Debug)]
-pub struct RemainingConnections(pub Option<Vec<BackendConnections>>);
+pub struct RemainingConnections(pub Option<Vec<BackendConnectionCounts>>);
 
 impl RemainingConnections {
     pub fn count(&self) -> Option<usize> {
@@ -128,7 +128,7 @@ impl RemainingConnections {
         let (Some(all), Some(count)) = (&self.0, self.count()) else {
             return "the host's agent does not answer, so its connections are unknown".into();
         };
-        let one = |it: &BackendConnections| format!("{} to `{}`", it.open, it.owner.target);
+        let one = |it: &BackendConnectionCounts| format!("{} to `{}`", it.open, it.owner.target);
         let verb = if count == 1 {
             "connection is"
         } else {
@@ -145,7 +145,7 @@ impl RemainingConnections {
         let known = ctx.registry().and_then(|it| it.read_all_hosts_records());
         let known = known.map(|it| it.attachments.records).unwrap_or_default();
         let mut all = Vec::new();
-        for BackendConnections { owner, clients, .. } in self.0.iter().flatten() {
+        for BackendConnectionCounts { owner, clients, .. } in self.0.iter().flatten() {
             let server = known.iter().find(|it| it.owner == *owner);
             let tenant = server.map(|it| &it.tenant);
             let near = known.iter().filter(|it| Some(&it.tenant) == tenant);
@@ -176,13 +176,13 @@ impl RemainingConnections {
 
 /// How to wait for a drained host.
 #[derive(Clone, Copy)]
-pub struct DrainWaiter<'a> {
+pub struct DrainWaitOptions<'a> {
     pub timeout: Duration,
     /// Gets a line for people whenever there is news.
     pub progress: &'a dyn Fn(&str),
 }
 
-impl DrainWaiter<'_> {
+impl DrainWaitOptions<'_> {
     /// Returns when all hosts know of the drain and these backends have no connections, or at the timeout.
     pub fn wait_until_drained(
         self,
@@ -272,7 +272,7 @@ fn query_remaining_connections(
         Err(error) if error.kind() == ErrorKind::Unreachable => None,
         reports => reports?.remove(host),
     };
-    let is_awaited = |it: &BackendConnections| it.open > 0 && backends.contains(&it.owner);
+    let is_awaited = |it: &BackendConnectionCounts| it.open > 0 && backends.contains(&it.owner);
     let open = report.map(|it| it.awaited.unwrap_or(it.connections));
     let open = open.map(|all| all.into_iter().filter(is_awaited).collect());
     // No connection to a dead host will end by itself, and no request on it can succeed.

@@ -12,7 +12,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::firewall_check::sample_external_address;
 use netpipe_plan::router::{names, tenant_snat_range};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, TenantExitRoutingStep};
-use netpipe_spec::{IfName, TenantExit};
+use netpipe_spec::{IfName, TenantExitSelector};
 use netpipe_sys::firewall::SetElement;
 use netpipe_sys::link;
 use netpipe_sys::route::policy_routing::{self, NonMainTableRoute};
@@ -42,10 +42,15 @@ pub(crate) fn read_host_routing_state(
         )
     });
     let (addresses, mut found) = (links::list_non_tenant_addresses(&mut host)?, Vec::new());
-    for name in BTreeSet::from_iter(served.exits.values().filter_map(TenantExit::link)) {
+    for name in BTreeSet::from_iter(served.exits.values().filter_map(TenantExitSelector::link)) {
         found.extend(links::find(&mut host, name)?);
     }
-    let named = BTreeSet::from_iter(served.exits.values().flat_map(TenantExit::addresses));
+    let named = BTreeSet::from_iter(
+        served
+            .exits
+            .values()
+            .flat_map(TenantExitSelector::addresses),
+    );
     let holders = addresses.iter().filter(|it| named.contains(&it.ip.ip()));
     for index in BTreeSet::from_iter(holders.map(|it| it.link)) {
         let link = link::get_by_index(&mut host, index);

@@ -10,7 +10,7 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
-    NetworkName, NetworkSpec, TenantExit, TenantName, escape_truncated, join_with_commas,
+    NetworkName, NetworkSpec, TenantExitSelector, TenantName, escape_truncated, join_with_commas,
 };
 
 /// The most links or addresses that a hint names.
@@ -21,7 +21,7 @@ type NamedNetworkRecord = (NetworkName, NetworkRecord);
 fn find_exit_in_networks<'a>(
     all: &'a [NamedNetworkRecord],
     tenant: Option<&TenantName>,
-) -> Option<&'a TenantExit> {
+) -> Option<&'a TenantExitSelector> {
     let own = all
         .iter()
         .filter(|(_, it)| it.spec.tenant.as_ref() == tenant);
@@ -29,7 +29,7 @@ fn find_exit_in_networks<'a>(
 }
 
 /// The exit that a tenant has now.
-pub fn read_tenant_exit(ctx: &Context, tenant: &TenantName) -> Result<Option<TenantExit>> {
+pub fn read_tenant_exit(ctx: &Context, tenant: &TenantName) -> Result<Option<TenantExitSelector>> {
     Ok(find_exit_in_networks(&ctx.registry()?.networks_with_revision()?.1, Some(tenant)).cloned())
 }
 
@@ -37,7 +37,7 @@ pub fn read_tenant_exit(ctx: &Context, tenant: &TenantName) -> Result<Option<Ten
 pub fn reject_conflicting_exit(
     ctx: &Context,
     tenant: &TenantName,
-    wanted: Option<&TenantExit>,
+    wanted: Option<&TenantExitSelector>,
 ) -> Result<()> {
     let Some(has) = read_tenant_exit(ctx, tenant)?.filter(|has| Some(has) != wanted) else {
         return Ok(());
@@ -74,7 +74,7 @@ fn is_tenant_link_name(name: &str) -> bool {
 }
 
 /// Refuses an exit that this host lacks, unless the store has other hosts that it may be meant for.
-pub fn require_exit_on_host(ctx: &Context, exit: &TenantExit) -> Result<()> {
+pub fn require_exit_on_host(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
     if let Some(name) = exit.link().filter(|it| is_tenant_link_name(it.as_str())) {
         let why = format!("`{name}` leads into a tenant, so it cannot be an exit");
         return Err(Error::usage(why)
@@ -90,14 +90,14 @@ pub fn require_exit_on_host(ctx: &Context, exit: &TenantExit) -> Result<()> {
         !it.link_scope && !ip.is_loopback() && !names::uplink_supernet(ip.is_ipv6()).contains(ip)
     });
     let (why, kind, candidates) = match exit {
-        TenantExit::Link(name) if links::find(&mut host, name)?.is_some() => return Ok(()),
-        TenantExit::Link(name) => {
+        TenantExitSelector::Link(name) if links::find(&mut host, name)?.is_some() => return Ok(()),
+        TenantExitSelector::Link(name) => {
             let mut all = links::list(&mut host)?;
             all.retain(|link| !link.is_loopback() && held.iter().any(|it| it.link == link.index));
             let all = BTreeSet::from_iter(all.iter().map(|link| escape_truncated(&link.name)));
             (format!("this host has no link `{name}`"), "links", all)
         }
-        TenantExit::Addresses(all) => {
+        TenantExitSelector::Addresses(all) => {
             let is_missing = |ip: &&std::net::IpAddr| held.iter().all(|it| it.ip.ip() != **ip);
             let Some(ip) = all.iter().find(is_missing) else {
                 return Ok(());
@@ -134,7 +134,7 @@ pub(crate) fn inherit_exit_find_stale_networks(
 /// The same record with another exit.
 pub(crate) fn clone_record_with_exit(
     record: &NetworkRecord,
-    exit: Option<&TenantExit>,
+    exit: Option<&TenantExitSelector>,
 ) -> NetworkRecord {
     let mut record = record.clone();
     record.spec.exit = exit.cloned();

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::change_plan::PlannedChange;
-use crate::managed_network::TenantNetworks;
+use crate::managed_network::ManagedTenantRef;
 use crate::mesh::port_claims;
 use crate::nft::{DSTNAT_PRIORITY, base_chain, build_table, match_link, rule};
 use crate::ports::desired::to_l4_protocol;
@@ -33,7 +33,7 @@ const PUBLISHED_PORTS_SET: &str = "published";
 /// leaves them out.
 pub(crate) fn plan_table_change(
     ctx: &Context,
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     records: &[AttachmentRecord],
     is_check: bool,
 ) -> Result<Option<PlannedChange>> {
@@ -145,7 +145,7 @@ fn list_ports_exempt_from_dnat(
 
 fn build_host_gateway_dnat_table(
     ctx: &Context,
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     member: &AttachmentRecord,
 ) -> Result<NftTable> {
     let ports = |first, last| NftExpr::Connection(ConntrackExpr::Ports(Destination, first, last));

@@ -8,7 +8,7 @@ use crate::services::readiness;
 use crate::{lookup, mesh, underlay_firewall};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_lookup::router::{OpenRouter, RouterNetlinkDump};
+use netpipe_lookup::router::{RouterNetlinkDump, RouterNetnsHandle};
 use netpipe_plan::router::{DesiredOverlayLink, names};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_spec::{FabricTransport, IfName};
@@ -30,8 +30,11 @@ pub(crate) fn converge_hub(ctx: &Context) -> Result<bool> {
 /// The changes that the hub needs, in order. Without a fabric, what is left of it goes.
 pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let name = names::hub_netns_name(ctx.store_id()?);
-    let mut open = OpenRouter::open(&name)?;
-    let there = open.as_mut().map(OpenRouter::read_snapshot).transpose()?;
+    let mut open = RouterNetnsHandle::open(&name)?;
+    let there = open
+        .as_mut()
+        .map(RouterNetnsHandle::read_snapshot)
+        .transpose()?;
     let there = there.unwrap_or_default();
     let Some(overlay) = ctx.fabric_overlay() else {
         return plan_hub_removal(ctx, name, &there);
@@ -104,7 +107,7 @@ fn plan_hub_removal(
     let mut all = plan_extra_tunnel_deletion(&name, there, &[]);
     for tenant in lookup::list_tenants_with_router(ctx)? {
         let router = names::router_netns_name(&tenant, ctx.store_id()?);
-        if let Some(mut open) = OpenRouter::open(&router)? {
+        if let Some(mut open) = RouterNetnsHandle::open(&router)? {
             all.extend(plan_extra_tunnel_deletion(
                 &router,
                 &open.read_snapshot()?,

@@ -10,7 +10,7 @@ use netpipe_plan::router::overlay::OUTER_TTL;
 use netpipe_plan::router::port::build_route_object;
 use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, NetnsConfigObject, names};
 use netpipe_registry::fabric::{FabricHosts, VtepRecord};
-use netpipe_spec::{EncapParams, FabricTransport, IfName, StoreId, TunnelKind};
+use netpipe_spec::{FabricTransport, IfName, StoreId, TunnelEncapParams, TunnelKind};
 use netpipe_sys::route::static_route::StaticRoute;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,7 +84,7 @@ fn add_desired_gre_tunnels(
     hosts: &FabricHosts,
 ) {
     for (node, vtep) in overlay.peer_hosts(hosts) {
-        let encap = EncapParams {
+        let encap = TunnelEncapParams {
             kind: TunnelKind::Gre,
             local: Some(overlay.local),
             remote: Some(vtep.address),
@@ -176,7 +176,7 @@ fn outer_tunnel_mtu(overlay: &LocalOverlayConfig, path: u32) -> u32 {
 fn outer_tunnel_spec(
     overlay: &LocalOverlayConfig,
     name: IfName,
-    encap: Option<EncapParams>,
+    encap: Option<TunnelEncapParams>,
 ) -> DesiredOverlayLink {
     DesiredOverlayLink {
         name,

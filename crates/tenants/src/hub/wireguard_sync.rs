@@ -10,7 +10,7 @@ use crate::change_plan::PlannedChange;
 use crate::{lookup, mesh};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
-use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_plan::router::{LocalOverlayConfig, names};
 use netpipe_plan::{HostOrRouterNetns, RouterStep};
 use netpipe_registry::fabric::VtepRecord;
@@ -56,7 +56,7 @@ fn read_wireguard_device(hub: Option<&Netns>) -> Result<WireguardDevice> {
 
 /// The private key in the state directory, as the kernel would keep it. None if it is lost or damaged.
 fn read_saved_private_key(ctx: &Context) -> Option<HexBytes32> {
-    let text = FabricFile::WireguardKey
+    let text = FabricFileName::WireguardKey
         .read_if_exists(&ctx.state_dir)
         .ok()??;
     text.trim().parse().ok().map(wireguard::clamp_private_key)
@@ -101,7 +101,7 @@ pub(crate) fn plan_wireguard_change(
         overlay.port.unwrap_or_default(),
         read_saved_private_key(ctx),
     );
-    let key_file = FabricFile::WireguardKey.path(&ctx.state_dir);
+    let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
     let published = overlay.find_own_host_records(&known.mesh.hosts);
     let line = if saved.is_none() {
         format!("its key `{}` is lost or damaged", key_file.display())
@@ -160,7 +160,7 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
         (None, Some(_)) => return Ok(()),
         (None, None) => generate_private_key()?,
     };
-    FabricFile::WireguardKey.write(&ctx.state_dir, key.to_string())
+    FabricFileName::WireguardKey.write(&ctx.state_dir, key.to_string())
 }
 
 pub fn generate_private_key() -> Result<HexBytes32> {

@@ -9,7 +9,7 @@ use crate::services::allocate::retry_after_reclaiming_addresses;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{
-    self, AddressRequest, AddressRequester, neighbour_probe, unrecorded_use,
+    self, AddressConflictQuery, AddressRequester, neighbour_probe, unrecorded_use,
 };
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::pool::AddressPool;
@@ -77,11 +77,11 @@ impl<'a> ContainerAddressRequest<'a> {
         })
     }
 
-    fn to_address_request<'w>(&'w self, ips: &'w [IpAddr]) -> AddressRequest<'w> {
-        AddressRequest {
+    fn to_address_request<'w>(&'w self, ips: &'w [IpAddr]) -> AddressConflictQuery<'w> {
+        AddressConflictQuery {
             networks: &self.networks,
             near: self.near.as_ref(),
-            ..AddressRequest::new(AddressRequester::Container(self.note), ips, &self.spaces)
+            ..AddressConflictQuery::new(AddressRequester::Container(self.note), ips, &self.spaces)
         }
     }
 
@@ -113,10 +113,10 @@ impl<'a> ContainerAddressRequest<'a> {
     }
 
     /// Refuses an address that was kept for a stopped container if the host or another machine has taken it.
-    pub fn check_reserved_address_free(&self, ip: IpAddr) -> Result<()> {
+    pub fn reclaim_and_probe_reserved_ip(&self, ip: IpAddr) -> Result<()> {
         let (mut host, ips) = (self.ctx.open_host_netlink()?, [ip]);
         // The records have granted it already.
-        let wanted = AddressRequest {
+        let wanted = AddressConflictQuery {
             spaces: &[],
             ..self.to_address_request(&ips)
         };
@@ -127,12 +127,12 @@ impl<'a> ContainerAddressRequest<'a> {
     fn probe_for_duplicates(
         &self,
         host: &mut NetlinkSocket,
-        wanted: &AddressRequest<'_>,
+        wanted: &AddressConflictQuery<'_>,
     ) -> Result<()> {
         match &self.near {
             Some(link) if neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)? => {
                 let asked_by = std::slice::from_ref(link);
-                let wanted = AddressRequest {
+                let wanted = AddressConflictQuery {
                     asked_by,
                     ..*wanted
                 };

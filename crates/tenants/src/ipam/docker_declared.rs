@@ -4,8 +4,8 @@
 //! removing a host's records is all that a host's removal has to do.
 
 use super::{network, network_records};
-use crate::object_usage::ownership::NetworkBridgeOrTunnel;
-use crate::object_usage::query::ObjectUsageQuery;
+use crate::object_usage::ownership::NetworkBridgeOrTunnelName;
+use crate::object_usage::query::ObjectUsageReader;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_host::setup;
@@ -13,7 +13,7 @@ use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
-    AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExit, join_with_commas,
+    AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, join_with_commas,
 };
 
 /// Creates the network that a Docker network asks for, or joins the existing one.
@@ -126,7 +126,7 @@ fn reject_mismatched_access_lists(
 fn reject_mismatched_exit(
     name: &NetworkName,
     known: &NetworkSpec,
-    asked: Option<&TenantExit>,
+    asked: Option<&TenantExitSelector>,
 ) -> Result<()> {
     let Some(asked) = asked.filter(|asked| known.exit.as_ref() != Some(*asked)) else {
         return Ok(());
@@ -153,7 +153,7 @@ fn network_user_exists(ctx: &Context, user: &str) -> Result<bool> {
 /// The networks that have neither a user nor an address left, but for those of services.
 pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let (registry, mut unused) = (ctx.registry()?, Vec::new());
-    let mut query = ObjectUsageQuery::new(ctx);
+    let mut query = ObjectUsageReader::new(ctx);
     'networks: for (name, record) in registry.network_record_results()? {
         let Some(record) = record
             .ok()
@@ -170,7 +170,7 @@ pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRe
         let taken = registry.used_addresses(Some(&name))?;
         if taken.iter().all(|(.., held)| held.service_name().is_some())
             && query
-                .read_usage(&NetworkBridgeOrTunnel::Network(name.clone()))?
+                .read_usage(&NetworkBridgeOrTunnelName::Network(name.clone()))?
                 .users()
                 .is_empty()
         {

@@ -8,7 +8,7 @@ use super::network_records::{self, NetworkWriteOutcome};
 use crate::{ConvergeScope, access, exit, firewall_check, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::address::{self, AddressRequest, AddressRequester};
+use netpipe_host::address::{self, AddressConflictQuery, AddressRequester};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_host::setup;
 use netpipe_lookup::attach_point;
@@ -140,7 +140,7 @@ fn validate_against_existing_state(
     require_no_members(ctx, name, spec.tenant.is_some(), "another gateway")?;
     require_no_members(ctx, name, spec.port_security, "port security")?;
     require_port_security_on_segment(ctx, spec, None)?;
-    require_gateway_ips_free(ctx, name, spec, &spec.gateways)
+    reclaim_and_check_gateway_ips(ctx, name, spec, &spec.gateways)
 }
 
 fn sync_cdi_devices_and_warn(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
@@ -202,7 +202,7 @@ pub(super) fn require_port_security_on_segment(
 }
 
 /// Refuses addresses that containers on a network's segment have, as its gateways.
-pub fn require_gateway_ips_free(
+pub fn reclaim_and_check_gateway_ips(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -230,7 +230,7 @@ pub fn reclaim_and_require_ips_free(
         None => Vec::new(),
     };
     let spaces = address::list_address_spaces(ctx, &networks, segment.as_ref(), Some(name))?;
-    let wanted = AddressRequest::new(taker, ips, &spaces);
+    let wanted = AddressConflictQuery::new(taker, ips, &spaces);
     address::reclaim_check_and_queue_probes(ctx, &mut ctx.open_host_netlink()?, &wanted)
 }
 

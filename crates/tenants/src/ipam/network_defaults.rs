@@ -9,7 +9,7 @@ use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
-    AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExit, escape_truncated,
+    AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, escape_truncated,
 };
 
 /// Gives a network that is still as the caller saw it exactly these defaults and this exit, all or nothing.
@@ -20,7 +20,7 @@ pub fn set_access_lists_exit_and_ipv6(
     name: &NetworkName,
     before: &NetworkRecord,
     lists: AccessLists,
-    exit: Option<TenantExit>,
+    exit: Option<TenantExitSelector>,
     ipv6: bool,
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<bool> {

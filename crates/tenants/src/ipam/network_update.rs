@@ -121,7 +121,7 @@ pub fn require_new_gateway_ips_free(
 ) -> Result<()> {
     let mut gateways = new.gateways.clone();
     gateways.retain(|ip| !old.gateways.contains(ip));
-    network::require_gateway_ips_free(ctx, name, new, &gateways)
+    network::reclaim_and_check_gateway_ips(ctx, name, new, &gateways)
 }
 
 /// Whether existing members may have to change. They need not for ranges, access lists or a family's further subnet.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{network_defaults, network_records};
-use crate::{ConvergeComponent, ConvergeScope, lookup};
+use crate::{ConvergeComponentId, ConvergeScope, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::with_error_context;
@@ -12,10 +12,12 @@ use netpipe_plan::router::names;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantExit, TenantName, find_similar_name};
+use netpipe_spec::{
+    IfName, NetworkName, NetworkSpec, TenantExitSelector, TenantName, find_similar_name,
+};
 
 #[derive(Debug)]
-pub struct TenantInfo {
+pub struct LocalTenantOverview {
     pub name: TenantName,
     pub networks: Vec<(NetworkName, NetworkSpec)>,
     /// The router's name in /run/netns.
@@ -28,12 +30,12 @@ pub struct TenantInfo {
     pub uplink: Option<IfName>,
     /// The limit on its connections from this host to the outside.
     pub max_connections: u32,
-    pub exit: Option<TenantExit>,
+    pub exit: Option<TenantExitSelector>,
     /// Those of this host.
     pub attachments: Vec<AttachmentRecord>,
 }
 
-pub fn list(ctx: &Context) -> Result<Vec<TenantInfo>> {
+pub fn list(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
     let served = lookup::read_managed_networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for record in ctx
@@ -49,7 +51,7 @@ pub fn list(ctx: &Context) -> Result<Vec<TenantInfo>> {
             .map(|(name, spec)| (name.clone(), spec.clone()));
         let networks: Vec<_> = networks.collect();
         let has_way_out = networks.iter().any(|(_, spec)| spec.has_outbound_nat());
-        Ok(TenantInfo {
+        Ok(LocalTenantOverview {
             name: name.clone(),
             router: names::router_netns_name(name, ctx.store_id()?),
             is_up: lookup::open_router_netns(ctx, name)?.is_some(),
@@ -64,7 +66,7 @@ pub fn list(ctx: &Context) -> Result<Vec<TenantInfo>> {
     served.tenants.iter().map(tenant).collect()
 }
 
-pub fn find(ctx: &Context, name: &TenantName) -> Result<TenantInfo> {
+pub fn find(ctx: &Context, name: &TenantName) -> Result<LocalTenantOverview> {
     let mut all = list(ctx)?;
     if let Some(at) = all.iter().position(|one| one.name == *name) {
         return Ok(all.swap_remove(at));
@@ -79,7 +81,7 @@ pub fn find(ctx: &Context, name: &TenantName) -> Result<TenantInfo> {
 }
 
 /// Gives a tenant an exit, or none. The change of one network takes the others along.
-pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExit>) -> Result<()> {
+pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelector>) -> Result<()> {
     let (_, all) = ctx.registry()?.networks_with_revision()?;
     let own = all
         .iter()
@@ -106,7 +108,7 @@ pub fn set_connection_limit(ctx: &Context, name: &TenantName, most: Option<u32>)
     with_error_context(&format!("cannot change tenant `{name}`"), || {
         network_records::require_net_admin()?;
         let before = write_connection_limit(ctx, name, most)?;
-        let part = ConvergeComponent::Router(name.clone());
+        let part = ConvergeComponentId::Router(name.clone());
         let Err(error) = crate::converge(ctx, ConvergeScope::Part(&part)) else {
             crate::lagging_hosts::wait_and_warn_of_lagging_hosts(ctx, name);
             return Ok(());

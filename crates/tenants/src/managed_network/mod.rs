@@ -11,7 +11,9 @@ use netpipe_lookup::router::RouterAttachPoint;
 use netpipe_plan::router::tenant_snat_range::TenantSnatRange;
 use netpipe_plan::router::{LocalOverlayConfig, names};
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{IfName, NetworkName, NetworkSpec, RouteSpec, StoreId, TenantExit, TenantName};
+use netpipe_spec::{
+    IfName, NetworkName, NetworkSpec, RouteSpec, StoreId, TenantExitSelector, TenantName,
+};
 use netpipe_sys::firewall::ConntrackHelper;
 
 /// The served networks of a store.
@@ -29,7 +31,7 @@ pub struct ManagedNetworks {
     /// The limits on connections that tenants have been given.
     pub limits: BTreeMap<TenantName, u32>,
     /// The exits of the tenants that have one.
-    pub exits: BTreeMap<TenantName, TenantExit>,
+    pub exits: BTreeMap<TenantName, TenantExitSelector>,
     /// The size of the host's table of tracked connections, if it has one.
     pub table_size: Option<u32>,
     /// The range in which the host sees its tenants.
@@ -40,14 +42,14 @@ pub struct ManagedNetworks {
 
 /// One tenant among the served networks.
 #[derive(Clone, Copy)]
-pub struct TenantNetworks<'s> {
+pub struct ManagedTenantRef<'s> {
     pub served: &'s ManagedNetworks,
     pub name: &'s TenantName,
 }
 
 impl ManagedNetworks {
-    pub fn for_tenant<'s>(&'s self, name: &'s TenantName) -> TenantNetworks<'s> {
-        TenantNetworks { served: self, name }
+    pub fn for_tenant<'s>(&'s self, name: &'s TenantName) -> ManagedTenantRef<'s> {
+        ManagedTenantRef { served: self, name }
     }
 
     /// The number of the network's tenant.

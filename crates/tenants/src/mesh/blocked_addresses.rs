@@ -7,7 +7,7 @@ use crate::nft::{match_link, regular_chain, rule};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::agent::per_boot_state_dir_path;
-use netpipe_context::records::membership::{FabricFile, remove_dir_with_retries};
+use netpipe_context::records::membership::{FabricFileName, remove_dir_with_retries};
 use netpipe_plan::router::names;
 use netpipe_registry::record::encode;
 use netpipe_spec::TenantName;
@@ -17,7 +17,7 @@ use netpipe_sys::firewall::{
     IpFamily, NftChain, NftDataType, NftExpr, NftRule, NftSet, NftValue, SetElement, SetKeyField,
 };
 
-/// The contents of [`FabricFile::Blocked`], which outlast a boot without the store: for each address, the numbers of
+/// The contents of [`FabricFileName::Blocked`], which outlast a boot without the store: for each address, the numbers of
 /// the hosts.
 pub(crate) type BlockedHostsByReusedIp =
     BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, AddressReuseCause>>>;
@@ -32,10 +32,10 @@ pub(crate) enum AddressReuseCause {
 }
 
 pub(crate) fn read(ctx: &Context) -> Result<BlockedHostsByReusedIp> {
-    let unsaved = FabricFile::Blocked
+    let unsaved = FabricFileName::Blocked
         .read_json(&per_boot_state_dir_path(&ctx.state_dir, "blocked"))
         .unwrap_or_default();
-    let saved = FabricFile::Blocked.read_json(&ctx.state_dir)?;
+    let saved = FabricFileName::Blocked.read_json(&ctx.state_dir)?;
     Ok(unsaved.or(saved).unwrap_or_default())
 }
 
@@ -47,9 +47,9 @@ pub(crate) fn write(ctx: &Context, all: &BlockedHostsByReusedIp, has_changed: bo
         per_boot_state_dir_path(&ctx.state_dir, "blocked"),
     );
     let is_due = has_changed || spare.exists();
-    match is_due.then(|| FabricFile::Blocked.write(&ctx.state_dir, &bytes)) {
+    match is_due.then(|| FabricFileName::Blocked.write(&ctx.state_dir, &bytes)) {
         Some(Err(_)) => {
-            ensure_state_dir(&spare).map(|()| FabricFile::Blocked.write(&spare, &bytes))?
+            ensure_state_dir(&spare).map(|()| FabricFileName::Blocked.write(&spare, &bytes))?
         }
         _ => remove_dir_with_retries(&spare),
     }

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use member::MeshMember;
+use member::MeshAttachmentIdentity;
 use model::{Mesh, remote_host_of_address};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::Context;
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::records::removed_hosts;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
@@ -53,7 +53,7 @@ fn decode_remote_members<'k>(
     own: &str,
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
     held: impl Fn(&[u8]) -> Option<AddressRecord>,
-) -> BTreeMap<TenantName, BTreeMap<IpAddr, MeshMember>> {
+) -> BTreeMap<TenantName, BTreeMap<IpAddr, MeshAttachmentIdentity>> {
     let (mut all, own) = (BTreeMap::new(), keys::attachments_prefix(own));
     for (key, value) in pairs.filter(|(key, _)| !key.starts_with(&own)) {
         let Ok(record) = attachment_list::decode_attachment(key, value.as_ref()) else {
@@ -63,7 +63,7 @@ fn decode_remote_members<'k>(
             continue;
         };
         let members: &mut BTreeMap<_, _> = all.entry(tenant.clone()).or_default();
-        for (ip, member) in MeshMember::address_map_from_record(&record) {
+        for (ip, member) in MeshAttachmentIdentity::address_map_from_record(&record) {
             // The record of a container that is gone may still list an address that another has got since.
             let is_its = |held: AddressRecord| held.owner.as_ref() == Some(&record.owner);
             if !members.contains_key(&ip)
@@ -320,7 +320,7 @@ pub fn read_saved_mesh(state_dir: &Path) -> Option<Mesh> {
 pub type SavedRemoteAttachments = BTreeMap<String, String>;
 
 pub fn read_saved_attachments(state_dir: &Path) -> SavedRemoteAttachments {
-    FabricFile::Attachments
+    FabricFileName::Attachments
         .read_json(state_dir)
         .ok()
         .flatten()
@@ -329,7 +329,7 @@ pub fn read_saved_attachments(state_dir: &Path) -> SavedRemoteAttachments {
 
 /// The same if one of them has a listing for discovery, and otherwise none, without the cost of parsing them.
 pub fn read_saved_discovery_attachments(state_dir: &Path) -> SavedRemoteAttachments {
-    let text = FabricFile::Attachments
+    let text = FabricFileName::Attachments
         .read_if_exists(state_dir)
         .ok()
         .flatten();
@@ -345,11 +345,11 @@ pub fn save_to_disk(
     attachments: &SavedRemoteAttachments,
     awaited: Option<&HostsPendingRepublish>,
 ) -> Result<()> {
-    if !FabricFile::Membership.path(state_dir).exists() {
+    if !FabricFileName::Membership.path(state_dir).exists() {
         return Ok(());
     }
     // Until this is saved, the awaited hosts follow from the earlier mesh.
     awaited.map_or(Ok(()), |awaited| awaited.write(state_dir))?;
-    FabricFile::Attachments.write(state_dir, encode(attachments)?)?;
-    FabricFile::Mesh.write(state_dir, encode(mesh)?)
+    FabricFileName::Attachments.write(state_dir, encode(attachments)?)?;
+    FabricFileName::Mesh.write(state_dir, encode(mesh)?)
 }

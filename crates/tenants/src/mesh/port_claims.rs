@@ -6,7 +6,7 @@
 use super::restore_pending::HostsPendingRepublish;
 use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};
 use netpipe_context::Context;
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AttachmentRecord, encode};
 use netpipe_registry::restore_record::RestoreRecord;
@@ -37,7 +37,7 @@ pub fn read(ctx: &Context) -> Result<FabricPortClaims> {
 }
 
 fn read_saved_claims(ctx: &Context) -> FabricPortClaims {
-    let text = FabricFile::Ports
+    let text = FabricFileName::Ports
         .read_if_exists(&ctx.state_dir)
         .ok()
         .flatten();
@@ -50,12 +50,14 @@ fn read_saved_claims(ctx: &Context) -> FabricPortClaims {
 
 /// Keeps the ports for a boot without the store, and for a restore.
 pub fn save_to_disk(ctx: &Context, claims: &FabricPortClaims) -> Result<()> {
-    if *claims == read_saved_claims(ctx) || !FabricFile::Membership.path(&ctx.state_dir).exists() {
+    if *claims == read_saved_claims(ctx)
+        || !FabricFileName::Membership.path(&ctx.state_dir).exists()
+    {
         return Ok(());
     }
     match claims.is_empty() {
-        true => FabricFile::Ports.remove(&ctx.state_dir),
-        false => FabricFile::Ports.write(&ctx.state_dir, encode(&claims.to_record())?),
+        true => FabricFileName::Ports.remove(&ctx.state_dir),
+        false => FabricFileName::Ports.write(&ctx.state_dir, encode(&claims.to_record())?),
     }
 }
 

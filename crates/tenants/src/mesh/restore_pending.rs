@@ -12,13 +12,13 @@ use super::model::Mesh;
 use super::services::MeshServices;
 use netpipe_base::Result;
 use netpipe_context::records::LOSS_RECOVERY_PERIOD_SECS;
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::encode;
 use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_store::Revision;
 
-/// The contents of [`FabricFile::Mesh`].
+/// The contents of [`FabricFileName::Mesh`].
 #[derive(Default, Serialize, Deserialize)]
 pub struct SavedMesh {
     #[serde(flatten)]
@@ -30,7 +30,7 @@ pub struct SavedMesh {
 
 impl SavedMesh {
     pub fn read(state_dir: &Path) -> Option<Self> {
-        serde_json::from_str(&FabricFile::Mesh.read_if_exists(state_dir).ok()??).ok()
+        serde_json::from_str(&FabricFileName::Mesh.read_if_exists(state_dir).ok()??).ok()
     }
 }
 
@@ -46,7 +46,8 @@ pub struct HostsPendingRepublish {
 impl HostsPendingRepublish {
     pub fn read(state_dir: &Path, restored: &RestoreRecord) -> Self {
         let read = || {
-            serde_json::from_str::<Self>(&FabricFile::Awaited.read_if_exists(state_dir).ok()??).ok()
+            serde_json::from_str::<Self>(&FabricFileName::Awaited.read_if_exists(state_dir).ok()??)
+                .ok()
         };
         let kept = read().filter(|kept| kept.restored == restored.at);
         kept.unwrap_or_else(|| Self::new(SavedMesh::read(state_dir).unwrap_or_default(), restored))
@@ -65,7 +66,7 @@ impl HostsPendingRepublish {
     }
 
     pub fn write(&self, state_dir: &Path) -> Result<()> {
-        FabricFile::Awaited.write(state_dir, encode(self)?)
+        FabricFileName::Awaited.write(state_dir, encode(self)?)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_registry::service::{FabricPort, ServiceCatalog};
+use netpipe_registry::service::{FabricServicePortRange, ServiceCatalog};
 use netpipe_spec::{PortMapping, TenantName};
 
 /// A backend as the routers of all hosts see it.
@@ -46,7 +46,7 @@ impl MeshBackend {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshServices {
     pub addresses: BTreeMap<TenantName, BTreeSet<IpAddr>>,
-    pub ports: Vec<FabricPort>,
+    pub ports: Vec<FabricServicePortRange>,
     pub drained: BTreeSet<String>,
     /// The healthy backends of the other hosts, also of those that are drained or unreachable.
     pub backends: Vec<MeshBackend>,

@@ -6,17 +6,17 @@ use std::path::Path;
 
 use netpipe_base::Result;
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_context::records::membership::FabricFile;
+use netpipe_context::records::membership::FabricFileName;
 use netpipe_registry::record::encode;
 
 /// The agent keeps them in a file, so that commands and its own next start know them.
 pub fn read(state_dir: &Path) -> BTreeSet<String> {
-    let text = fs::read(FabricFile::Unreachable.path(state_dir)).unwrap_or_default();
+    let text = fs::read(FabricFileName::Unreachable.path(state_dir)).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// The file is not synced: requests fail until it is written, and the probes find the hosts again after a power cut.
 pub fn write(state_dir: &Path, hosts: &BTreeSet<String>) -> Result<()> {
-    let (path, text) = (FabricFile::Unreachable.path(state_dir), encode(hosts)?);
+    let (path, text) = (FabricFileName::Unreachable.path(state_dir), encode(hosts)?);
     file::write_atomically(&path, &text, FileMode::Public, Durability::Unsynced)
 }

@@ -12,7 +12,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::dns::server::is_engine_bridge;
 use netpipe_host::nat_undo::NatUndoState;
-use netpipe_host::setup::podman::PodmanInstall;
+use netpipe_host::setup::podman::PodmanNetworkDirs;
 use netpipe_sys::firewall::NftExpr::{self, Drop};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
@@ -80,7 +80,7 @@ impl EngineBridgeFilter {
         }
         let mut open = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
         let podmans =
-            LazyCell::new(|| PodmanInstall::detect_under_root(Path::new("/")).list_bridges());
+            LazyCell::new(|| PodmanNetworkDirs::detect_under_root(Path::new("/")).list_bridges());
         let (mut closed, mut owners) = (Vec::new(), Vec::new());
         for link in
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?

@@ -5,7 +5,7 @@ use crate::managed_network::nat::HostNatConfig;
 use netpipe_base::Result;
 use netpipe_plan::router::names;
 use netpipe_plan::{HostOrRouterNetns, RouterStep};
-use netpipe_sys::firewall::{self, AcceptedTraffic, LinkAndSubnetMatch};
+use netpipe_sys::firewall::{self, AcceptRuleMatch, LinkAndSubnetMatch};
 
 /// Adds those that are missing.
 pub(crate) fn plan_missing_accept_rules(nat: &HostNatConfig) -> Result<Option<PlannedChange>> {
@@ -34,7 +34,7 @@ pub(crate) fn plan_accept_rule_changes(nat: &HostNatConfig) -> Result<Vec<Planne
             || nat.has_ipv4_tenant_uplinks() && flow.subnet == names::uplink_supernet(false)
     };
     let mut surplus = firewall::list_own_nat_subnet_accept_rules()?;
-    surplus.retain(|rule| !matches!(&rule.subject, AcceptedTraffic::Nat(flow) if is_needed(flow)));
+    surplus.retain(|rule| !matches!(&rule.subject, AcceptRuleMatch::Nat(flow) if is_needed(flow)));
     if let Some(first) = surplus.first() {
         let line = format!("no network needs a firewall rule: {first}");
         let step = RouterStep::DelRules(surplus);

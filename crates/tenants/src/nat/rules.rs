@@ -15,7 +15,7 @@ use crate::nft::{
     match_ipv6, match_link, match_not_link, published_port_dnat_rules, regular_chain, rule,
 };
 use crate::{access, connection_rate_limit};
-use netpipe_plan::router::DnatPortMap;
+use netpipe_plan::router::DnatPortMapKind;
 use netpipe_plan::router::names::{UPLINK_IFNAME_PATTERN, ip_with_prefix_len};
 use netpipe_spec::{IfName, StoreId};
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Masquerade, Translated, Within};
@@ -118,7 +118,7 @@ impl HostNatConfig {
         chains.extend(between.into_iter().chain(limits.into_iter().flatten()));
         NftTable {
             sets: [
-                DnatPortMap::build_all_nft_maps(),
+                DnatPortMapKind::build_all_nft_maps(),
                 tunnel_guard::build_nft_sets(),
                 vec![NftSet::new(BRIDGES_SET, &[NftDataType::Link], &[])],
                 counted.unwrap_or_default(),

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use crate::nft::{regular_chain, rule};
-use netpipe_spec::EncapParams;
+use netpipe_spec::TunnelEncapParams;
 use netpipe_sys::firewall::NftExpr::{self, Drop};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
@@ -77,7 +77,7 @@ pub(crate) fn build_drop_from_containers_chain() -> NftChain {
 }
 
 /// The elements for a tunnel with these further peers.
-pub fn build_set_elements(encap: &EncapParams, peers: &[IpAddr]) -> Vec<SetElement> {
+pub fn build_set_elements(encap: &TunnelEncapParams, peers: &[IpAddr]) -> Vec<SetElement> {
     let Some(port) = encap.port.or(encap.kind.default_udp_port()) else {
         let gre = NftValue::Protocol(libc::IPPROTO_GRE as u8);
         return vec![SetElement::new(TUNNEL_PROTOCOLS_SET, &[gre], &[])];

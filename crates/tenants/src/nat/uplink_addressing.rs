@@ -11,7 +11,7 @@ use crate::{lookup, mesh};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, agent, links, tenant_snat_range};
 use netpipe_host::dns::upstream::UpstreamDnsConfig;
-use netpipe_host::firewall_check::FirewallCheck;
+use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::nat_undo;
 use netpipe_plan::HostOrRouterNetns;
 use netpipe_plan::router::tenant_snat_range::{TenantSnatRange, is_tenant_router_address};
@@ -94,7 +94,7 @@ fn choose_range(ctx: &Context, served: &mut ManagedNetworks) -> Result<TenantSna
     // A rule may also accept the range as part of a wider one, or by a set.
     let mut obstacles = |range| {
         served.uplinks = range;
-        let mut survey = FirewallCheck::new(ctx).ok()?;
+        let mut survey = FirewallBlockerCollector::new(ctx).ok()?;
         for name in served.networks.keys() {
             crate::firewall_check::check_outbound_access(&mut survey, served, name).ok()?;
         }

@@ -2,17 +2,17 @@
 
 use std::fmt;
 
-use netpipe_registry::sharing::NetworkObjectCoOwners;
+use netpipe_registry::sharing::SharedObjectOwnership;
 use netpipe_spec::{ComposeName, IfName, NetworkName, TopologyName, escape_truncated};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NetworkBridgeOrTunnel {
+pub enum NetworkBridgeOrTunnelName {
     Network(NetworkName),
     Bridge(IfName),
     Tunnel(IfName),
 }
 
-impl fmt::Display for NetworkBridgeOrTunnel {
+impl fmt::Display for NetworkBridgeOrTunnelName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Network(name) => write!(f, "network {name}"),
@@ -71,7 +71,7 @@ impl fmt::Display for ObjectUser {
 pub struct RecordedObjectUsers {
     /// The topology that may change it.
     pub owner: Option<TopologyName>,
-    pub sharing: NetworkObjectCoOwners,
+    pub sharing: SharedObjectOwnership,
 }
 
 #[derive(Debug, Clone, Default)]

@@ -1,6 +1,6 @@
 //! Finds the users of an object in the records.
 
-use super::ownership::{NetworkBridgeOrTunnel, ObjectUsage, ObjectUser, RecordedObjectUsers};
+use super::ownership::{NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::bridge_record;
@@ -20,19 +20,19 @@ pub(crate) enum NetworkBridgeOrTunnelRecord {
 }
 
 impl NetworkBridgeOrTunnelRecord {
-    pub(crate) fn find(ctx: &Context, object: &NetworkBridgeOrTunnel) -> Result<Option<Self>> {
+    pub(crate) fn find(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<Option<Self>> {
         let registry = ctx.registry()?;
         Ok(match object {
-            NetworkBridgeOrTunnel::Network(name) => {
+            NetworkBridgeOrTunnelName::Network(name) => {
                 let record = registry.network_record(name)?;
                 record.map(|record| Self::Network(name.clone(), Box::new(record)))
             }
-            NetworkBridgeOrTunnel::Bridge(name) => {
+            NetworkBridgeOrTunnelName::Bridge(name) => {
                 let record =
                     bridge_record::find(ctx, name)?.filter(BridgeRecord::records_bridge_itself);
                 record.map(Box::new).map(Self::Bridge)
             }
-            NetworkBridgeOrTunnel::Tunnel(name) => {
+            NetworkBridgeOrTunnelName::Tunnel(name) => {
                 registry.tunnel(name)?.map(Box::new).map(Self::Tunnel)
             }
         })
@@ -69,13 +69,13 @@ impl From<&ComposeServiceRecord> for ObjectUser {
 
 /// Answers who uses objects. It reads the records of Compose and Docker at most once, and those of other hosts only
 /// for a network.
-pub struct ObjectUsageQuery<'a> {
+pub struct ObjectUsageReader<'a> {
     ctx: &'a Context,
     of_this_host: Option<ComposeAndDockerRecords>,
     pub(crate) of_all_hosts: Option<ComposeAndDockerRecords>,
 }
 
-impl<'a> ObjectUsageQuery<'a> {
+impl<'a> ObjectUsageReader<'a> {
     pub fn new(ctx: &'a Context) -> Self {
         Self {
             ctx,
@@ -84,7 +84,7 @@ impl<'a> ObjectUsageQuery<'a> {
         }
     }
 
-    pub fn read_usage(&mut self, object: &NetworkBridgeOrTunnel) -> Result<ObjectUsage> {
+    pub fn read_usage(&mut self, object: &NetworkBridgeOrTunnelName) -> Result<ObjectUsage> {
         self.read_usage_for_record(
             object,
             NetworkBridgeOrTunnelRecord::find(self.ctx, object)?.as_ref(),
@@ -93,7 +93,7 @@ impl<'a> ObjectUsageQuery<'a> {
 
     pub(crate) fn read_usage_for_record(
         &mut self,
-        object: &NetworkBridgeOrTunnel,
+        object: &NetworkBridgeOrTunnelName,
         record: Option<&NetworkBridgeOrTunnelRecord>,
     ) -> Result<ObjectUsage> {
         let ctx = self.ctx;
@@ -122,7 +122,7 @@ impl<'a> ObjectUsageQuery<'a> {
                 (_, Some(NetworkBridgeOrTunnelRecord::Network(name, network))) => {
                     is_used_by_docker_network(docker, name, network)
                 }
-                (NetworkBridgeOrTunnel::Network(_), _) => false,
+                (NetworkBridgeOrTunnelName::Network(_), _) => false,
                 _ => links_of_docker_network(ctx, docker)?.contains(object),
             };
             usage.is_created_by_engine |= is_created_by_docker_network(docker, object);
@@ -147,8 +147,8 @@ impl<'a> ObjectUsageQuery<'a> {
             );
         }
         let name = match object {
-            NetworkBridgeOrTunnel::Network(name) => name.as_str(),
-            NetworkBridgeOrTunnel::Bridge(name) | NetworkBridgeOrTunnel::Tunnel(name) => {
+            NetworkBridgeOrTunnelName::Network(name) => name.as_str(),
+            NetworkBridgeOrTunnelName::Bridge(name) | NetworkBridgeOrTunnelName::Tunnel(name) => {
                 name.as_str()
             }
         };
@@ -160,10 +160,10 @@ impl<'a> ObjectUsageQuery<'a> {
 
     fn read_engine_records(
         &mut self,
-        object: &NetworkBridgeOrTunnel,
+        object: &NetworkBridgeOrTunnelName,
     ) -> Result<&ComposeAndDockerRecords> {
         let (known, host) = match object {
-            NetworkBridgeOrTunnel::Network(_) => (&mut self.of_all_hosts, None),
+            NetworkBridgeOrTunnelName::Network(_) => (&mut self.of_all_hosts, None),
             _ => (&mut self.of_this_host, Some(self.ctx.host.as_str())),
         };
         Ok(match known {
@@ -176,22 +176,22 @@ impl<'a> ObjectUsageQuery<'a> {
 /// A Compose service's objects in the order of their removal, each with whether it was created for the service.
 pub fn objects_of_compose_service(
     record: &ComposeServiceRecord,
-) -> Vec<(NetworkBridgeOrTunnel, bool)> {
+) -> Vec<(NetworkBridgeOrTunnelName, bool)> {
     let tunnel = record.tunnel.iter().map(|claim| {
         (
-            NetworkBridgeOrTunnel::Tunnel(claim.name.clone()),
+            NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()),
             claim.made,
         )
     });
     let network = record.network.iter().map(|claim| {
         (
-            NetworkBridgeOrTunnel::Network(claim.name.clone()),
+            NetworkBridgeOrTunnelName::Network(claim.name.clone()),
             claim.made,
         )
     });
     let bridge = record.bridge.iter().map(|claim| {
         (
-            NetworkBridgeOrTunnel::Bridge(claim.name.clone()),
+            NetworkBridgeOrTunnelName::Bridge(claim.name.clone()),
             claim.made,
         )
     });
@@ -202,11 +202,11 @@ pub fn objects_of_compose_service(
 pub fn objects_of_docker_network(
     ctx: &Context,
     docker: &DockerNetworkRecord,
-) -> Result<Vec<(NetworkBridgeOrTunnel, bool)>> {
+) -> Result<Vec<(NetworkBridgeOrTunnelName, bool)>> {
     let mut objects = links_of_docker_network(ctx, docker)?;
     for (name, network) in ctx.registry()?.network_record_results()? {
         if network.is_ok_and(|network| is_used_by_docker_network(docker, &name, &network)) {
-            objects.push(NetworkBridgeOrTunnel::Network(name));
+            objects.push(NetworkBridgeOrTunnelName::Network(name));
         }
     }
     Ok(objects
@@ -217,19 +217,19 @@ pub fn objects_of_docker_network(
 
 fn is_created_by_docker_network(
     docker: &DockerNetworkRecord,
-    object: &NetworkBridgeOrTunnel,
+    object: &NetworkBridgeOrTunnelName,
 ) -> bool {
     match object {
-        NetworkBridgeOrTunnel::Network(_) => false,
-        NetworkBridgeOrTunnel::Bridge(name) => docker.bridge.as_ref() == Some(name),
-        NetworkBridgeOrTunnel::Tunnel(name) => docker.tunnel.as_ref() == Some(name),
+        NetworkBridgeOrTunnelName::Network(_) => false,
+        NetworkBridgeOrTunnelName::Bridge(name) => docker.bridge.as_ref() == Some(name),
+        NetworkBridgeOrTunnelName::Tunnel(name) => docker.tunnel.as_ref() == Some(name),
     }
 }
 
 fn links_of_docker_network(
     ctx: &Context,
     docker: &DockerNetworkRecord,
-) -> Result<Vec<NetworkBridgeOrTunnel>> {
+) -> Result<Vec<NetworkBridgeOrTunnelName>> {
     let bridge = match docker.link_arg() {
         Ok(LinkArg::Link(link)) => Some(link.name),
         Ok(LinkArg::Network(name)) if docker.declaration.is_none() => {
@@ -242,8 +242,8 @@ fn links_of_docker_network(
     };
     let tunnels = docker.tunnel.iter().chain(&docker.joined_tunnel).cloned();
     Ok(tunnels
-        .map(NetworkBridgeOrTunnel::Tunnel)
-        .chain(bridge.map(NetworkBridgeOrTunnel::Bridge))
+        .map(NetworkBridgeOrTunnelName::Tunnel)
+        .chain(bridge.map(NetworkBridgeOrTunnelName::Bridge))
         .collect())
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::desired::to_l4_protocol;
 use super::ingress::TABLE_NAME;
 use crate::change_plan::PlannedChange;
-use crate::managed_network::{ManagedNetworks, TenantNetworks};
+use crate::managed_network::{ManagedNetworks, ManagedTenantRef};
 use crate::mesh::port_claims;
 use crate::nft::NAT_TABLE;
 use crate::{lookup, mesh, nft_diff};
@@ -169,10 +169,10 @@ pub fn find_conflicts(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
 /// router that is yet to be created.
 pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
-    TenantNetworks {
+    ManagedTenantRef {
         served,
         name: tenant,
-    }: TenantNetworks<'_>,
+    }: ManagedTenantRef<'_>,
     netns: Option<&Netns>,
     hosts: Option<&FabricHosts>,
     is_current: bool,

@@ -15,7 +15,7 @@ use crate::router_snapshot::{self, RouterSnapshot};
 use crate::{access, host_member, lookup, mesh, nft_diff, services};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{Context, agent, links};
-use netpipe_lookup::router::{self, OpenRouter, RouterNetlinkDump};
+use netpipe_lookup::router::{self, RouterNetlinkDump, RouterNetnsHandle};
 use netpipe_plan::router::{
     NetnsConfigObject, PortForward, desired_port_objects, names, tenant_snat_range,
 };
@@ -51,7 +51,7 @@ pub(crate) fn looks_fully_created(
     // The agent may not have added a network yet that another host has just created.
     for item in &wanted.inside {
         if let NetnsConfigObject::Bridge(name) = item
-            && let Some(mut open) = OpenRouter::open(&wanted.netns)?
+            && let Some(mut open) = RouterNetnsHandle::open(&wanted.netns)?
             && links::find(&mut open.netlink, name)?.is_none()
         {
             return Ok(false);
@@ -68,8 +68,8 @@ pub fn is_router_port_in_sync(ctx: &Context, tenant: &TenantName, index: u32) ->
         names::router_netns_name(tenant, ctx.store_id()?),
         lookup::read_managed_networks(ctx)?,
     );
-    let read = |mut open: OpenRouter| Some((open.read_link_snapshot(index)?, open.netns));
-    let Some((there, netns)) = OpenRouter::open(&name)?.and_then(read) else {
+    let read = |mut open: RouterNetnsHandle| Some((open.read_link_snapshot(index)?, open.netns));
+    let Some((there, netns)) = RouterNetnsHandle::open(&name)?.and_then(read) else {
         return Ok(false);
     };
     let link = &there.links[&index];
@@ -100,7 +100,7 @@ pub fn is_router_port_in_sync(ctx: &Context, tenant: &TenantName, index: u32) ->
 
 /// What a plan may do beyond keeping a router as it should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RouterCreateOrRemovePolicy {
+pub(crate) enum RouterConvergeMode {
     /// A router without networks stays while containers are on it, for the store may be the wrong one.
     None,
     /// The same, and access lists and services with an intact frame count as right.
@@ -119,29 +119,32 @@ pub(crate) fn plan_router_changes(
     served: &ManagedNetworks,
     tenant: &TenantName,
     gone: &[NamedNetworkSpec],
-    leeway: RouterCreateOrRemovePolicy,
+    leeway: RouterConvergeMode,
 ) -> Result<Vec<PlannedChange>> {
     let store = ctx.store_id()?;
     let (name, mark) = (
         names::router_netns_name(tenant, store),
         names::router_owner_mark(tenant, store),
     );
-    let mut open = OpenRouter::open(&name)?;
+    let mut open = RouterNetnsHandle::open(&name)?;
     if open.is_none()
-        && leeway != RouterCreateOrRemovePolicy::Make
+        && leeway != RouterConvergeMode::Make
         && !lookup::host_needs_router_for_networks(ctx, served, tenant)?
     {
         return Ok(Vec::new());
     }
     // The kernel is read before the records, so what a command has made meanwhile has its record.
-    let there = open.as_mut().map(OpenRouter::read_snapshot).transpose()?;
+    let there = open
+        .as_mut()
+        .map(RouterNetnsHandle::read_snapshot)
+        .transpose()?;
     let there = there.unwrap_or_default();
     let wanted = served.build_desired_router(tenant, store);
     let mut changes = plan_extra_link_deletion(ctx, &name, &mark, &there, wanted.as_ref(), gone);
     let Some(wanted) = wanted else {
         let force = matches!(
             leeway,
-            RouterCreateOrRemovePolicy::Force | RouterCreateOrRemovePolicy::Repair
+            RouterConvergeMode::Force | RouterConvergeMode::Repair
         );
         return Ok(plan_router_removal(name, &there, changes, force));
     };
@@ -161,20 +164,14 @@ pub(crate) fn plan_router_changes(
         )?,
     };
     // The lists come before all that forwards. A caller with one attachment converges that one's lists itself.
-    let is_whole = matches!(
-        leeway,
-        RouterCreateOrRemovePolicy::None | RouterCreateOrRemovePolicy::Force
-    );
+    let is_whole = matches!(leeway, RouterConvergeMode::None | RouterConvergeMode::Force);
     let mut rest = Vec::from_iter(access::plan_table_change(ctx, &site, is_whole)?);
     rest.extend(plan_links_routes_and_tables(ctx, &site, wanted)?);
     // The router's own table comes last, because it tells that the router is complete.
     let last = rest.iter().rposition(PlannedChange::writes_nft_table);
     let last = last.unwrap_or(rest.len());
-    let services = services::plan_service_changes(
-        ctx,
-        &site,
-        is_whole || leeway == RouterCreateOrRemovePolicy::Make,
-    )?;
+    let services =
+        services::plan_service_changes(ctx, &site, is_whole || leeway == RouterConvergeMode::Make)?;
     rest.splice(last..last, services);
     // A missing namespace explains all other differences.
     changes.extend(rest.into_iter().map(|change| {

@@ -13,7 +13,7 @@ use crate::nft::{
 use crate::ports::ingress;
 use crate::underlay_firewall;
 use netpipe_plan::router::names::ROUTER_UPLINK_IFNAME;
-use netpipe_plan::router::{DnatPortMap, LocalOverlayConfig};
+use netpipe_plan::router::{DnatPortMapKind, LocalOverlayConfig};
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Masquerade, Translated, Within};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
@@ -86,11 +86,11 @@ pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) 
     let mut ports = help(from());
     ports.extend(IpFamily::ALL.map(|family| {
         let by_address = false;
-        rule!("published ports" => from(), DnatPortMap { family, by_address }.dnat_expr())
+        rule!("published ports" => from(), DnatPortMapKind { family, by_address }.dnat_expr())
     }));
     let mut forward =
         Vec::from_iter(overlay.and_then(underlay_firewall::desired::build_tenant_encap_drop_rule));
-    let mut sets = [DnatPortMap::build_all_nft_maps(), vec![groups]].concat();
+    let mut sets = [DnatPortMapKind::build_all_nft_maps(), vec![groups]].concat();
     let (jumps, reused) = blocked_addresses::build_drop_rules();
     if overlay.is_some() {
         forward.extend(jumps);

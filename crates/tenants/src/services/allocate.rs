@@ -14,16 +14,16 @@ use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::pool::AddressPool;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, RECORD_VERSION};
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_registry::service::{ServiceId, ServiceOfBackend, ServiceRecord};
+use netpipe_registry::service::{BackendServiceMembership, ServiceId, ServiceRecord};
 use netpipe_spec::{NetworkName, NetworkSpec, ServiceName};
 
 type NamedNetworkRef<'n> = (&'n NetworkName, &'n NetworkSpec);
 
 /// The services that a change creates.
 #[derive(Debug, Default)]
-pub struct CreatedServices(Vec<ServiceId>);
+pub struct CreatedServiceIds(Vec<ServiceId>);
 
-impl CreatedServices {
+impl CreatedServiceIds {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -53,8 +53,8 @@ pub fn find_missing_services(
     ctx: &Context,
     network: Option<&NetworkName>,
     names: &[ServiceName],
-) -> Result<CreatedServices> {
-    let mut missing = CreatedServices::default();
+) -> Result<CreatedServiceIds> {
+    let mut missing = CreatedServiceIds::default();
     let Some(network) = network.filter(|_| !names.is_empty()) else {
         return Ok(missing);
     };
@@ -162,8 +162,8 @@ fn find_attachment_network<'n>(
 pub fn ensure_backend_services(
     ctx: &Context,
     record: &mut AttachmentRecord,
-) -> Result<CreatedServices> {
-    let mut claimed = CreatedServices::default();
+) -> Result<CreatedServiceIds> {
+    let mut claimed = CreatedServiceIds::default();
     if record.services().any(|it| it.addresses.is_empty()) {
         if record.is_host_target() {
             return Err(Error::usage("the host cannot be a backend of a service")
@@ -215,8 +215,8 @@ pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) ->
 fn find_or_create_service(
     ctx: &Context,
     backend: &AttachmentRecord,
-    (id, ServiceOfBackend { name, addresses }): (ServiceId, &ServiceOfBackend),
-    claimed: &mut CreatedServices,
+    (id, BackendServiceMembership { name, addresses }): (ServiceId, &BackendServiceMembership),
+    claimed: &mut CreatedServiceIds,
 ) -> Result<Vec<IpAddr>> {
     let registry = ctx.registry()?;
     // The local copy may be older than the record.

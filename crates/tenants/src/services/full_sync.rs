@@ -8,7 +8,7 @@ use super::desired::{self, Frontend, FrontendMap, hairpin_set_and_key};
 use super::local_backends;
 use super::table::{self, SERVICES_TABLE};
 use crate::change_plan::{ConvergePlan, PlannedChange};
-use crate::managed_network::TenantNetworks;
+use crate::managed_network::ManagedTenantRef;
 use crate::mesh::{self, MeshSnapshot, unreachable_hosts};
 use crate::router_snapshot::{self, RouterSnapshot};
 use crate::{lookup, netns_diff};
@@ -18,7 +18,7 @@ use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::names;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_sys::firewall::{NftTableConnection, NftTableSnapshot};
+use netpipe_sys::firewall::{NftTableSnapshot, OpenNftTable};
 use netpipe_sys::netns::Netns;
 
 /// The changes that a router's services need. Unless `is_whole`, the records of other hosts are read only if the
@@ -125,7 +125,7 @@ fn desired_frontends(
 fn plan_full_sync(
     site: &RouterSnapshot<'_>,
     ctx: &Context,
-    table: Option<NftTableConnection>,
+    table: Option<OpenNftTable>,
     known: &OnceCell<MeshSnapshot>,
 ) -> Result<Vec<PlannedChange>> {
     if table.is_none() && tenant_has_no_services(site, ctx)? {
@@ -157,7 +157,7 @@ fn plan_full_sync(
 /// Converges the whole table of a router, if that exists. The caller holds the lock of the services.
 pub(super) fn converge_table(
     ctx: &Context,
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     known: &OnceCell<MeshSnapshot>,
 ) -> Result<bool> {
     let changes = router_snapshot::with_snapshot(ctx, tenant, |site| {

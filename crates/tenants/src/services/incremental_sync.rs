@@ -15,18 +15,18 @@ use crate::{lookup, services};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_exec::fault_injection;
-use netpipe_lookup::router::OpenRouter;
+use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::router::names;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{NftTableConnection, NftTableSnapshot, NftValue};
+use netpipe_sys::firewall::{NftTableSnapshot, NftValue, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
 /// The part of a router's table that has been read.
 struct PartialTableReader {
-    router: OpenRouter,
-    table: NftTableConnection,
+    router: RouterNetnsHandle,
+    table: OpenNftTable,
     seen: NftTableSnapshot,
 }
 
@@ -46,7 +46,7 @@ impl PartialTableReader {
     ) -> Result<IncrementalPlan> {
         let store = ctx.store_id()?;
         let name = names::router_netns_name(tenant, store);
-        let Some(router) = OpenRouter::open(&name)? else {
+        let Some(router) = RouterNetnsHandle::open(&name)? else {
             return Ok(IncrementalPlan::Changes(Vec::new()));
         };
         let table = SERVICES_TABLE.open_in_netns(Some(&router.netns))?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::desired::{BackendOwnerHash, Frontend, FrontendMap};
-use crate::managed_network::TenantNetworks;
+use crate::managed_network::ManagedTenantRef;
 use crate::mesh::services::MeshBackend;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -43,7 +43,7 @@ pub(super) fn add_to_frontends(fronts: &mut FrontendMap, all: &BackendsWithEligi
 /// has `published`.
 pub(super) fn add_to_shared_port_frontends(
     fronts: &mut FrontendMap,
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     published: &[AttachmentRecord],
     all: &BackendsWithEligibility<'_>,
 ) {

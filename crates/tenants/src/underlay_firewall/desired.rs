@@ -38,7 +38,7 @@ const LAN_LINKS_SET: &str = "lans";
 
 /// What a host's table depends on, besides the other hosts.
 #[derive(Debug, Default)]
-pub struct UnderlayTableInputs {
+pub struct UnderlayPortsAndLinks {
     pub control_port: u16,
     /// The ports of netpipe's members for clients and for each other, unless the store is an etcd.
     pub store_ports: Option<[u16; 2]>,
@@ -161,7 +161,7 @@ pub(crate) fn build_tenant_encap_drop_rule(overlay: &LocalOverlayConfig) -> Opti
 pub fn build_host_table(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
-    around: &UnderlayTableInputs,
+    around: &UnderlayPortsAndLinks,
     store: StoreId,
 ) -> NftTable {
     let family = IpFamily::from_ip(overlay.local);
@@ -257,7 +257,7 @@ pub fn build_host_table(
 /// these rules mark the packets, and its `input` drops them. Hosts of earlier releases know no such mark.
 fn build_tenant_to_peer_host_chain(
     overlay: &LocalOverlayConfig,
-    around: &UnderlayTableInputs,
+    around: &UnderlayPortsAndLinks,
 ) -> NftChain {
     let ports = around.store_ports.into_iter().flatten();
     let ports = ports.chain([around.control_port]).map(|port| (Tcp, port));
@@ -275,7 +275,7 @@ fn build_tenant_to_peer_host_chain(
 fn build_input_rules(
     overlay: &LocalOverlayConfig,
     senders: &NftSet,
-    around: &UnderlayTableInputs,
+    around: &UnderlayPortsAndLinks,
     sets: &mut Vec<NftSet>,
 ) -> Vec<NftRule> {
     let family = IpFamily::from_ip(overlay.local);

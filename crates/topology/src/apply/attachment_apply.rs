@@ -22,7 +22,7 @@ use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_spec::{IfName, PortMapping, Target, TrafficShape};
 use netpipe_sys::lock;
 use netpipe_tenants::services;
-use netpipe_tenants::services::allocate::CreatedServices;
+use netpipe_tenants::services::allocate::CreatedServiceIds;
 
 /// Runs the plans, and reports each item.
 pub(super) fn apply_plans(
@@ -435,7 +435,7 @@ pub(super) enum AttachmentUndo {
     /// Restores the services of this record.
     Rejoin(Box<AttachmentRecord>),
     /// Removes the services that did not exist before.
-    Unclaim(CreatedServices),
+    Unclaim(CreatedServiceIds),
 }
 
 impl AttachmentUndo {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 
 use super::link_lookup::resolve_attach_request;
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyOptions, ApplyReport, ChangeAction, PruneMode, ResourceChange, ResourceKind};
 use netpipe_attach::access::labels;
 use netpipe_attach::attach::compare::{self, AttachRequestDiff, diff_request};
@@ -74,7 +74,7 @@ fn longest_container_wait(items: &[&AttachmentItem], options: &ApplyOptions) -> 
 
 /// Compares all attachments of a file, and counts the unchanged ones.
 pub(super) fn plan_attachments(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) -> Vec<TargetChangePlan> {
     let mut plans = Vec::new();
@@ -113,7 +113,7 @@ pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&Attachme
 
 /// The work for a request; none if it is unchanged. A request that cannot be compared is refused.
 fn build_attachment_task(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     mut request: AttachRequest,
     record: Option<&AttachmentRecord>,
     judged: Result<(AttachmentAction, Vec<String>)>,
@@ -156,7 +156,7 @@ fn build_attachment_task(
 
 /// The file's access lists, and those of the record that stay because they are not pruned.
 fn desired_access_lists(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AccessLists {
@@ -172,7 +172,7 @@ fn desired_access_lists(
 
 /// The file's services, or else those of the record unless they are pruned. Those of a container's labels stay.
 pub(super) fn desired_services(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<ServiceName> {
@@ -199,7 +199,7 @@ fn with_label_access_lists(
 }
 
 fn plan_target(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
     target: &Target,
     items: &[&AttachmentItem],
@@ -278,7 +278,7 @@ fn build_change_entry(
 /// that name an interface match first, then the others in order, then those that differ in
 /// prefix length, and last those that can take over the link of a record that would be pruned.
 pub(super) fn match_requests_to_records(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     requests: &[Result<AttachRequest>],
     records: &[AttachmentRecord],
 ) -> Vec<Option<usize>> {
@@ -323,7 +323,7 @@ pub(super) fn match_requests_to_records(
 /// Whether a record that would be pruned can change into the request instead. Pruning comes first, so it still
 /// removes a record that is in the way of another attachment or of its network's change.
 fn can_reuse_pruned_attachment(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
@@ -391,7 +391,7 @@ fn describe_addresses_to_add(found: &AttachRequestDiff) -> Vec<String> {
 
 /// If the record is pruned, whatever it has beyond the request and its network is a conflict too.
 fn diff_request_with_record(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AttachRequestDiff {
@@ -423,7 +423,10 @@ fn diff_request_with_record(
     found
 }
 
-fn shares_port_with_other_backend(survey: &ApplySnapshot<'_>, record: &AttachmentRecord) -> bool {
+fn shares_port_with_other_backend(
+    survey: &HostRecordsSnapshot<'_>,
+    record: &AttachmentRecord,
+) -> bool {
     let clashes = |port| {
         record
             .publish
@@ -436,7 +439,7 @@ fn shares_port_with_other_backend(survey: &ApplySnapshot<'_>, record: &Attachmen
 }
 
 fn may_replace(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
@@ -447,7 +450,7 @@ fn may_replace(
 
 /// Whether the attachment will get exactly the settings of the request, as far as its record tells.
 pub(super) fn will_be_replaced(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
@@ -459,7 +462,7 @@ pub(super) fn will_be_replaced(
 
 /// Decides the work for a recorded attachment, and gives the reasons.
 fn decide_attachment_action(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
     place: &ResolvedTarget,
     request: &AttachRequest,
@@ -556,7 +559,7 @@ fn describe_shape_difference(
 /// Names new attachments up front where they could be confused with each other or with an existing
 /// one of the same target.
 fn assign_ifnames_to_new_links(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     place: &ResolvedTarget,
     records: &[AttachmentRecord],
     items: &mut [AttachmentTask],
@@ -590,7 +593,7 @@ fn assign_ifnames_to_new_links(
 
 /// Sets the network of a request whose link's current network is about to be pruned.
 fn move_request_off_pruned_network(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     request: &mut AttachRequest,
 ) -> Result<()> {
     if survey.leaving.is_empty() || request.no_register || request.network.is_some() {

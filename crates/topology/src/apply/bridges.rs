@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use super::repairs::PendingRepairs;
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, PruneMode, ResourceChange, ResourceKind};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::change::{self, BridgeChange};
-use netpipe_host::bridge::{self, BridgeRequest, port};
+use netpipe_host::bridge::change::{self, PlannedBridgeChange};
+use netpipe_host::bridge::{self, DesiredBridgeConfig, port};
 use netpipe_host::lifecycle;
 use netpipe_lookup::target::canonicalize_target;
 use netpipe_reconcile::ObjectKind;
@@ -23,24 +23,24 @@ use netpipe_spec::{AttachRequest, IfName, join_with_commas};
 pub(super) struct BridgeTask {
     name: IfName,
     /// What the file has and the bridge's record lacks.
-    more: Option<BridgeRequest>,
+    more: Option<DesiredBridgeConfig>,
     /// The addresses that it gets once the file's attachments have given them up.
-    pub later: Option<BridgeRequest>,
+    pub later: Option<DesiredBridgeConfig>,
     /// The ports that have no record yet, or none that can be repaired.
-    ports: Vec<port::BridgePortRequest>,
+    ports: Vec<port::NicPortAddRequest>,
     /// Set if pruning changes the existing bridge; `more` then has all its options.
-    exact: Option<BridgeChange>,
+    exact: Option<PlannedBridgeChange>,
     /// Plain ports that neither the file nor the host has any more.
     gone: Vec<IfName>,
     /// The ports that pruning removes, each as the request that restores it.
-    pruned: Vec<port::BridgePortRequest>,
+    pruned: Vec<port::NicPortAddRequest>,
     repairs: PendingRepairs,
     pub commands: Vec<String>,
 }
 
 /// The change that a bridge needs, if any.
 pub(super) fn plan_change(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
 ) -> Option<(ResourceChange, Result<BridgeTask>)> {
     let action = match survey.is_bridge_to_be_created(&item.name) {
@@ -74,8 +74,8 @@ pub(super) fn plan_change(
 /// The part of a request that the record lacks, if there is one.
 fn options_missing_from_record(
     made: &RecordedBridgeConfig,
-    mut more: BridgeRequest,
-) -> Option<BridgeRequest> {
+    mut more: DesiredBridgeConfig,
+) -> Option<DesiredBridgeConfig> {
     more.addresses.retain(|ip| !made.addresses.contains(ip));
     more.ports.retain(|port| !made.ports.contains(port));
     more.mtu.take_if(|mtu| made.mtu == Some(*mtu));
@@ -88,12 +88,12 @@ fn options_missing_from_record(
     (sets || adds || more.stp || more.vlans.is_some()).then_some(more)
 }
 
-fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<BridgeTask> {
+fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Result<BridgeTask> {
     let (ctx, name) = (survey.ctx, &item.name);
     let record = survey.bridges.iter().find(|record| record.name == *name);
     let mut wanted = BridgeTask {
         name: name.clone(),
-        more: Some(BridgeRequest::from(item)),
+        more: Some(DesiredBridgeConfig::from(item)),
         later: None,
         ports: Vec::new(),
         exact: None,
@@ -108,7 +108,7 @@ fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<Br
         let mut now = all_options.clone();
         now.addresses
             .retain(|ip| !will_attachment_release_ip(survey, name, ip.ip()));
-        wanted.exact = change::plan_change(ctx, &now)?;
+        wanted.exact = change::reclaim_ips_and_plan_change(ctx, &now)?;
         if wanted
             .exact
             .as_ref()
@@ -124,7 +124,7 @@ fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<Br
     } else if let Some(record) = record
         && let Some(made) = record.made.as_ref().filter(|made| made.ovs == item.ovs)
     {
-        let more = options_missing_from_record(made, BridgeRequest::from(item));
+        let more = options_missing_from_record(made, DesiredBridgeConfig::from(item));
         // A missing or automatic bridge that the file changes is made as the file says, and
         // recorded anew.
         let keeps_record = match &more {
@@ -156,7 +156,7 @@ fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<Br
             all.partition(|ip| will_attachment_release_ip(survey, name, ip.ip()));
         more.addresses = now;
         // A tunnel may have lowered the MTU by then.
-        wanted.later = (!addresses.is_empty()).then(|| BridgeRequest {
+        wanted.later = (!addresses.is_empty()).then(|| DesiredBridgeConfig {
             addresses,
             mtu: None,
             mac: None,
@@ -171,7 +171,11 @@ fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<Br
 }
 
 /// Whether an attachment on the bridge has an address that the file takes from it.
-fn will_attachment_release_ip(survey: &ApplySnapshot<'_>, bridge: &IfName, ip: IpAddr) -> bool {
+fn will_attachment_release_ip(
+    survey: &HostRecordsSnapshot<'_>,
+    bridge: &IfName,
+    ip: IpAddr,
+) -> bool {
     let has = |record: &&AttachmentRecord| {
         record.link == *bridge && record.addresses.iter().any(|own| own.ip() == ip)
     };
@@ -206,9 +210,9 @@ fn list_vanished_ports(
 
 /// A port of `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
 fn list_ports_to_prune(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
-) -> Result<Vec<port::BridgePortRequest>> {
+) -> Result<Vec<port::NicPortAddRequest>> {
     if !survey.options.prune.removes_objects() {
         return Ok(Vec::new());
     }
@@ -218,7 +222,7 @@ fn list_ports_to_prune(
             && item.ports.iter().all(|port| port.name != record.nic)
     });
 
-    let requests = records.into_iter().map(|record| port::BridgePortRequest {
+    let requests = records.into_iter().map(|record| port::NicPortAddRequest {
         bridge: record.bridge,
         nic: record.nic,
         take: record.moved.is_some(),
@@ -242,7 +246,7 @@ fn plan_port_changes(ctx: &Context, item: &BridgeItem, wanted: &mut BridgeTask) 
         }
         wanted
             .ports
-            .extend(port.take.map(|take| port::BridgePortRequest {
+            .extend(port.take.map(|take| port::NicPortAddRequest {
                 bridge: item.name.clone(),
                 nic: port.name.clone(),
                 take,
@@ -256,8 +260,8 @@ fn plan_port_changes(ctx: &Context, item: &BridgeItem, wanted: &mut BridgeTask) 
 /// Whether a file only adds to the record what the bridge has anyway. `export` writes that, such as a tunnel's MTU,
 /// and recording it would pin it.
 fn only_restates_current_settings(
-    survey: &ApplySnapshot<'_>,
-    request: &BridgeRequest,
+    survey: &HostRecordsSnapshot<'_>,
+    request: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
 ) -> Result<bool> {
     let Some(made) = record.and_then(|record| record.made.as_ref()) else {
@@ -270,8 +274,8 @@ fn only_restates_current_settings(
 }
 
 /// The request for a pruned bridge. A plain port stays in the bridge when the file gives it more options.
-fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> BridgeRequest {
-    let mut request = BridgeRequest::from(item);
+fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> DesiredBridgeConfig {
+    let mut request = DesiredBridgeConfig::from(item);
     if let Some(made) = record.and_then(|record| record.made.as_ref()) {
         let staying = item
             .ports
@@ -285,7 +289,7 @@ fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> Brid
 fn dry_run_commands(ctx: &Context, wanted: &BridgeTask) -> Result<Vec<String>> {
     let name = &wanted.name;
     let mut all = Vec::new();
-    for port::BridgePortRequest { nic, .. } in &wanted.pruned {
+    for port::NicPortAddRequest { nic, .. } in &wanted.pruned {
         all.push(format!("netpipe bridge port del {name} {nic}"));
     }
     all.extend(match (&wanted.exact, &wanted.more) {
@@ -334,7 +338,7 @@ pub(super) fn apply_task(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
 
 fn restore_pruned_ports_on_error(
     ctx: &Context,
-    ports: &[port::BridgePortRequest],
+    ports: &[port::NicPortAddRequest],
     mut error: Error,
 ) -> Error {
     for request in ports {

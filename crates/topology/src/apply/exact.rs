@@ -23,7 +23,7 @@ const EXACT_APPLY_OPTIONS: ApplyOptions = ApplyOptions {
 
 /// One object, with all the settings that it is to have.
 #[derive(Debug)]
-pub struct ExactRequest {
+pub struct ExactObjectRequest {
     topology: ResolvedTopology,
     /// For an attachment that exists, its record.
     record: Option<AttachmentRecord>,
@@ -46,7 +46,7 @@ pub struct ExactDryRunReport {
     pub commands: Vec<String>,
 }
 
-impl ExactRequest {
+impl ExactObjectRequest {
     pub fn for_network(ctx: &Context, name: NetworkName, request: NetworkRequest) -> Result<Self> {
         let mut topology = Topology::default();
         topology.networks.push(NetworkItem {

@@ -1,12 +1,12 @@
 //! Compares and applies a file's networks, bridges and tunnels.
 
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyReport, ChangeResult, ResourceChange, SectionPlan, bridges, networks, tunnels, vlans,
 };
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::{self, BridgeRequest};
+use netpipe_host::bridge::{self, DesiredBridgeConfig};
 use netpipe_host::vlan;
 use netpipe_spec::topology::PortVlanItem;
 
@@ -19,7 +19,8 @@ pub(super) enum HostObjectTask {
 }
 
 /// The sections in order. Each is assessed after the previous ones were applied.
-pub(super) const SECTION_PLANNERS: [fn(&ApplySnapshot<'_>) -> SectionPlan<HostObjectTask>; 5] = [
+pub(super) const SECTION_PLANNERS: [fn(&HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask>;
+    5] = [
     |survey| plan_networks(survey, false),
     plan_bridges,
     plan_vlans,
@@ -28,7 +29,7 @@ pub(super) const SECTION_PLANNERS: [fn(&ApplySnapshot<'_>) -> SectionPlan<HostOb
 ];
 
 /// What bridges get after the attachments, each with the place of its change in the report.
-pub(super) struct DeferredBridgeAddresses(Vec<(usize, BridgeRequest)>);
+pub(super) struct DeferredBridgeAddresses(Vec<(usize, DesiredBridgeConfig)>);
 
 impl DeferredBridgeAddresses {
     pub fn add_to_bridges(self, ctx: &Context, report: &mut ApplyReport) {
@@ -44,7 +45,7 @@ impl DeferredBridgeAddresses {
 
 /// Applies the sections in order, and reports each change.
 pub(super) fn apply_sections(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) -> DeferredBridgeAddresses {
     let ctx = survey.ctx;
@@ -74,7 +75,7 @@ pub(super) fn apply_sections(
     DeferredBridgeAddresses(later)
 }
 
-fn plan_networks(survey: &ApplySnapshot<'_>, late: bool) -> SectionPlan<HostObjectTask> {
+fn plan_networks(survey: &HostRecordsSnapshot<'_>, late: bool) -> SectionPlan<HostObjectTask> {
     let (all, same) = networks::plan_changes(survey, late);
     let task = |(change, wanted): (_, Result<_>)| {
         (change, wanted.map(Box::new).map(HostObjectTask::Network))
@@ -82,19 +83,19 @@ fn plan_networks(survey: &ApplySnapshot<'_>, late: bool) -> SectionPlan<HostObje
     (all.into_iter().map(task).collect(), same)
 }
 
-fn plan_bridges(survey: &ApplySnapshot<'_>) -> SectionPlan<HostObjectTask> {
+fn plan_bridges(survey: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = survey.topology.bridges.iter();
     let assessed = items.map(|item| bridges::plan_change(survey, item));
     collect_section_plan(assessed, HostObjectTask::Bridge)
 }
 
-fn plan_tunnels(survey: &ApplySnapshot<'_>) -> SectionPlan<HostObjectTask> {
+fn plan_tunnels(survey: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = survey.topology.tunnels.iter();
     let assessed = items.map(|item| tunnels::plan_change(survey, item));
     collect_section_plan(assessed, HostObjectTask::Tunnel)
 }
 
-fn plan_vlans(survey: &ApplySnapshot<'_>) -> SectionPlan<HostObjectTask> {
+fn plan_vlans(survey: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = survey.topology.vlans.iter();
     collect_section_plan(
         items.map(|item| vlans::plan_change(survey, item)),
@@ -125,7 +126,7 @@ fn apply_task(ctx: &Context, task: &HostObjectTask) -> Result<()> {
 }
 
 pub(super) fn dry_run_commands(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     task: &HostObjectTask,
 ) -> Result<Vec<String>> {
     match task {

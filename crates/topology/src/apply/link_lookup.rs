@@ -1,6 +1,6 @@
 //! Resolves the links of a file's attachments, which may be among the things that the file is yet to make.
 
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use netpipe_attach::attach::host_target;
 use netpipe_base::{Error, Result};
 use netpipe_host::bridge::ovs_bridge;
@@ -21,7 +21,7 @@ fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> 
 
 /// The bridge or the router of a network defined in the file.
 fn link_for_declared_network(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     network: &NetworkItem,
 ) -> Result<LinkSpec> {
     let (name, spec) = (&network.name, &network.request.spec);
@@ -64,7 +64,7 @@ fn link_for_declared_network(
 
 /// Resolves an item to a request for this host. The file's networks and bridges need not exist yet.
 pub(super) fn resolve_attach_request(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     item: &AttachmentItem,
 ) -> Result<AttachRequest> {
     let (ctx, topology) = (survey.ctx, survey.topology);

@@ -24,14 +24,14 @@ mod vlans;
 
 use std::time::Duration;
 
-pub use exact::{ExactApplyOutcome, ExactDryRunReport, ExactRequest};
+pub use exact::{ExactApplyOutcome, ExactDryRunReport, ExactObjectRequest};
 use netpipe_attach::attach::AttachOutcome;
 use netpipe_attach::attach::batch::error_to_signal;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_spec::Topology;
 pub use preflight::{ResolvedTopology, resolve_and_validate};
-use snapshot::ApplySnapshot;
+use snapshot::HostRecordsSnapshot;
 
 /// The treatment of objects that are not in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -212,18 +212,18 @@ pub fn apply(
 ) -> Result<ApplyReport> {
     let ctx = &context_for_topology(ctx, topology);
     let mut report = ApplyReport::default();
-    let mut survey = ApplySnapshot::read(ctx, topology, options)?;
+    let mut survey = HostRecordsSnapshot::read(ctx, topology, options)?;
     let leaving = prune::build_prune_set(&survey)?;
     if leaving.has_early_removals() {
         leaving.remove_before_apply(ctx, &mut report);
-        survey = ApplySnapshot::read(ctx, topology, options)?;
+        survey = HostRecordsSnapshot::read(ctx, topology, options)?;
     }
     survey.leaving.clone_from(&leaving.networks);
     let later = host_objects::apply_sections(&survey, &mut report);
     ownership::register_as_user(&survey, &mut report);
     if !report.changes.is_empty() && !topology.attachments.is_empty() {
         // Attachments may have followed their networks, bridges and tunnels.
-        let current = ApplySnapshot::read(ctx, topology, options)?;
+        let current = HostRecordsSnapshot::read(ctx, topology, options)?;
         survey.networks = current.networks;
         survey.attachments = current.attachments;
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::attachment_plan::{group_by_target, match_requests_to_records};
 use super::link_lookup::resolve_attach_request;
 use super::repairs::PendingRepairs;
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, PruneMode, ResourceChange, ResourceKind, SectionPlan};
 use netpipe_attach::network_change::{
     describe_member_updates, update_members, update_network_and_members,
@@ -18,7 +18,7 @@ use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{NetworkName, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::ipam::network_update::{affects_members, legacy_member_settings_to_store};
-use netpipe_tenants::{ConvergeComponent, lookup};
+use netpipe_tenants::{ConvergeComponentId, lookup};
 
 /// The work for one network.
 #[derive(Debug)]
@@ -37,13 +37,19 @@ pub(super) struct NetworkEdit {
 }
 
 /// Whether a network is served or has been. It then needs its bridge as the file has it, and comes after that.
-pub(super) fn is_applied_after_bridges(survey: &ApplySnapshot<'_>, item: &NetworkItem) -> bool {
+pub(super) fn is_applied_after_bridges(
+    survey: &HostRecordsSnapshot<'_>,
+    item: &NetworkItem,
+) -> bool {
     let known = survey.find_network(&item.name);
     item.request.spec.is_managed() || known.is_some_and(|known| known.spec.is_managed())
 }
 
 /// Assesses the networks that are late, or the others.
-pub(super) fn plan_changes(survey: &ApplySnapshot<'_>, late: bool) -> SectionPlan<NetworkTask> {
+pub(super) fn plan_changes(
+    survey: &HostRecordsSnapshot<'_>,
+    late: bool,
+) -> SectionPlan<NetworkTask> {
     let (mut tasks, mut same, mut compared) = (Vec::new(), 0, BTreeSet::new());
     let items = survey.topology.networks.iter();
     for item in items.filter(|item| is_applied_after_bridges(survey, item) == late) {
@@ -85,7 +91,7 @@ pub(super) fn plan_changes(survey: &ApplySnapshot<'_>, late: bool) -> SectionPla
 
 /// Plans the change of a registered network, and adds its effects on this host's members to `reasons`.
 fn plan_edit(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
     known: &NetworkRecord,
     spec: &NetworkSpec,
@@ -113,7 +119,7 @@ fn plan_edit(
 
 /// The attachments that need not follow a network, because the file itself gives them another link or default route.
 pub(super) fn list_members_moved_by_file(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Vec<AttachmentId> {
@@ -159,7 +165,7 @@ pub(super) fn list_members_moved_by_file(
 /// The network as the file wants it. Access lists that the file lacks stay until they are pruned, and so do the
 /// addresses that Docker's networks have excluded, for as long as those exist.
 pub(super) fn with_unpruned_settings(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     known: Option<&NetworkRecord>,
     spec: &NetworkSpec,
 ) -> NetworkSpec {
@@ -193,7 +199,7 @@ pub(super) fn with_unpruned_settings(
 
 /// Networks share NAT and routers, so each is compared for the first that has it.
 fn plan_router_and_nat_repairs(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     spec: &NetworkSpec,
     compared: &mut BTreeSet<ObjectId>,
 ) -> Result<PendingRepairs> {
@@ -218,7 +224,7 @@ fn plan_router_and_nat_repairs(
 }
 
 /// The routers and the NAT that a killed change has left, after it took their last network away.
-fn list_unused_routers_and_nat(survey: &ApplySnapshot<'_>) -> Result<Vec<ObjectId>> {
+fn list_unused_routers_and_nat(survey: &HostRecordsSnapshot<'_>) -> Result<Vec<ObjectId>> {
     let ctx = survey.ctx;
     let specs = || survey.networks.iter().map(|(_, record)| &record.spec);
     let mut ids = Vec::new();
@@ -228,7 +234,7 @@ fn list_unused_routers_and_nat(survey: &ApplySnapshot<'_>) -> Result<Vec<ObjectI
         }
         // A router that still has containers cannot be removed.
         let removal =
-            netpipe_tenants::plan_convergence(ctx, &ConvergeComponent::Router(tenant.clone()))?;
+            netpipe_tenants::plan_convergence(ctx, &ConvergeComponentId::Router(tenant.clone()))?;
         if !removal.into_shell_commands().is_empty() {
             ids.extend(ObjectId::for_nat_and_router(Some(tenant)));
         }
@@ -242,7 +248,7 @@ fn list_unused_routers_and_nat(survey: &ApplySnapshot<'_>) -> Result<Vec<ObjectI
 
 /// Refuses to change a network that does not belong to this topology.
 pub(super) fn check_ownership_allows_change(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
     known: &NetworkRecord,
     wanted: &NetworkSpec,

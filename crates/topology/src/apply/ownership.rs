@@ -1,42 +1,44 @@
 //! A topology as one of several users of its networks, bridges and tunnels.
 
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyReport, ChangeAction, ChangeResult, PruneMode, ResourceChange, ResourceKind};
 use netpipe_base::Result;
-use netpipe_registry::sharing::NetworkObjectCoOwners;
+use netpipe_registry::sharing::SharedObjectOwnership;
 use netpipe_spec::{Topology, TopologyName, join_with_commas};
-use netpipe_tenants::object_claims::{self, NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser};
+use netpipe_tenants::object_claims::{
+    self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
+};
 
 /// The objects that a file defines.
-fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnel> {
+fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
     let networks = topology
         .networks
         .iter()
-        .map(|item| NetworkBridgeOrTunnel::Network(item.name.clone()));
+        .map(|item| NetworkBridgeOrTunnelName::Network(item.name.clone()));
     let bridges = topology
         .bridges
         .iter()
-        .map(|item| NetworkBridgeOrTunnel::Bridge(item.name.clone()));
+        .map(|item| NetworkBridgeOrTunnelName::Bridge(item.name.clone()));
     let tunnels = topology
         .tunnels
         .iter()
-        .map(|item| NetworkBridgeOrTunnel::Tunnel(item.spec.name.clone()));
+        .map(|item| NetworkBridgeOrTunnelName::Tunnel(item.spec.name.clone()));
     networks.chain(bridges).chain(tunnels).collect()
 }
 
 /// The objects that the survey has found, each with its owner and its other users.
 fn list_objects_with_owners<'s>(
-    survey: &'s ApplySnapshot<'_>,
+    survey: &'s HostRecordsSnapshot<'_>,
 ) -> impl Iterator<
     Item = (
-        NetworkBridgeOrTunnel,
+        NetworkBridgeOrTunnelName,
         Option<&'s TopologyName>,
-        &'s NetworkObjectCoOwners,
+        &'s SharedObjectOwnership,
     ),
 > {
     let tunnels = survey.tunnels.iter().map(|record| {
         (
-            NetworkBridgeOrTunnel::Tunnel(record.name.clone()),
+            NetworkBridgeOrTunnelName::Tunnel(record.name.clone()),
             record.topology.as_ref(),
             &record.sharing,
         )
@@ -47,14 +49,14 @@ fn list_objects_with_owners<'s>(
         .filter(|record| record.records_bridge_itself());
     let bridges = bridges.map(|record| {
         (
-            NetworkBridgeOrTunnel::Bridge(record.name.clone()),
+            NetworkBridgeOrTunnelName::Bridge(record.name.clone()),
             record.topology.as_ref(),
             &record.sharing,
         )
     });
     let networks = survey.networks.iter().map(|(name, record)| {
         (
-            NetworkBridgeOrTunnel::Network(name.clone()),
+            NetworkBridgeOrTunnelName::Network(name.clone()),
             record.topology.as_ref(),
             &record.sharing,
         )
@@ -62,15 +64,15 @@ fn list_objects_with_owners<'s>(
     tunnels.chain(bridges).chain(networks)
 }
 
-fn build_object_change_entry(object: &NetworkBridgeOrTunnel, what: String) -> ResourceChange {
+fn build_object_change_entry(object: &NetworkBridgeOrTunnelName, what: String) -> ResourceChange {
     match object {
-        NetworkBridgeOrTunnel::Network(name) => {
+        NetworkBridgeOrTunnelName::Network(name) => {
             ResourceChange::new(ChangeAction::Change, ResourceKind::Network, name, what)
         }
-        NetworkBridgeOrTunnel::Bridge(name) => {
+        NetworkBridgeOrTunnelName::Bridge(name) => {
             ResourceChange::new(ChangeAction::Change, ResourceKind::Bridge, name, what)
         }
-        NetworkBridgeOrTunnel::Tunnel(name) => {
+        NetworkBridgeOrTunnelName::Tunnel(name) => {
             ResourceChange::new(ChangeAction::Change, ResourceKind::Tunnel, name, what)
         }
     }
@@ -78,9 +80,9 @@ fn build_object_change_entry(object: &NetworkBridgeOrTunnel, what: String) -> Re
 
 /// Keeps their creators from removing the file's objects, except those whose change has failed. A file without a
 /// name counts as a command.
-pub(super) fn register_as_user(survey: &ApplySnapshot<'_>, report: &mut ApplyReport) {
+pub(super) fn register_as_user(survey: &HostRecordsSnapshot<'_>, report: &mut ApplyReport) {
     let defined = list_objects_in_file(survey.topology);
-    let has_failed = |object: &NetworkBridgeOrTunnel| {
+    let has_failed = |object: &NetworkBridgeOrTunnelName| {
         let ResourceChange { sort, name, .. } = build_object_change_entry(object, String::new());
         let mut changes = report.changes.iter();
         changes.any(|(change, fate)| {
@@ -107,17 +109,19 @@ pub(super) fn register_as_user(survey: &ApplySnapshot<'_>, report: &mut ApplyRep
 
 /// The objects that a topology has used, and that its file no longer needs.
 #[derive(Debug, Default)]
-pub(super) struct DroppedObjects {
-    pub unused: Vec<NetworkBridgeOrTunnel>,
+pub(super) struct ObjectsDroppedFromFile {
+    pub unused: Vec<NetworkBridgeOrTunnelName>,
     /// Those that stay for other users, each with the line that says so.
-    pub shared: Vec<(NetworkBridgeOrTunnel, ResourceChange)>,
+    pub shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
 }
 
-pub(super) fn find_objects_dropped_from_file(survey: &ApplySnapshot<'_>) -> Result<DroppedObjects> {
+pub(super) fn find_objects_dropped_from_file(
+    survey: &HostRecordsSnapshot<'_>,
+) -> Result<ObjectsDroppedFromFile> {
     let defined = list_objects_in_file(survey.topology);
     let undefined =
         list_objects_with_owners(survey).filter(|(object, ..)| !defined.contains(object));
-    let mut dropped = DroppedObjects::default();
+    let mut dropped = ObjectsDroppedFromFile::default();
     if survey.options.prune == PruneMode::All {
         dropped.unused.extend(undefined.map(|(object, ..)| object));
         return Ok(dropped);
@@ -128,10 +132,13 @@ pub(super) fn find_objects_dropped_from_file(survey: &ApplySnapshot<'_>) -> Resu
 
     let user = ObjectUser::Topology(name.clone());
     let tunnels = survey.topology.tunnels.iter();
-    let bridges_of_tunnels = Vec::from_iter(
-        tunnels.filter_map(|item| item.spec.bridge.clone().map(NetworkBridgeOrTunnel::Bridge)),
-    );
-    let mut query = ObjectUsageQuery::new(survey.ctx);
+    let bridges_of_tunnels = Vec::from_iter(tunnels.filter_map(|item| {
+        item.spec
+            .bridge
+            .clone()
+            .map(NetworkBridgeOrTunnelName::Bridge)
+    }));
+    let mut query = ObjectUsageReader::new(survey.ctx);
     for (object, owner, sharing) in undefined {
         let is_owner = owner == Some(name);
         let is_claimed_with_tunnel = !sharing.is_empty() && bridges_of_tunnels.contains(&object);

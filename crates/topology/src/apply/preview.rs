@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use super::attachment_plan::{self, AttachmentAction, AttachmentTask, TargetChangePlan};
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, ChangeWithCommands, PruneMode,
     ResourceKind, host_objects, prune,
@@ -32,7 +32,7 @@ pub(super) fn build_plan(
     topology: &Topology,
     options: &ApplyOptions,
 ) -> Result<ApplyPlan> {
-    let mut survey = ApplySnapshot::read(ctx, topology, options)?;
+    let mut survey = HostRecordsSnapshot::read(ctx, topology, options)?;
     let leaving = prune::build_prune_set(&survey)?;
     survey.leaving.clone_from(&leaving.networks);
     let (early, late) = leaving.dry_run_commands(ctx);
@@ -64,7 +64,7 @@ pub(super) fn build_plan(
 }
 
 /// The Linux bridges that the file's bridges and served networks will make, as they will be.
-fn predict_new_bridge_links(survey: &ApplySnapshot<'_>) -> Result<HashMap<IfName, Link>> {
+fn predict_new_bridge_links(survey: &HostRecordsSnapshot<'_>) -> Result<HashMap<IfName, Link>> {
     let (ctx, topology) = (survey.ctx, survey.topology);
     let bridge = |name: &IfName| Link {
         name: name.to_string(),
@@ -103,7 +103,7 @@ fn predict_new_bridge_links(survey: &ApplySnapshot<'_>) -> Result<HashMap<IfName
 }
 
 fn dry_run_target_changes(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     coming: &HashMap<IfName, Link>,
     plan: TargetChangePlan,
 ) -> Vec<ChangeWithCommands> {
@@ -142,7 +142,7 @@ struct SimulatedTarget<'a> {
 
 impl<'a> SimulatedTarget<'a> {
     fn new(
-        survey: &ApplySnapshot<'_>,
+        survey: &HostRecordsSnapshot<'_>,
         place: &'a ResolvedTarget,
         asked: &[&AttachRequest],
     ) -> Result<Self> {
@@ -161,7 +161,7 @@ impl<'a> SimulatedTarget<'a> {
 
     fn simulate_task_commands(
         &mut self,
-        survey: &ApplySnapshot<'_>,
+        survey: &HostRecordsSnapshot<'_>,
         coming: &HashMap<IfName, Link>,
         item: &AttachmentTask,
     ) -> Result<Vec<String>> {

@@ -2,7 +2,7 @@
 
 use super::attachment_plan::{group_by_target, match_requests_to_records};
 use super::link_lookup::resolve_attach_request;
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyReport, ChangeAction, ChangeWithCommands, PruneMode, ResourceChange, ResourceKind,
     ownership,
@@ -18,7 +18,7 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord, PERMANENT_BRIDGE_
 use netpipe_spec::{IfName, NetworkName, Target, TopologyName, VlanEdits};
 use netpipe_tenants::compose;
 use netpipe_tenants::object_claims::{
-    self, NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser, RecordedObjectUsers,
+    self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, RecordedObjectUsers,
 };
 
 #[derive(Debug, Default)]
@@ -33,14 +33,14 @@ pub(super) struct PruneSet {
     /// and have links in their bridges.
     served: Vec<(NetworkName, bool)>,
     /// The objects that stay for other users.
-    shared: Vec<(NetworkBridgeOrTunnel, ResourceChange)>,
+    shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
     /// The topology that releases the objects. None if they are removed whoever uses them.
     user: Option<TopologyName>,
 }
 
 impl PruneSet {
     /// Adds the bridges that are marked as netpipe's and have no record.
-    fn include_unrecorded_bridges(&mut self, survey: &ApplySnapshot<'_>) -> Result<()> {
+    fn include_unrecorded_bridges(&mut self, survey: &HostRecordsSnapshot<'_>) -> Result<()> {
         let all = links::list(&mut survey.ctx.open_host_netlink()?)?;
         let kept = all.iter().filter(|link| link.is_bridge());
         let kept = kept.filter(|link| link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK));
@@ -56,7 +56,7 @@ impl PruneSet {
     }
 }
 
-pub(super) fn build_prune_set(survey: &ApplySnapshot<'_>) -> Result<PruneSet> {
+pub(super) fn build_prune_set(survey: &HostRecordsSnapshot<'_>) -> Result<PruneSet> {
     let topology = survey.topology;
     if matches!(survey.options.prune, PruneMode::No | PruneMode::Settings) {
         return Ok(PruneSet::default());
@@ -76,9 +76,9 @@ pub(super) fn build_prune_set(survey: &ApplySnapshot<'_>) -> Result<PruneSet> {
     };
     for object in dropped.unused {
         match object {
-            NetworkBridgeOrTunnel::Tunnel(name) => leaving.tunnels.push(name),
-            NetworkBridgeOrTunnel::Bridge(name) => leaving.bridges.push(name),
-            NetworkBridgeOrTunnel::Network(name) => leaving.networks.push(name),
+            NetworkBridgeOrTunnelName::Tunnel(name) => leaving.tunnels.push(name),
+            NetworkBridgeOrTunnelName::Bridge(name) => leaving.bridges.push(name),
+            NetworkBridgeOrTunnelName::Network(name) => leaving.networks.push(name),
         }
     }
     if all {
@@ -122,7 +122,7 @@ pub(super) fn build_prune_set(survey: &ApplySnapshot<'_>) -> Result<PruneSet> {
 
 /// Whether a network has no attachment that stays for now, and gets none.
 fn will_network_be_unused(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     name: &NetworkName,
 ) -> bool {
@@ -133,7 +133,7 @@ fn will_network_be_unused(
 }
 
 fn select_attachments_to_prune(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     is_meant: &dyn Fn(Option<&TopologyName>) -> bool,
 ) -> Vec<(Target, InterfaceSelector, Vec<AttachmentRecord>)> {
     let mut named: Vec<(Target, Vec<usize>)> = Vec::new();
@@ -232,7 +232,7 @@ impl PruneSet {
         }
         for name in &self.tunnels {
             let done = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &NetworkBridgeOrTunnel::Tunnel(name.clone()))
+                self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Tunnel(name.clone()))
             });
             report.add_result(build_removal_entry(ResourceKind::Tunnel, name), done);
         }
@@ -255,7 +255,7 @@ impl PruneSet {
         }
         for name in &self.bridges {
             let done = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &NetworkBridgeOrTunnel::Bridge(name.clone()))
+                self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Bridge(name.clone()))
             });
             report.add_result(build_removal_entry(ResourceKind::Bridge, name), done);
         }
@@ -283,13 +283,13 @@ impl PruneSet {
     ) {
         for name in names {
             let done = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &NetworkBridgeOrTunnel::Network(name.clone()))
+                self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Network(name.clone()))
             });
             report.add_result(build_removal_entry(ResourceKind::Network, name), done);
         }
     }
 
-    fn delete_host_object(&self, ctx: &Context, object: &NetworkBridgeOrTunnel) -> Result<()> {
+    fn delete_host_object(&self, ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
         if self.release_object_claim(ctx, object)? {
             return Ok(());
         }
@@ -299,14 +299,18 @@ impl PruneSet {
     }
 
     /// Returns whether the topology was the object's last user.
-    fn release_object_claim(&self, ctx: &Context, object: &NetworkBridgeOrTunnel) -> Result<bool> {
+    fn release_object_claim(
+        &self,
+        ctx: &Context,
+        object: &NetworkBridgeOrTunnelName,
+    ) -> Result<bool> {
         let Some(user) = self.user.clone().map(ObjectUser::Topology) else {
             reject_strays_or_delete_bridge_ports(ctx, object)?;
             return object_claims::remove_object(ctx, object).map(|_| true);
         };
 
         let _lock = object_claims::lock_object_users(ctx)?;
-        let usage = ObjectUsageQuery::new(ctx).read_usage(object)?;
+        let usage = ObjectUsageReader::new(ctx).read_usage(object)?;
         // The survey also knows the owners of tunnels that earlier releases did not record.
         let is_owner =
             usage.recorded.owner == self.user || usage.recorded == RecordedObjectUsers::default();
@@ -400,18 +404,18 @@ fn remove_recorded_port_vlans(
 
 fn reject_strays_or_delete_bridge_ports(
     ctx: &Context,
-    object: &NetworkBridgeOrTunnel,
+    object: &NetworkBridgeOrTunnelName,
 ) -> Result<()> {
     match object {
-        NetworkBridgeOrTunnel::Network(name) => {
+        NetworkBridgeOrTunnelName::Network(name) => {
             stray_links::reject_strays_in_networks(ctx, |other, _| other == name)?;
         }
-        NetworkBridgeOrTunnel::Bridge(name) => {
+        NetworkBridgeOrTunnelName::Bridge(name) => {
             for record in port::list_records(ctx, name)? {
                 port::delete(ctx, name, &record.nic)?;
             }
         }
-        NetworkBridgeOrTunnel::Tunnel(_) => {}
+        NetworkBridgeOrTunnelName::Tunnel(_) => {}
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyReport, ChangeResult, PruneMode};
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -13,7 +13,7 @@ use netpipe_tenants::services::allocate;
 
 /// `survey` has the attachments as they were before the changes of `report`. Those changes are complete, so a failure
 /// is only a warning.
-pub(super) fn remove_dropped(survey: &ApplySnapshot<'_>, report: &ApplyReport) {
+pub(super) fn remove_dropped(survey: &HostRecordsSnapshot<'_>, report: &ApplyReport) {
     let dropped = list_services_left_by_backends(survey, report);
     if dropped.is_empty() || survey.options.prune == PruneMode::No {
         return;
@@ -27,7 +27,7 @@ pub(super) fn remove_dropped(survey: &ApplySnapshot<'_>, report: &ApplyReport) {
 }
 
 fn list_services_left_by_backends(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     report: &ApplyReport,
 ) -> BTreeSet<ServiceId> {
     let mut dropped = BTreeSet::new();

@@ -14,7 +14,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
 
 /// The state with which a topology is compared: the records of this host.
-pub(super) struct ApplySnapshot<'a> {
+pub(super) struct HostRecordsSnapshot<'a> {
     pub ctx: &'a Context,
     pub topology: &'a Topology,
     pub options: &'a ApplyOptions,
@@ -34,7 +34,7 @@ pub(super) struct ApplySnapshot<'a> {
     coming: Vec<&'a IfName>,
 }
 
-impl<'a> ApplySnapshot<'a> {
+impl<'a> HostRecordsSnapshot<'a> {
     /// Reads the state, with a warning for each unreadable record.
     pub fn read(
         ctx: &'a Context,

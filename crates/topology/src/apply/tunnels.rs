@@ -1,7 +1,7 @@
 //! Compares and applies a file's tunnels.
 
 use super::repairs::PendingRepairs;
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, ResourceChange, ResourceKind};
 use netpipe_base::Result;
 use netpipe_context::{Context, messages};
@@ -35,7 +35,7 @@ fn describe_tunnel(spec: &TunnelSpec) -> String {
 
 /// The change that a tunnel needs, if any.
 pub(super) fn plan_change(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     item: &TunnelItem,
 ) -> Option<(ResourceChange, Result<TunnelTask>)> {
     let name = &item.spec.name;
@@ -59,7 +59,7 @@ pub(super) fn plan_change(
 
 /// The change that a recorded tunnel needs.
 fn plan_existing_tunnel_change(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     item: &TunnelItem,
     record: &TunnelRecord,
     mut wanted: TunnelTask,
@@ -178,7 +178,7 @@ fn dry_run_with_future_bridge(ctx: &Context, wanted: &TunnelTask) -> Result<Vec<
 }
 
 pub(super) fn dry_run_commands(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     wanted: &TunnelTask,
 ) -> Result<Vec<String>> {
     let ctx = survey.ctx;

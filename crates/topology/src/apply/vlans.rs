@@ -1,6 +1,6 @@
 //! Compares and applies the VLANs of a file's bridge ports.
 
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, ResourceChange, ResourceKind};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_host::vlan;
@@ -10,7 +10,7 @@ use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId};
 
 /// The change that a port needs, if any, with all edits that it has afterwards.
 pub(super) fn plan_change(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     item: &PortVlanItem,
 ) -> Option<(ResourceChange, Result<PortVlanItem>)> {
     let what = format!("in {}: {}", item.bridge, item.edits.added);
@@ -38,7 +38,7 @@ pub(super) fn plan_change(
 }
 
 pub(super) fn dry_run_commands(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     item: &PortVlanItem,
 ) -> Result<Vec<String>> {
     let PortVlanItem {

@@ -2,10 +2,10 @@
 
 use clap::{Args as _, FromArgMatches as _};
 
-use super::conflicts::RequestWithNetwork;
-use super::project::{LockedProject, group_by_service};
+use super::conflicts::AttachRequestWithNetwork;
+use super::project::{LockedProjectHooks, group_by_service};
 use super::runs::does_run_supersede;
-use crate::apply::{ExactRequest, repairs};
+use crate::apply::{ExactObjectRequest, repairs};
 use netpipe_attach::attach::compare::find_matching_attachment;
 use netpipe_attach::attach::neighbour_mtu::NeighbourMtuUpdate;
 use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome};
@@ -19,7 +19,7 @@ use netpipe_registry::compose_hooks::{AttachHook, HookedInterface};
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::options::format_clap_error;
-use netpipe_spec::{AttachLinkArgs, AttachRequest, LinkConfig, Target};
+use netpipe_spec::{AttachLinkArgs, AttachLinkOptions, AttachRequest, Target};
 
 /// How a request reaches its target.
 enum AttachMode<'r> {
@@ -70,13 +70,13 @@ fn has_custom_ifname(record: &AttachmentRecord) -> bool {
 
 /// Copies the access lists and port security of another hook of the same link, so that the link is never open between
 /// the two.
-fn copy_security_options(request: &mut AttachRequest, other: LinkConfig) {
+fn copy_security_options(request: &mut AttachRequest, other: AttachLinkOptions) {
     request.inbound = other.inbound.or(request.inbound.take());
     request.outbound = other.outbound.or(request.outbound.take());
     request.port_security |= other.port_security && !request.no_port_security;
 }
 
-impl LockedProject {
+impl LockedProjectHooks {
     pub fn build_request(&self, hook: &AttachHook, target: &Target) -> Result<AttachRequest> {
         let mut args = attach::resolve_link_arg_as_network(&self.ctx, parse_hook_args(hook)?)?;
         // As on Docker's networks, a one-off job takes no traffic from its service.
@@ -105,7 +105,7 @@ impl LockedProject {
     ) -> Result<AttachOutcome> {
         let ctx = &self.ctx.clone();
         let request = self.build_request(hook, &place.target)?;
-        let placed = RequestWithNetwork::new(request, &ctx.registry()?.readable_networks()?);
+        let placed = AttachRequestWithNetwork::new(request, &ctx.registry()?.readable_networks()?);
         let records = restore_links_of_recreated_container(ctx, place)?;
 
         let mode = self.choose_attach_mode(position, &placed, &records);
@@ -154,7 +154,7 @@ impl LockedProject {
     fn list_hooks_extending_link(
         &self,
         position: usize,
-        placed: &RequestWithNetwork,
+        placed: &AttachRequestWithNetwork,
         record: &AttachmentRecord,
     ) -> Vec<AttachHook> {
         let own = &self.record.hooks[position];
@@ -191,7 +191,7 @@ impl LockedProject {
         };
 
         let registry = self.ctx.registry()?;
-        let placed = RequestWithNetwork::new(
+        let placed = AttachRequestWithNetwork::new(
             self.build_request(attach, target)?,
             &registry.readable_networks()?,
         );
@@ -232,7 +232,7 @@ impl LockedProject {
     fn choose_attach_mode<'r>(
         &self,
         position: usize,
-        placed: &RequestWithNetwork,
+        placed: &AttachRequestWithNetwork,
         records: &'r [AttachmentRecord],
     ) -> AttachMode<'r> {
         let request = &placed.request;
@@ -291,7 +291,7 @@ impl LockedProject {
     fn remove_outdated_conflicts(
         &mut self,
         position: usize,
-        placed: &RequestWithNetwork,
+        placed: &AttachRequestWithNetwork,
         reused: Option<&AttachmentRecord>,
     ) -> Result<()> {
         for record in self.list_attachments()? {
@@ -381,7 +381,7 @@ fn restore_links_of_recreated_container(
 }
 
 fn attach_exactly(ctx: &Context, request: AttachRequest) -> Result<AttachOutcome> {
-    let result = ExactRequest::for_attachment(ctx, request, None)?.apply(ctx)?;
+    let result = ExactObjectRequest::for_attachment(ctx, request, None)?.apply(ctx)?;
     result.attachment.ok_or_else(|| {
         Error::conflict("another command has attached the container meanwhile")
             .with_hint("try again")

@@ -6,20 +6,20 @@ use netpipe_attach::attach::compare::subnet_overlaps_attachment;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
-    AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkKind, NetworkName, NicMode,
-    PortMapping, RouteSpec, subnets_overlap,
+    AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkKind, NetworkName,
+    NicSubinterfaceMode, PortMapping, RouteSpec, subnets_overlap,
 };
 use netpipe_tenants::ipam::network;
 
 /// A request, with the network that it will be in.
-pub(super) struct RequestWithNetwork {
+pub(super) struct AttachRequestWithNetwork {
     pub request: AttachRequest,
     network: Option<NetworkName>,
     /// The subnets from which `auto` will choose, unless the request names its own.
     pools: Vec<IpNetwork>,
 }
 
-impl RequestWithNetwork {
+impl AttachRequestWithNetwork {
     pub fn new(request: AttachRequest, networks: &NamedNetworkSpecs) -> Self {
         let of_link =
             || network::default_network_for_request(networks, &request, &request.link.name).ok();
@@ -65,7 +65,7 @@ impl RequestWithNetwork {
 
         let modes = request
             .nic_mode()
-            .or(NicMode::default_for_link_kind(kind))
+            .or(NicSubinterfaceMode::default_for_link_kind(kind))
             .zip(record.nic_mode());
         request.port_vlan() == record.vlan
             && modes.is_some_and(|(wanted, held)| {
@@ -156,17 +156,18 @@ mod tests {
     use serde_json::json;
 
     use super::{
-        AttachRequest, AttachmentRecord, LinkArg, RequestWithNetwork, describe_exclusive_resource,
+        AttachRequest, AttachRequestWithNetwork, AttachmentRecord, LinkArg,
+        describe_exclusive_resource,
     };
 
-    fn sample_request(target: &str, line: &str) -> RequestWithNetwork {
+    fn sample_request(target: &str, line: &str) -> AttachRequestWithNetwork {
         let args = parse_attach_args(line);
         let LinkArg::Link(link) = args.link else {
             unreachable!()
         };
         let mut request = AttachRequest::new(target.parse().unwrap(), link, args.addresses);
         request.config = args.options;
-        RequestWithNetwork::new(request, &[])
+        AttachRequestWithNetwork::new(request, &[])
     }
 
     #[test]

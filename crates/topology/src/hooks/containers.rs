@@ -2,11 +2,11 @@
 
 use super::attach_hook::parse_hook_args;
 use super::conflicts::describe_exclusive_resource;
-use super::project::LockedProject;
+use super::project::LockedProjectHooks;
 use netpipe_attach::{attach, shape};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::compose::ProjectContainer;
-use netpipe_registry::compose_hooks::{HookRequest, HookTarget, HookedInterface, ShapeHook};
+use netpipe_registry::compose_hooks::{HookCommand, HookTarget, HookedInterface, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target};
 
@@ -40,7 +40,7 @@ fn choose_replica_for_exclusive_hook<'c>(
     })
 }
 
-impl LockedProject {
+impl LockedProjectHooks {
     /// Finds a hook's targets, running or not.
     pub fn select_targets_and_trim_links(&mut self, position: usize) -> Result<HookTargets> {
         let hook = &self.record.hooks[position];
@@ -186,14 +186,14 @@ impl LockedProject {
     ) -> Result<Option<AttachOrShapeOutcome>> {
         let mut place = self.ctx.resolve_target(target, None)?;
         let (ifname, effect) = match self.record.hooks[position].request.clone() {
-            HookRequest::Attach(hook) => {
+            HookCommand::Attach(hook) => {
                 let outcome = self.attach_target(position, &hook, &place)?;
                 (
                     outcome.record.owner.ifname.clone(),
                     AttachOrShapeOutcome::Attached(Box::new(outcome)),
                 )
             }
-            HookRequest::Shape(hook) => {
+            HookCommand::Shape(hook) => {
                 let Some(ifname) = self.select_shaped_interface(position, &hook, &place.target)?
                 else {
                     return Ok(None);
@@ -202,7 +202,7 @@ impl LockedProject {
                     shape::set_or_clear_shaping(&self.ctx, &place.target, &ifname, hook.shape)?;
                 (ifname, AttachOrShapeOutcome::Shaped(Box::new(outcome)))
             }
-            HookRequest::Host { .. } => return Ok(None),
+            HookCommand::Host { .. } => return Ok(None),
         };
 
         let links = &mut self.record.hooks[position].links;
@@ -233,7 +233,7 @@ impl LockedProject {
         interfaces.retain(|record| is_declared(record) || record.peer.is_some());
 
         let has_attach_hook = self.list_other_current_hooks(position).any(
-            |it| matches!(&it.request, HookRequest::Attach(attach) if attach.target == hook.target),
+            |it| matches!(&it.request, HookCommand::Attach(attach) if attach.target == hook.target),
         );
         match (&hook.ifname, interfaces.as_slice()) {
             (_, []) if has_attach_hook => Ok(None),

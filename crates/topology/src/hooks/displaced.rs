@@ -5,7 +5,7 @@ use std::iter::once;
 use super::attach_hook::parse_hook_args;
 use super::object_set::HostObjectRequest;
 use super::objects::{list_objects_of_hooks, lock_objects};
-use super::project::LockedProject;
+use super::project::LockedProjectHooks;
 use crate::apply::repairs;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, RequestOrigin};
@@ -13,7 +13,7 @@ use netpipe_host::bridge::port;
 use netpipe_host::direct_route;
 use netpipe_plan::router::allocation::reject_network_conflict;
 use netpipe_reconcile::{ObjectId, ObjectKind};
-use netpipe_registry::compose_hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
@@ -64,7 +64,7 @@ impl DisplacedObject {
                 all.find(|old| old.name != spec.name && tunnels_conflict(old, spec))
                     .map(|old| Self::Tunnel(old.into()))
             }
-            HostObjectRequest::Part(HookHostObject::Port { bridge, nic }) => {
+            HostObjectRequest::Part(HookHostObjectId::Port { bridge, nic }) => {
                 Self::find_conflicting_port(ctx, |old| old.nic == *nic && old.bridge != *bridge)?
             }
             HostObjectRequest::DirectRoute(route) => {
@@ -90,15 +90,15 @@ impl DisplacedObject {
             .map(|old| Self::Port(old.into())))
     }
 
-    fn to_object(&self) -> HookHostObject {
+    fn to_object(&self) -> HookHostObjectId {
         match self {
-            Self::Network(name, _) => HookHostObject::Network(name.clone()),
-            Self::Tunnel(old) => HookHostObject::Tunnel(old.name.clone()),
-            Self::Port(old) => HookHostObject::Port {
+            Self::Network(name, _) => HookHostObjectId::Network(name.clone()),
+            Self::Tunnel(old) => HookHostObjectId::Tunnel(old.name.clone()),
+            Self::Port(old) => HookHostObjectId::Port {
                 bridge: old.bridge.clone(),
                 nic: old.nic.clone(),
             },
-            Self::Route(old) => HookHostObject::DirectRoute(old.subnet),
+            Self::Route(old) => HookHostObjectId::DirectRoute(old.subnet),
         }
     }
 
@@ -118,7 +118,7 @@ impl DisplacedObject {
                 .map(drop)
             }
             Self::Port(old) => {
-                let request = port::BridgePortRequest {
+                let request = port::NicPortAddRequest {
                     take: old.moved.is_some(),
                     bridge: old.bridge,
                     nic: old.nic,
@@ -155,7 +155,7 @@ pub(super) fn restore_displaced(
     }
 }
 
-impl LockedProject {
+impl LockedProjectHooks {
     /// Removes the object and the links that are in the way of a request, if only outdated hooks of this project use
     /// them. The caller holds [`lock_objects`].
     pub fn remove_conflicting_object(
@@ -219,7 +219,7 @@ impl LockedProject {
             return Ok(None);
         }
 
-        if let HookHostObject::Network(name) = &object {
+        if let HookHostObjectId::Network(name) = &object {
             let Some(members) = self.list_outdated_members(position, name)? else {
                 return Ok(None);
             };

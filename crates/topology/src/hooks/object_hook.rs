@@ -6,21 +6,21 @@ use super::object_set::{
     HostObjectRequest, intersect_objects, subtract_objects, to_network_bridge_or_tunnel,
 };
 use super::objects::{filter_existing, list_objects_of_hooks};
-use super::project::LockedProject;
-use crate::apply::ExactRequest;
+use super::project::LockedProjectHooks;
+use crate::apply::ExactObjectRequest;
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::{Context, RequestOrigin};
-use netpipe_registry::compose_hooks::HookHostObject;
+use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_registry::record::AttachmentId;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{BridgeItem, FilePosition};
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, TunnelSpec};
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser};
 
-impl LockedProject {
+impl LockedProjectHooks {
     /// Notes which of a hook's objects are the project's to release: those that the hook will create, and those that
     /// it shares with another project's hooks.
-    pub fn track_objects_as_owned(&mut self, named: &[HookHostObject]) -> Result<()> {
+    pub fn track_objects_as_owned(&mut self, named: &[HookHostObjectId]) -> Result<()> {
         let parts = Vec::from_iter(
             named
                 .iter()
@@ -47,7 +47,7 @@ impl LockedProject {
         // A port in the project's name would be removed by each edit of its bridge.
         if matches!(
             request,
-            HostObjectRequest::Part(HookHostObject::Port { .. })
+            HostObjectRequest::Part(HookHostObjectId::Port { .. })
         ) {
             return command(&self.ctx.for_origin(RequestOrigin::Netpipe));
         }
@@ -99,7 +99,7 @@ impl LockedProject {
                 }
                 return self.change_network(position, &name, &request);
             }
-            HostObjectRequest::Bridge(item) => ExactRequest::for_bridge(ctx, *item)?,
+            HostObjectRequest::Bridge(item) => ExactObjectRequest::for_bridge(ctx, *item)?,
             HostObjectRequest::Tunnel(spec) => {
                 let unnamed =
                     subtract_objects(&replaced, &list_objects_of_hooks(&self.record.hooks));
@@ -108,7 +108,7 @@ impl LockedProject {
                 let current = ctx.registry()?.tunnel(&spec.name)?;
                 let extended = current
                     .and_then(|record| with_existing_peers_and_vlans(&spec, &record, &dropped));
-                ExactRequest::for_tunnel(ctx, extended.unwrap_or(*spec))?
+                ExactObjectRequest::for_tunnel(ctx, extended.unwrap_or(*spec))?
             }
             HostObjectRequest::DirectRoute(_) | HostObjectRequest::Part(_) => return Ok(()),
         };
@@ -125,7 +125,7 @@ impl LockedProject {
     ) -> Result<()> {
         let ctx = &self.ctx.clone();
         let change = || {
-            ExactRequest::for_network(ctx, name.clone(), request.clone())?
+            ExactObjectRequest::for_network(ctx, name.clone(), request.clone())?
                 .apply(ctx)
                 .map(drop)
         };
@@ -169,13 +169,13 @@ impl LockedProject {
     }
 
     /// A network belongs to all hosts, so the same project on another host does not keep a hook from changing it.
-    fn may_change_object(&self, subject: &HookHostObject) -> Result<bool> {
-        let HookHostObject::Network(name) = subject else {
+    fn may_change_object(&self, subject: &HookHostObjectId) -> Result<bool> {
+        let HookHostObjectId::Network(name) = subject else {
             return self.is_only_user(subject);
         };
 
-        let users = ObjectUsageQuery::new(&self.ctx)
-            .read_usage(&NetworkBridgeOrTunnel::Network(name.clone()))?
+        let users = ObjectUsageReader::new(&self.ctx)
+            .read_usage(&NetworkBridgeOrTunnelName::Network(name.clone()))?
             .users();
         let is_project = |user: &ObjectUser| matches!(user, ObjectUser::Topology(name) if self.is_same_project(name));
         Ok(users.contains(&self.as_object_user()) && users.iter().all(is_project))
@@ -186,8 +186,8 @@ impl LockedProject {
     pub fn expire_other_hooks_for_object(
         &mut self,
         position: usize,
-        subject: &HookHostObject,
-    ) -> Vec<HookHostObject> {
+        subject: &HookHostObjectId,
+    ) -> Vec<HookHostObjectId> {
         let mut named = Vec::new();
         for (other, hook) in self.record.hooks.iter_mut().enumerate() {
             if other != position && hook.objects().first() == Some(subject) {
@@ -205,7 +205,7 @@ impl LockedProject {
         let Some(settings) = settings else {
             return Ok(());
         };
-        if !self.is_only_user(&HookHostObject::Bridge(name.clone()))? {
+        if !self.is_only_user(&HookHostObjectId::Bridge(name.clone()))? {
             return Ok(());
         }
 
@@ -221,7 +221,7 @@ impl LockedProject {
             vlans: settings.vlans,
             ports: Vec::new(),
         };
-        ExactRequest::for_bridge(&self.ctx, item)?
+        ExactObjectRequest::for_bridge(&self.ctx, item)?
             .apply(&self.ctx)
             .map(drop)
     }
@@ -231,11 +231,11 @@ impl LockedProject {
 fn with_existing_peers_and_vlans(
     spec: &TunnelSpec,
     record: &TunnelRecord,
-    dropped: &[HookHostObject],
+    dropped: &[HookHostObjectId],
 ) -> Option<TunnelSpec> {
     let mut extended = spec.clone();
     for address in record.remotes().filter(|address| !address.is_multicast()) {
-        let peer = HookHostObject::Peer {
+        let peer = HookHostObjectId::Peer {
             tunnel: spec.name.clone(),
             address,
         };
@@ -250,7 +250,7 @@ fn with_existing_peers_and_vlans(
         .tagged
         .without(&spec.vlans.added.all_vlans());
     for object in dropped {
-        if let HookHostObject::Vlans { ids, .. } = object {
+        if let HookHostObjectId::Vlans { ids, .. } = object {
             tagged.remove_all(ids);
         }
     }

@@ -3,16 +3,18 @@
 use std::slice::from_ref;
 
 use super::object_set::{intersect_objects, subtract_objects, to_network_bridge_or_tunnel};
-use super::project::LockedProject;
+use super::project::LockedProjectHooks;
 use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::port;
 use netpipe_host::{direct_route, vlan};
-use netpipe_registry::compose_hooks::{HookHostObject, ProjectHooksRecord, RecordedHook};
+use netpipe_registry::compose_hooks::{HookHostObjectId, ProjectHooksRecord, RecordedHook};
 use netpipe_spec::{IfName, VlanEdits, VlanId, VlanSet};
 use netpipe_sys::lock::{self, FileLock};
-use netpipe_tenants::object_claims::{self, NetworkBridgeOrTunnel, ObjectUsageQuery, ObjectUser};
+use netpipe_tenants::object_claims::{
+    self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
+};
 
 /// Keeps one project from removing a peer or a VLAN while another begins to use it.
 pub(super) fn lock_objects(ctx: &Context) -> Result<FileLock> {
@@ -26,7 +28,7 @@ pub(super) fn lock_objects(ctx: &Context) -> Result<FileLock> {
 
 pub(super) fn list_objects_of_hooks<'h>(
     hooks: impl IntoIterator<Item = &'h RecordedHook>,
-) -> Vec<HookHostObject> {
+) -> Vec<HookHostObjectId> {
     hooks
         .into_iter()
         .filter(|hook| !hook.expired)
@@ -38,25 +40,25 @@ pub(super) fn list_objects_of_hooks<'h>(
 /// Those of the objects that the host has.
 pub(super) fn filter_existing(
     ctx: &Context,
-    objects: &[HookHostObject],
-) -> Result<Vec<HookHostObject>> {
+    objects: &[HookHostObjectId],
+) -> Result<Vec<HookHostObjectId>> {
     let registry = ctx.registry()?;
     let mut existing = Vec::new();
 
     for mut object in objects.iter().cloned() {
         let exists = match &mut object {
-            HookHostObject::DirectRoute(subnet) => direct_route::list_readable_records(ctx)?
+            HookHostObjectId::DirectRoute(subnet) => direct_route::list_readable_records(ctx)?
                 .iter()
                 .any(|it| it.subnet == *subnet),
-            HookHostObject::Tunnel(name) => registry.tunnel(name)?.is_some(),
-            HookHostObject::Peer { tunnel, address } => registry
+            HookHostObjectId::Tunnel(name) => registry.tunnel(name)?.is_some(),
+            HookHostObjectId::Peer { tunnel, address } => registry
                 .tunnel(tunnel)?
                 .is_some_and(|it| it.has_remote(*address)),
-            HookHostObject::Network(name) => registry.network(name)?.is_some(),
-            HookHostObject::Bridge(name) => {
+            HookHostObjectId::Network(name) => registry.network(name)?.is_some(),
+            HookHostObjectId::Bridge(name) => {
                 netpipe_host::bridge::bridge_record::find(ctx, name)?.is_some()
             }
-            HookHostObject::Port { bridge, nic } => {
+            HookHostObjectId::Port { bridge, nic } => {
                 let netlink = &mut ctx.open_host_netlink()?;
                 let master = links::find(netlink, nic)?.and_then(|it| it.master);
                 links::find(netlink, bridge)?.is_some_and(|it| Some(it.index) == master)
@@ -64,7 +66,7 @@ pub(super) fn filter_existing(
                         .iter()
                         .any(|it| it.nic == *nic)
             }
-            HookHostObject::Vlans { bridge, port, ids } => {
+            HookHostObjectId::Vlans { bridge, port, ids } => {
                 *ids = ids.without(&ids.without(&read_port_vlans(ctx, bridge, port)?));
                 !ids.is_empty()
             }
@@ -88,7 +90,7 @@ fn read_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Vlan
 }
 
 /// Keeps hooks from removing the peers, VLANs, ports and routes that a command or a topology file has also requested.
-pub fn disown_objects(ctx: &Context, requested: &[HookHostObject]) -> Result<()> {
+pub fn disown_objects(ctx: &Context, requested: &[HookHostObjectId]) -> Result<()> {
     let parts = Vec::from_iter(
         requested
             .iter()
@@ -101,7 +103,7 @@ pub fn disown_objects(ctx: &Context, requested: &[HookHostObject]) -> Result<()>
 
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
         if !intersect_objects(&record.objects, &parts).is_empty() {
-            let mut project = LockedProject::lock_and_load(ctx, &record.project)?;
+            let mut project = LockedProjectHooks::lock_and_load(ctx, &record.project)?;
             project.record.objects = subtract_objects(&project.record.objects, &parts);
             project.save()?;
         }
@@ -109,7 +111,7 @@ pub fn disown_objects(ctx: &Context, requested: &[HookHostObject]) -> Result<()>
     Ok(())
 }
 
-impl LockedProject {
+impl LockedProjectHooks {
     /// Fails for an unreadable record, which may name any object.
     pub fn list_other_projects(&self) -> Result<Vec<ProjectHooksRecord>> {
         let mut records = self
@@ -123,7 +125,7 @@ impl LockedProject {
     }
 
     /// Those of the objects that the hooks of no other project name.
-    pub fn filter_unshared(&self, objects: &[HookHostObject]) -> Result<Vec<HookHostObject>> {
+    pub fn filter_unshared(&self, objects: &[HookHostObjectId]) -> Result<Vec<HookHostObjectId>> {
         let others = self.list_other_projects()?;
         Ok(subtract_objects(
             objects,
@@ -136,9 +138,9 @@ impl LockedProject {
     }
 
     /// Whether hooks have created the object, and only this project's use it.
-    pub fn is_only_user(&self, object: &HookHostObject) -> Result<bool> {
+    pub fn is_only_user(&self, object: &HookHostObjectId) -> Result<bool> {
         match to_network_bridge_or_tunnel(object) {
-            Some(shared) => Ok(ObjectUsageQuery::new(&self.ctx)
+            Some(shared) => Ok(ObjectUsageReader::new(&self.ctx)
                 .read_usage(&shared)?
                 .users()
                 == [self.as_object_user()]),
@@ -149,7 +151,7 @@ impl LockedProject {
 
     /// Forgets the objects that are gone or belong to a command, and the hooks that name only such objects.
     pub fn untrack_lost_objects(&mut self) -> Result<()> {
-        let mut query = ObjectUsageQuery::new(&self.ctx);
+        let mut query = ObjectUsageReader::new(&self.ctx);
         let mut held = Vec::new();
         for object in filter_existing(&self.ctx, &self.record.objects)? {
             let usage = to_network_bridge_or_tunnel(&object)
@@ -168,18 +170,18 @@ impl LockedProject {
     }
 
     /// Ends the project's use of an object. Returns whether that has removed it. The caller holds [`lock_objects`].
-    pub fn release_object(&self, object: &HookHostObject) -> Result<bool> {
+    pub fn release_object(&self, object: &HookHostObjectId) -> Result<bool> {
         let ctx = &self.ctx;
         if let Some(shared) = to_network_bridge_or_tunnel(object) {
             return self.release_shared(&shared);
         }
 
         match filter_existing(ctx, &self.filter_unshared(from_ref(object))?)?.pop() {
-            Some(HookHostObject::DirectRoute(subnet)) => {
+            Some(HookHostObjectId::DirectRoute(subnet)) => {
                 direct_route::delete_route_to_host_subnet(ctx, subnet)
             }
-            Some(HookHostObject::Port { bridge, nic }) => port::delete(ctx, &bridge, &nic),
-            Some(HookHostObject::Peer { tunnel, address })
+            Some(HookHostObjectId::Port { bridge, nic }) => port::delete(ctx, &bridge, &nic),
+            Some(HookHostObjectId::Peer { tunnel, address })
                 if !is_tunnel_used_by_engine(ctx, &tunnel)? =>
             {
                 let is_last = ctx
@@ -188,7 +190,7 @@ impl LockedProject {
                     .is_some_and(|it| it.encap.remote == Some(address) && it.peers.is_empty());
                 Ok(!is_last && netpipe_tenants::tunnel::delete_peer(ctx, &tunnel, address)?)
             }
-            Some(HookHostObject::Vlans { bridge, port, ids })
+            Some(HookHostObjectId::Vlans { bridge, port, ids })
                 if !is_tunnel_used_by_engine(ctx, &port)? =>
             {
                 remove_port_vlans(ctx, &bridge, &port, &ids).map(|()| true)
@@ -197,16 +199,16 @@ impl LockedProject {
         }
     }
 
-    fn release_shared(&self, object: &NetworkBridgeOrTunnel) -> Result<bool> {
+    fn release_shared(&self, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
         let user = self.as_object_user();
         let _lock = object_claims::lock_object_users(&self.ctx)?;
-        let usage = ObjectUsageQuery::new(&self.ctx).read_usage(object)?;
+        let usage = ObjectUsageReader::new(&self.ctx).read_usage(object)?;
         if !usage.users().contains(&user) {
             return Ok(false);
         }
 
         let is_creator = usage.recorded.owner.as_ref() == Some(&self.record.topology);
-        if let NetworkBridgeOrTunnel::Network(name) = object
+        if let NetworkBridgeOrTunnelName::Network(name) = object
             && usage.is_removed_when_released_by(&user, is_creator)
         {
             stray_links::reject_strays_in_networks(&self.ctx, |other, _| other == name)?;
@@ -217,8 +219,8 @@ impl LockedProject {
 
 /// The records of providers and of Docker's networks do not say which peers and VLANs of a tunnel they need.
 fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
-    let users = ObjectUsageQuery::new(ctx)
-        .read_usage(&NetworkBridgeOrTunnel::Tunnel(tunnel.clone()))?
+    let users = ObjectUsageReader::new(ctx)
+        .read_usage(&NetworkBridgeOrTunnelName::Tunnel(tunnel.clone()))?
         .users();
     Ok(users
         .iter()

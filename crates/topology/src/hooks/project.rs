@@ -3,14 +3,14 @@
 use super::runs::does_run_supersede;
 use netpipe_base::Result;
 use netpipe_containers::compose::ProjectContainer;
-use netpipe_context::targets::compose_services::ServiceContainers;
+use netpipe_context::targets::compose_services::ContainerNamesByService;
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_registry::compose_hooks::{ProjectHooksRecord, RecordedHook};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{ComposeName, IfName, Target, TopologyName};
 use netpipe_sys::lock::{self, FileLock};
 
-pub(super) struct LockedProject {
+pub(super) struct LockedProjectHooks {
     /// Whatever is created with this context belongs to the project's hooks.
     pub ctx: Context,
     pub record: ProjectHooksRecord,
@@ -47,8 +47,8 @@ fn is_topology_of_project(project: &ComposeName, topology: &TopologyName) -> boo
 }
 
 /// The regular containers of each service.
-pub(super) fn group_by_service(containers: &[ProjectContainer]) -> ServiceContainers {
-    let mut services = ServiceContainers::new();
+pub(super) fn group_by_service(containers: &[ProjectContainer]) -> ContainerNamesByService {
+    let mut services = ContainerNamesByService::new();
     for container in containers {
         let names = services.entry(container.service.to_string()).or_default();
         if !container.is_one_off && !names.contains(&container.name) {
@@ -58,7 +58,7 @@ pub(super) fn group_by_service(containers: &[ProjectContainer]) -> ServiceContai
     services
 }
 
-impl LockedProject {
+impl LockedProjectHooks {
     /// Locks the project and reads its record, without asking the engine.
     pub fn lock_and_load(ctx: &Context, name: &ComposeName) -> Result<Self> {
         let lock = lock::acquire_exclusive(&ctx.state_dir, "hooks", name.as_str(), &ctx.interrupt)?;
@@ -74,7 +74,7 @@ impl LockedProject {
         };
 
         // From here on, targets are containers, even if a service has the same name.
-        let ctx = ctx.with_compose_services(ServiceContainers::new());
+        let ctx = ctx.with_compose_services(ContainerNamesByService::new());
         Ok(Self {
             ctx: ctx.for_origin(RequestOrigin::Topology(record.topology.clone())),
             record,

@@ -1,7 +1,7 @@
 //! Decides which hooks a sidecar's run replaces. No I/O.
 
 use netpipe_containers::compose::{ComposeSidecar, ProjectContainer};
-use netpipe_registry::compose_hooks::{HookRequest, RecordedHook, SidecarRun};
+use netpipe_registry::compose_hooks::{HookCommand, RecordedHook, SidecarRun};
 use netpipe_spec::ComposeName;
 
 /// The run of a sidecar: the one that its earlier hooks have recorded, or else the next.
@@ -45,7 +45,7 @@ pub(super) fn does_run_supersede(
 pub(super) fn upsert_hook(
     hooks: &mut Vec<RecordedHook>,
     run: &SidecarRun,
-    request: HookRequest,
+    request: HookCommand,
 ) -> (usize, bool) {
     let is_equal = |hook: &RecordedHook| hook.run.service == run.service && hook.request == request;
     let Some(position) = hooks.iter().position(is_equal) else {
@@ -118,10 +118,10 @@ pub(super) fn mark_unrepeated_hooks_expired(
 
 #[cfg(test)]
 mod tests {
-    use netpipe_registry::compose_hooks::HookHostObject;
+    use netpipe_registry::compose_hooks::HookHostObjectId;
 
     use super::{
-        HookRequest, RecordedHook, SidecarRun, does_run_supersede, mark_unrepeated_hooks_expired,
+        HookCommand, RecordedHook, SidecarRun, does_run_supersede, mark_unrepeated_hooks_expired,
         upsert_hook,
     };
 
@@ -141,17 +141,19 @@ mod tests {
             upsert_hook(
                 hooks,
                 run,
-                HookRequest::Host {
+                HookCommand::Host {
                     words: vec![letter.into()],
-                    objects: vec![HookHostObject::Bridge(letter.to_string().parse().unwrap())],
+                    objects: vec![HookHostObjectId::Bridge(
+                        letter.to_string().parse().unwrap(),
+                    )],
                 },
             );
         }
         mark_unrepeated_hooks_expired(hooks, run, &[]);
 
         let describe = |hook: &RecordedHook| match &hook.request {
-            HookRequest::Host { words, .. } if hook.expired => words[0].to_uppercase(),
-            HookRequest::Host { words, .. } => words[0].clone(),
+            HookCommand::Host { words, .. } if hook.expired => words[0].to_uppercase(),
+            HookCommand::Host { words, .. } => words[0].clone(),
             _ => String::new(),
         };
         hooks.iter().map(describe).collect()

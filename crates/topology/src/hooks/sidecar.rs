@@ -8,14 +8,14 @@ use super::containers::AttachOrShapeOutcome;
 use super::displaced::restore_displaced;
 use super::object_set::HostObjectRequest;
 use super::objects::lock_objects;
-use super::project::{LockedProject, group_by_service};
+use super::project::{LockedProjectHooks, group_by_service};
 use super::runs::{current_or_next_sidecar_run, mark_unrepeated_hooks_expired, upsert_hook};
 use super::sync::SyncReport;
 use netpipe_base::{Error, Result, file};
-use netpipe_containers::compose::{ComposeSidecar, HooksOutcome};
-use netpipe_context::targets::compose_services::ServiceContainers;
+use netpipe_containers::compose::{ComposeSidecar, SidecarHooksOutcome};
+use netpipe_context::targets::compose_services::ContainerNamesByService;
 use netpipe_context::{Context, agent};
-use netpipe_registry::compose_hooks::{HookRequest, HookTarget, ProjectHooksRecord, RecordedHook};
+use netpipe_registry::compose_hooks::{HookCommand, HookTarget, ProjectHooksRecord, RecordedHook};
 use netpipe_spec::topology::ServiceHookCounts;
 use netpipe_spec::{Target, escape_truncated};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
@@ -43,7 +43,7 @@ pub struct HookSession {
 
 /// A locked project, whose record has got one more hook.
 struct HookInProgress {
-    project: LockedProject,
+    project: LockedProjectHooks,
     before: ProjectHooksRecord,
     position: usize,
     is_repeat: bool,
@@ -75,7 +75,7 @@ impl HookSession {
     }
 
     /// The project's services. One without a container is known from the files, the sidecar's dependencies or a hook.
-    pub fn list_services(&self, ctx: &Context) -> Result<ServiceContainers> {
+    pub fn list_services(&self, ctx: &Context) -> Result<ContainerNamesByService> {
         let mut services = group_by_service(
             &ctx.connect_engine()?
                 .list_project_containers(&self.sidecar.project, &ctx.interrupt)?,
@@ -105,7 +105,7 @@ impl HookSession {
     }
 
     /// Whether an earlier run has had this hook. Only such a hook can do without a shared store.
-    pub fn is_hook_recorded(&self, ctx: &Context, request: &HookRequest) -> Result<bool> {
+    pub fn is_hook_recorded(&self, ctx: &Context, request: &HookCommand) -> Result<bool> {
         Ok(self
             .read_hooks(ctx)?
             .iter()
@@ -132,8 +132,8 @@ impl HookSession {
         Ok(())
     }
 
-    fn lock_project(&self, ctx: &Context) -> Result<LockedProject> {
-        let mut project = LockedProject::lock_and_load(ctx, &self.sidecar.project)?;
+    fn lock_project(&self, ctx: &Context) -> Result<LockedProjectHooks> {
+        let mut project = LockedProjectHooks::lock_and_load(ctx, &self.sidecar.project)?;
         project.record.engine = ctx.connect_engine()?.socket_path_on_host();
         ctx.boot_id()?.clone_into(&mut project.record.boot_id);
         project.refresh_containers()?;
@@ -143,7 +143,7 @@ impl HookSession {
     fn lock_project_and_add_hook(
         &self,
         ctx: &Context,
-        request: HookRequest,
+        request: HookCommand,
     ) -> Result<HookInProgress> {
         let mut project = self.lock_project(ctx)?;
         let before = project.record.clone();
@@ -170,7 +170,7 @@ impl HookSession {
     pub fn apply_and_record_link_hook(
         &self,
         ctx: &Context,
-        request: HookRequest,
+        request: HookCommand,
     ) -> Result<Vec<AttachOrShapeOutcome>> {
         let HookInProgress {
             mut project,
@@ -192,7 +192,7 @@ impl HookSession {
     pub fn apply_and_record_object_hook(
         &self,
         ctx: &Context,
-        hook: HookRequest,
+        hook: HookCommand,
         request: &HostObjectRequest,
         command: impl FnOnce(&Context) -> Result<()>,
     ) -> Result<()> {
@@ -220,7 +220,7 @@ impl HookSession {
 
     /// Forgets the hooks whose effects another hook has just removed, such as a `detach` in `pre_stop`.
     pub fn delete_undone_hook_records(&self, ctx: &Context) -> Result<()> {
-        let mut project = LockedProject::lock_and_load(ctx, &self.sidecar.project)?;
+        let mut project = LockedProjectHooks::lock_and_load(ctx, &self.sidecar.project)?;
         for hook in std::mem::take(&mut project.record.hooks) {
             let existing = hook
                 .links
@@ -252,15 +252,15 @@ impl HookSession {
             &ctx.interrupt,
             &note_hook,
         )? {
-            HooksOutcome::Succeeded { commands } => {
+            SidecarHooksOutcome::Succeeded { commands } => {
                 self.check_all_hooks_ran(commands).map(|()| true)
             }
             // `docker restart`, restart policies and updaters start a sidecar without its hooks.
-            HooksOutcome::NoneRan if has_hooks.exists() => Ok(false),
-            HooksOutcome::NoneRan if self.is_config_hash_recorded(ctx)? => Ok(true),
-            HooksOutcome::NoneRan => self.check_all_hooks_ran(0).map(|()| true),
+            SidecarHooksOutcome::NoneRan if has_hooks.exists() => Ok(false),
+            SidecarHooksOutcome::NoneRan if self.is_config_hash_recorded(ctx)? => Ok(true),
+            SidecarHooksOutcome::NoneRan => self.check_all_hooks_ran(0).map(|()| true),
             // By this exit code, `status` tells a failed hook from an engine that has gone away.
-            HooksOutcome::Failed(command) => Err(Error::usage(format!(
+            SidecarHooksOutcome::Failed(command) => Err(Error::usage(format!(
                 "the hook `{}` has failed",
                 escape_truncated(&command)
             ))
@@ -321,7 +321,7 @@ impl HookSession {
     }
 }
 
-impl LockedProject {
+impl LockedProjectHooks {
     fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<AttachOrShapeOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
         let mut effects = Vec::new();
@@ -345,7 +345,7 @@ impl LockedProject {
 
     /// Leaves an `attach` hook without a running container to the agent.
     fn check_agent_can_attach_later(&self, position: usize) -> Result<()> {
-        let HookRequest::Attach(hook) = &self.record.hooks[position].request else {
+        let HookCommand::Attach(hook) = &self.record.hooks[position].request else {
             return Ok(());
         };
         let target = match &hook.target {
@@ -384,7 +384,7 @@ impl LockedProject {
         let failed = std::mem::replace(&mut self.record, before)
             .hooks
             .swap_remove(position);
-        if matches!(failed.request, HookRequest::Shape(_)) {
+        if matches!(failed.request, HookCommand::Shape(_)) {
             for link in &failed.links {
                 self.remove_traffic_shaping(link, &self.record.hooks)?;
                 self.touched

@@ -6,14 +6,16 @@ use super::attach_hook::detach_link;
 use super::containers::AttachOrShapeOutcome;
 use super::object_set::{describe_object, removal_order_rank, subtract_objects};
 use super::objects::{list_objects_of_hooks, lock_objects};
-use super::project::LockedProject;
+use super::project::LockedProjectHooks;
 use netpipe_attach::attach::AttachChangeKind;
 use netpipe_attach::{record_update, shape};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::compose::ProjectContainer;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_registry::compose_hooks::{HookHostObject, HookRequest, HookedInterface, RecordedHook};
+use netpipe_registry::compose_hooks::{
+    HookCommand, HookHostObjectId, HookedInterface, RecordedHook,
+};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{ComposeName, Target};
 
@@ -25,8 +27,8 @@ pub struct SyncReport {
 }
 
 /// Locks a recorded project, and lists its containers at its own engine.
-fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<LockedProject>> {
-    let mut project = LockedProject::lock_and_load(ctx, name)?;
+fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<LockedProjectHooks>> {
+    let mut project = LockedProjectHooks::lock_and_load(ctx, name)?;
     if !project.is_stored() {
         return Ok(None);
     }
@@ -49,7 +51,7 @@ pub fn sync_project(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
 
 /// [`sync_project`] for all projects on this host.
 pub fn sync_projects(ctx: &Context) -> Result<SyncReport> {
-    for_each_locked_project(ctx, LockedProject::sync)
+    for_each_locked_project(ctx, LockedProjectHooks::sync)
 }
 
 /// The part of [`sync_projects`] that cleans up after `docker compose down`.
@@ -65,7 +67,7 @@ pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
 
 fn for_each_locked_project(
     ctx: &Context,
-    visit: impl Fn(&mut LockedProject, &mut SyncReport) -> Result<()>,
+    visit: impl Fn(&mut LockedProjectHooks, &mut SyncReport) -> Result<()>,
 ) -> Result<SyncReport> {
     let mut report = SyncReport::default();
     for record in ctx.registry()?.list_hooks()? {
@@ -81,7 +83,7 @@ fn for_each_locked_project(
     Ok(report)
 }
 
-impl LockedProject {
+impl LockedProjectHooks {
     pub fn sync(&mut self, report: &mut SyncReport) -> Result<()> {
         let was_taken_down = self.was_taken_down();
         if was_taken_down {
@@ -173,7 +175,7 @@ impl LockedProject {
             .cloned()
             .partition(|hook| hook.expired);
         for hook in expired {
-            if let Some(subject @ HookHostObject::Bridge(name)) = hook.objects().first()
+            if let Some(subject @ HookHostObjectId::Bridge(name)) = hook.objects().first()
                 && valid
                     .iter()
                     .all(|other| other.objects().first() != Some(subject))
@@ -182,7 +184,7 @@ impl LockedProject {
             }
             for link in &hook.links {
                 match hook.request {
-                    HookRequest::Shape(_) => self.remove_traffic_shaping(link, &valid)?,
+                    HookCommand::Shape(_) => self.remove_traffic_shaping(link, &valid)?,
                     _ => self.mark_link_stale(&self.ctx.attachment_id(&link.target, &link.ifname)),
                 }
             }
@@ -204,7 +206,7 @@ impl LockedProject {
             let _lock = lock_objects(&self.ctx)?;
             let may_be_in_use = matches!(
                 object,
-                HookHostObject::Network(_) | HookHostObject::Bridge(_)
+                HookHostObjectId::Network(_) | HookHostObjectId::Bridge(_)
             );
             match self.release_object(&object) {
                 // It stays in the record, for the next run or the project's removal.
@@ -229,7 +231,7 @@ impl LockedProject {
         let owner = self.ctx.attachment_id(&link.target, &link.ifname);
         let shaping = valid
             .iter()
-            .filter(|hook| matches!(hook.request, HookRequest::Shape(_)));
+            .filter(|hook| matches!(hook.request, HookCommand::Shape(_)));
         if shaping
             .flat_map(|hook| &hook.links)
             .any(|other| other.matches_attachment(&owner))

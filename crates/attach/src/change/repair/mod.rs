@@ -230,7 +230,7 @@ fn apply_repair_steps(
         ..record.clone()
     };
     if let Some(peer) = &mut mended.peer {
-        let displaced = displaced_config::collect_peer_sysctls(peer, steps);
+        let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
         displaced_config::merge_sysctls(&mut peer.saved, displaced);
     }
     if mended != *record {
@@ -432,7 +432,7 @@ fn add_displaced_config_to_record(
         pending.saved = displaced_config::merge_configs(&record.saved, now);
     }
     if let (Some(peer), Some(before)) = (&mut pending.peer, &record.peer) {
-        let displaced = displaced_config::collect_peer_sysctls(peer, steps);
+        let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
         peer.saved = match peer.netns_cookie == before.netns_cookie {
             true => before.saved.clone(),
             false => Vec::new(),

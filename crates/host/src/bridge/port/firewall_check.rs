@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 
-use super::BridgePortRequest;
+use super::NicPortAddRequest;
 use crate::firewall_check::{build_reverse_flow, sample_external_address};
 use netpipe_base::{Error, Result};
 use netpipe_registry::port::NicPortRecord;
 use netpipe_sys::firewall::{
-    FilterHook, FirewallBlocker, FirewallSimulator, FlowProtocol, SimulatedFlow,
+    FilterHook, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol, SimulatedFlow,
 };
 use netpipe_sys::link::BridgeNfCallFlags;
 use netpipe_sys::procfile;
@@ -24,7 +24,7 @@ const MAX_CHECKED_LISTENERS: usize = 128;
 /// A port that `earlier` records with its addresses is being restored, and is never refused. Nor
 /// does a firewall that cannot be read fail the command; `doctor` reports it.
 pub(super) fn require_same_verdicts(
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     record: &NicPortRecord,
     earlier: Option<&NicPortRecord>,
 ) -> Result<()> {
@@ -60,7 +60,7 @@ pub(super) fn require_same_verdicts(
 fn find_differing_verdict(
     links: [&str; 2],
     addresses: impl Iterator<Item = IpNetwork>,
-) -> Result<Option<(FirewallBlocker, &str)>> {
+) -> Result<Option<(FirewallBlockerAdvice, &str)>> {
     let (mut probe, sockets) = (FirewallSimulator::open()?, HostSockets::read());
     for own in addresses {
         let [first, second] = links.map(|link| build_sample_flows(link, own, &sockets));

@@ -33,7 +33,7 @@ use netpipe_sys::process;
 const GATEWAY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone)]
-pub struct BridgePortRequest {
+pub struct NicPortAddRequest {
     pub bridge: IfName,
     pub nic: IfName,
     pub take: bool,
@@ -76,13 +76,13 @@ pub fn resolve_bridge_and_nic_names(
     }
 }
 
-pub fn add(ctx: &Context, request: &BridgePortRequest) -> Result<PortAddOutcome> {
-    let BridgePortRequest { bridge, nic, .. } = request;
+pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
+    let NicPortAddRequest { bridge, nic, .. } = request;
     lock_and_add(ctx, request)
         .map_err(|error| error.with_prefix(&format!("cannot make `{nic}` a port of `{bridge}`")))
 }
 
-fn lock_and_add(ctx: &Context, request: &BridgePortRequest) -> Result<PortAddOutcome> {
+fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let _lock = ctx.lock_bridge_port_and_routes(&request.bridge, &request.nic)?;
     let mut netlink = ctx.open_host_netlink()?;
     let added = match recover_and_reuse_existing(ctx, &mut netlink, request)? {
@@ -129,7 +129,7 @@ pub fn build_unrecorded_port_advice(
 fn create_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     earlier: Option<&NicPortRecord>,
     is_repair: bool,
 ) -> Result<PortAddOutcome> {
@@ -165,7 +165,7 @@ fn create_port(
 fn recover_and_reuse_existing(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
 ) -> Result<Option<PortAddOutcome>> {
     let Some(record) = find_record(ctx, &request.bridge, &request.nic)? else {
         return Ok(None);
@@ -195,7 +195,7 @@ fn recover_and_reuse_existing(
 /// Refuses a record that differs from the request or from the kernel.
 fn check_matches_request(
     record: &NicPortRecord,
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     facts: &BridgeAndNicSnapshot,
 ) -> Result<()> {
     let (bridge, nic) = (&record.bridge, &record.nic);
@@ -259,7 +259,7 @@ fn plan_address_announcement(
 /// The gateways that answer now, and so must answer after the move. Warns about the others.
 fn probe_gateways_before_move(
     ctx: &Context,
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     record: &NicPortRecord,
     facts: &BridgeAndNicSnapshot,
 ) -> Result<Option<(Vec<NeighbourQuery>, u32)>> {
@@ -294,7 +294,7 @@ fn probe_gateways_before_move(
     Ok((!questions.is_empty()).then_some((questions, seconds)))
 }
 
-pub fn dry_run_add(ctx: &Context, request: &BridgePortRequest) -> Result<Vec<String>> {
+pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<String>> {
     let (bridge, nic) = (&request.bridge, &request.nic);
     let doing = format!("cannot make `{nic}` a port of `{bridge}`");
     plan_to_shell_commands(&doing, || {

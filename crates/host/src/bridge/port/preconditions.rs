@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{BridgePortRequest, network_managers};
+use super::{NicPortAddRequest, network_managers};
 use crate::bridge::linux_bridge;
 use crate::{direct_route, lifecycle};
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -59,7 +59,7 @@ pub fn read_bridge_and_nic(
 /// A new record. A repair takes whatever addresses the NIC has after a boot, also none.
 pub fn build_port_record(
     ctx: &Context,
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     facts: &BridgeAndNicSnapshot,
     is_repair: bool,
 ) -> Result<NicPortRecord> {
@@ -103,7 +103,7 @@ pub fn build_port_record(
 
 /// Refuses a NIC that is recorded as another bridge's port: the repairs of the two records would take
 /// it from each other.
-fn reject_port_of_other_bridge(ctx: &Context, request: &BridgePortRequest) -> Result<()> {
+fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
     let all = ctx
         .registry()?
         .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
@@ -140,7 +140,7 @@ pub fn port_removal_hint(ctx: &Context, nic: &str) -> String {
 }
 
 fn require_bridge<'a>(
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     facts: &'a BridgeAndNicSnapshot,
 ) -> Result<&'a Link> {
     let name = &request.bridge;
@@ -158,7 +158,7 @@ fn require_bridge<'a>(
 }
 
 fn require_usable_nic<'a>(
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     facts: &'a BridgeAndNicSnapshot,
 ) -> Result<&'a Link> {
     let name = &request.nic;
@@ -207,7 +207,7 @@ fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAdd
 
 fn build_moved_config(
     ctx: &Context,
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     facts: &BridgeAndNicSnapshot,
     bridge: &Link,
     nic: &Link,
@@ -279,7 +279,7 @@ pub fn reject_pinned_direct_routes(ctx: &Context, dev: &IfName) -> Result<()> {
 /// Checks that the bridge may take over the NIC's MAC and addresses.
 fn check_can_move_addresses(
     ctx: &Context,
-    request: &BridgePortRequest,
+    request: &NicPortAddRequest,
     bridge: &Link,
 ) -> Result<()> {
     let name = &request.bridge;
@@ -319,7 +319,7 @@ fn check_can_move_addresses(
 }
 
 /// The sysctls to copy from the NIC to the bridge, where they differ.
-fn list_sysctls_to_copy(request: &BridgePortRequest, facts: &BridgeAndNicSnapshot) -> Vec<Sysctl> {
+fn list_sysctls_to_copy(request: &NicPortAddRequest, facts: &BridgeAndNicSnapshot) -> Vec<Sysctl> {
     let wanted = facts.settings.iter().filter_map(|now| {
         let name = now.key.rsplit('/').next()?;
         let value = sysctl::get(&format!("net/ipv6/conf/{}/{name}", request.nic))?;

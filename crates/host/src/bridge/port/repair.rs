@@ -1,7 +1,7 @@
 //! Compares, repairs and prunes a port.
 
 use super::{
-    BridgePortRequest, create_port, network_managers, plan_add, plan_nic_restore, preconditions,
+    NicPortAddRequest, create_port, network_managers, plan_add, plan_nic_restore, preconditions,
 };
 use crate::bridge::recorded_vlans::apply_and_check_loops;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
@@ -13,7 +13,7 @@ use netpipe_plan::Step;
 use netpipe_plan::bridge_port::{
     BridgeAndNicSnapshot, add_nic_to_bridge_steps, port_record_with_new_nic_config,
 };
-use netpipe_registry::lifecycle::{Lifecycle, LifecyclePhase};
+use netpipe_registry::lifecycle::{LifecyclePhase, RecordLifecycle};
 use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
@@ -40,11 +40,11 @@ fn restore_port_config(
 impl RecordedPortRouteOrTunnel for NicPortRecord {
     const REMOVED_MESSAGE: &'static str = "given back";
 
-    fn lifecycle(&self) -> Lifecycle {
+    fn lifecycle(&self) -> RecordLifecycle {
         self.lifecycle.clone()
     }
 
-    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self {
+    fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self {
         Self {
             lifecycle,
             ..self.clone()
@@ -97,7 +97,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
         if self.lifecycle.boot_id != ctx.boot_id()? {
-            let request = BridgePortRequest {
+            let request = NicPortAddRequest {
                 bridge: self.bridge.clone(),
                 nic: self.nic.clone(),
                 take: self.moved.is_some(),

@@ -1,7 +1,7 @@
 //! Tests of permissions.
 
 use super::*;
-use crate::StateChange;
+use crate::StateMachineOperation;
 use netpipe_store::{Compare, DeleteRequest, Op, PutRequest, Txn};
 
 fn empty_lease_keys(_: i64) -> EtcdResult<Vec<Vec<u8>>> {
@@ -176,8 +176,9 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
         })
     };
     let denied = Err(EtcdError::PermissionDenied);
-    let attach = |lease| StateChange::Txn(Txn::unconditional([Op::put_leased("b", "", lease)]));
-    let revoke = StateChange::LeaseRevoke;
+    let attach =
+        |lease| StateMachineOperation::Txn(Txn::unconditional([Op::put_leased("b", "", lease)]));
+    let revoke = StateMachineOperation::LeaseRevoke;
     for (change, allowed) in [
         (attach(1), true),
         (attach(2), false),
@@ -201,8 +202,8 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
     let nobody = UserIdentity::anonymous();
     for change in [
         revoke(3),
-        StateChange::LeaseGrant { id: 7, ttl: 9 },
-        StateChange::Compact(2),
+        StateMachineOperation::LeaseGrant { id: 7, ttl: 9 },
+        StateMachineOperation::Compact(2),
     ] {
         let refused = state.check_change(&nobody, &change, &leases);
         assert_eq!(refused, Err(EtcdError::UserEmpty), "{change:?}");
@@ -213,7 +214,7 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
             "{change:?}"
         );
     }
-    let compact = state.check_change(&alice, &StateChange::Compact(2), &leases);
+    let compact = state.check_change(&alice, &StateMachineOperation::Compact(2), &leases);
     assert_eq!(compact, denied);
     let shown = state.check_lease_read(&alice, &[b"a".to_vec(), b"c".to_vec()]);
     assert_eq!(shown, denied);

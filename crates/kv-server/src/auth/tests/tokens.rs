@@ -31,7 +31,7 @@ fn authenticate(auth: &AuthStore, index: u64, user: &str) -> Option<String> {
 
 #[test]
 fn a_token_is_its_owner_until_the_owner_changes() {
-    let auth = AuthStore::new(&AuthOptions::default(), sample_enabled_state());
+    let auth = AuthStore::new(&MemberAuthConfig::default(), sample_enabled_state());
     let token = authenticate(&auth, 7, "alice");
     assert_eq!(token.as_deref(), Some("abc.7"));
     auth.set_applied_index(7);
@@ -66,7 +66,7 @@ fn a_token_is_its_owner_until_the_owner_changes() {
 
 #[test]
 fn a_token_that_others_know_is_waited_for() {
-    let mut auth = AuthStore::new(&AuthOptions::default(), sample_enabled_state());
+    let mut auth = AuthStore::new(&MemberAuthConfig::default(), sample_enabled_state());
     auth.token_wait = Duration::from_millis(50);
     block_on(async {
         let ask = build_credentials(Some("abc.7"), None);
@@ -88,9 +88,9 @@ fn a_token_that_others_know_is_waited_for() {
 
 #[test]
 fn a_certificate_names_the_user_where_it_counts() {
-    let options = AuthOptions {
+    let options = MemberAuthConfig {
         client_cert_auth: true,
-        ..AuthOptions::default()
+        ..MemberAuthConfig::default()
     };
     let auth = AuthStore::new(&options, sample_enabled_state());
     let named = build_credentials(None, Some("alice"));
@@ -101,7 +101,7 @@ fn a_certificate_names_the_user_where_it_counts() {
     authenticate(&auth, 7, "root");
     let both = build_credentials(Some("abc.7"), Some("alice"));
     assert_eq!(block_on(auth.identify_user(&both)).unwrap().user, "root");
-    let does_not_count = AuthStore::new(&AuthOptions::default(), sample_enabled_state());
+    let does_not_count = AuthStore::new(&MemberAuthConfig::default(), sample_enabled_state());
     assert!(
         block_on(does_not_count.identify_user(&named))
             .unwrap()
@@ -111,7 +111,7 @@ fn a_certificate_names_the_user_where_it_counts() {
 
 #[test]
 fn a_snapshot_keeps_tokens_and_takes_users_over() {
-    let auth = AuthStore::new(&AuthOptions::default(), sample_enabled_state());
+    let auth = AuthStore::new(&MemberAuthConfig::default(), sample_enabled_state());
     authenticate(&auth, 7, "alice");
     let mut state = sample_enabled_state();
     apply_commands(&mut state, [add_user_command("carol")]);
@@ -132,9 +132,9 @@ fn passwords_are_checked_as_of_a_revision() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
-    let options = AuthOptions {
+    let options = MemberAuthConfig {
         bcrypt_cost: 4,
-        ..AuthOptions::default()
+        ..MemberAuthConfig::default()
     };
     let auth = AuthStore::new(&options, AuthState::default());
     let check = |name: &str, password: &str| {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use netpipe_kv_server::state_machine::{StateMachine, StateMachineOptions};
+use netpipe_kv_server::state_machine::{QuotaAndAuthConfig, StateMachine};
 use netpipe_store::RangeRequest;
 
 use super::support::{
@@ -17,7 +17,7 @@ const ENTRIES_PER_CHECKPOINT: u64 = 12;
 /// Applies a log, with a checkpoint after each few entries, until the disk dies; returns up to
 /// where there must be checkpoints.
 async fn apply_until_disk_fails(disk: &FaultDisk, log: &mut RandomCommandLog, to: u64) -> u64 {
-    let options = StateMachineOptions::default();
+    let options = QuotaAndAuthConfig::default();
     let Ok(machine) = StateMachine::open_on_disk(std::sync::Arc::new(disk.clone()), &options)
     else {
         return 0;
@@ -145,7 +145,7 @@ async fn a_flipped_bit_is_found_and_never_served() {
         damaged[at] ^= 1 << (dice() % 8);
         let opened = StateMachine::open_on_disk(
             std::sync::Arc::new(FaultDisk::with_contents(damaged)),
-            &StateMachineOptions::default(),
+            &QuotaAndAuthConfig::default(),
         );
         let read =
             opened.and_then(|machine| machine.with_reader(|reader| reader.hash_replicated_state()));

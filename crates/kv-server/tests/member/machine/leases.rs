@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use netpipe_kv_server::{EtcdError, StateChange};
+use netpipe_kv_server::{EtcdError, StateMachineOperation};
 use netpipe_store::{Op, RangeRequest, Txn};
 
 use super::support::{apply_change, open_in_memory};
@@ -12,9 +12,19 @@ use super::support::{apply_change, open_in_memory};
 async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
     let machine = open_in_memory();
     let put = Txn::unconditional([Op::put_leased("leased", "x", 5)]);
-    apply_change(&machine, 1, StateChange::LeaseGrant { id: 5, ttl: 1 }).await;
-    apply_change(&machine, 2, StateChange::LeaseGrant { id: 6, ttl: 100 }).await;
-    apply_change(&machine, 3, StateChange::Txn(put)).await;
+    apply_change(
+        &machine,
+        1,
+        StateMachineOperation::LeaseGrant { id: 5, ttl: 1 },
+    )
+    .await;
+    apply_change(
+        &machine,
+        2,
+        StateMachineOperation::LeaseGrant { id: 6, ttl: 100 },
+    )
+    .await;
+    apply_change(&machine, 3, StateMachineOperation::Txn(put)).await;
     assert_eq!(machine.lease_keepalive(5).await, Err(EtcdError::NotLeader));
     assert_eq!(machine.lease_time_to_live(5, false).unwrap().ttl, 2);
     machine.start_lease_timers(Duration::ZERO);
@@ -32,7 +42,7 @@ async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
             });
             tokio::task::yield_now().await;
             assert!(!late.is_finished());
-            apply_change(&machine, index, StateChange::LeaseRevoke(id)).await;
+            apply_change(&machine, index, StateMachineOperation::LeaseRevoke(id)).await;
             assert_eq!(late.await.unwrap(), Ok(0));
         }
     };

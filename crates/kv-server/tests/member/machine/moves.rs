@@ -2,7 +2,7 @@
 
 use netpipe_kv_server::TypeConfig;
 use netpipe_kv_server::state_machine::{
-    AppliedPosition, StateMachine, StateMachineOptions, export_to_embedded_store,
+    AppliedLogIdAndMembership, QuotaAndAuthConfig, StateMachine, export_to_embedded_store,
     import_embedded_store,
 };
 use netpipe_store::{Kv, LocalKv, Op, RangeRequest, Txn};
@@ -25,9 +25,9 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     store.put(b"key/1", b"again").unwrap();
     store.delete(b"key/2").unwrap();
     let before = store.range(&RangeRequest::for_prefix("")).unwrap();
-    let position = AppliedPosition {
+    let position = AppliedLogIdAndMembership {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
-        ..AppliedPosition::default()
+        ..AppliedLogIdAndMembership::default()
     };
     import_embedded_store(&store, second.path(), &position).unwrap();
     assert!(import_embedded_store(&store, second.path(), &position).is_err());
@@ -42,7 +42,7 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     assert_eq!(read(100).unwrap(), earlier, "with its history");
     let told = machine.lease_time_to_live(lease, true).unwrap();
     assert_eq!((told.ttl, told.keys), (1000, vec![b"leased".to_vec()]));
-    let busy = StateMachine::open(second.path(), &StateMachineOptions::default()).unwrap_err();
+    let busy = StateMachine::open(second.path(), &QuotaAndAuthConfig::default()).unwrap_err();
     assert!(busy.to_string().contains("another process"), "{busy}");
     drop(machine);
     export_to_embedded_store(second.path(), third.path()).unwrap();

@@ -1,6 +1,6 @@
 //! Large reads are made in pieces, and answered as if they were not.
 
-use netpipe_kv_server::StateChange;
+use netpipe_kv_server::StateMachineOperation;
 use netpipe_kv_server::state_machine::StateMachine;
 use netpipe_store::{
     KvError, Op, OpResponse, RangeRequest, RangeResponse, SortOrder, SortTarget, Txn,
@@ -40,7 +40,7 @@ async fn a_read_in_pieces_is_of_one_revision_whatever_changes_between_them() {
         let mut dice = seeded_rng(seed);
         let mut log = RandomCommandLog::with_length(seed, 4000);
         log.changes
-            .retain(|change| !matches!(change, StateChange::Compact(_)));
+            .retain(|change| !matches!(change, StateMachineOperation::Compact(_)));
         let machine = open_in_memory();
         log.apply_range(&machine, 1, 200).await;
         let mut next = 201_usize;
@@ -82,7 +82,12 @@ async fn build_large_machine() -> (StateMachine, u64) {
     for first in (0..KEY_COUNT).step_by(100) {
         let puts = (first..first + 100).map(|number| Op::put(format!("k{number:05}"), "old"));
         index += 1;
-        apply_change(&machine, index, StateChange::Txn(Txn::unconditional(puts))).await;
+        apply_change(
+            &machine,
+            index,
+            StateMachineOperation::Txn(Txn::unconditional(puts)),
+        )
+        .await;
     }
     (machine, index)
 }
@@ -91,7 +96,7 @@ async fn build_large_machine() -> (StateMachine, u64) {
 async fn update_and_add_key(machine: &StateMachine, index: u64) {
     let last = format!("k{:05}", KEY_COUNT - 1);
     let change = Txn::unconditional([Op::put(last, "new"), Op::put("k99999", "new")]);
-    apply_change(machine, index + 1, StateChange::Txn(change)).await;
+    apply_change(machine, index + 1, StateMachineOperation::Txn(change)).await;
 }
 
 fn assert_range_response(read: &RangeResponse, revision: i64, count: i64, last: &str) {
@@ -142,7 +147,12 @@ async fn a_large_read_whose_revision_is_compacted_meanwhile_begins_anew() {
     let (current, fixed) = (read(0), read(before));
     tokio::task::yield_now().await;
     update_and_add_key(&machine, index).await;
-    apply_change(&machine, index + 2, StateChange::Compact(before + 1)).await;
+    apply_change(
+        &machine,
+        index + 2,
+        StateMachineOperation::Compact(before + 1),
+    )
+    .await;
     machine.write_checkpoint().await.unwrap();
     assert_range_response(
         &current.await.unwrap().unwrap(),

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use netpipe_kv_server::StateChange;
+use netpipe_kv_server::StateMachineOperation;
 use netpipe_kv_server::state_machine::ApplyObserver;
 use netpipe_store::state::{EventHistoryRequest, KvEvent};
 use netpipe_store::{KvError, Op, RangeRequest, Revision, Txn};
@@ -71,7 +71,7 @@ async fn what_was_compacted_goes_and_counts_in_no_hash() {
     let machine = open_on_disk(&swept);
     let mut at = 0;
     for number in 0..300 {
-        let change = StateChange::Txn(Txn::unconditional([Op::put(
+        let change = StateMachineOperation::Txn(Txn::unconditional([Op::put(
             "key",
             vec![number as u8; 2000],
         )]));
@@ -84,7 +84,7 @@ async fn what_was_compacted_goes_and_counts_in_no_hash() {
     let before = machine.db_size_in_use();
     at += 1;
     for machine in [&machine, &kept] {
-        apply_change(machine, at, StateChange::Compact(290)).await;
+        apply_change(machine, at, StateMachineOperation::Compact(290)).await;
     }
     machine.write_checkpoint().await.unwrap();
     assert!(
@@ -130,7 +130,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
     machine.set_observer(told.clone());
     let mut log = RandomCommandLog::with_length(7, 400);
     log.changes
-        .retain(|change| !matches!(change, StateChange::Compact(_)));
+        .retain(|change| !matches!(change, StateMachineOperation::Compact(_)));
     let length = log.changes.len() as u64;
     log.apply_range(&machine, 1, length).await;
     let told = told.0.lock().unwrap();
@@ -180,13 +180,13 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
 #[tokio::test]
 async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
     let machine = open_in_memory();
-    let put = |value: &str| StateChange::Txn(Txn::unconditional([Op::put("key", value)]));
-    let delete = StateChange::Txn(Txn::unconditional([Op::delete("key")]));
+    let put = |value: &str| StateMachineOperation::Txn(Txn::unconditional([Op::put("key", value)]));
+    let delete = StateMachineOperation::Txn(Txn::unconditional([Op::delete("key")]));
     for (index, change) in (1..).zip([
         put("1"),
         put("2"),
         delete,
-        StateChange::Compact(4),
+        StateMachineOperation::Compact(4),
         put("3"),
     ]) {
         apply_change(&machine, index, change).await;

@@ -1,7 +1,9 @@
 //! States on their way to other members and into files.
 
 use netpipe_kv_server::TypeConfig;
-use netpipe_kv_server::state_machine::{AppliedPosition, StateMachine, restore_from_snapshot};
+use netpipe_kv_server::state_machine::{
+    AppliedLogIdAndMembership, StateMachine, restore_from_snapshot,
+};
 use netpipe_store::bolt::{BoltReader, verify_checksum};
 use openraft::alias::SnapshotMetaOf;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine as _};
@@ -118,9 +120,9 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
     let file = there.path().join("saved");
     std::fs::write(&file, &bytes).unwrap();
     assert!(verify_checksum(&file).unwrap());
-    let position = AppliedPosition {
+    let position = AppliedLogIdAndMembership {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
-        ..AppliedPosition::default()
+        ..AppliedLogIdAndMembership::default()
     };
     let dir = tempfile::tempdir().unwrap();
     let restore =
@@ -172,7 +174,7 @@ async fn defragmentation_keeps_everything_but_the_room() {
     log.changes.truncate(2000);
     let revision = machine.revision();
     log.changes
-        .push(netpipe_kv_server::StateChange::Compact(revision));
+        .push(netpipe_kv_server::StateMachineOperation::Compact(revision));
     let in_use = machine.db_size_in_use();
     log.apply_range(&machine, 2001, 2001).await;
     machine.delete_compacted_rows().await.unwrap();

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use futures_util::stream;
 use netpipe_kv_server::state_machine::{
-    AlarmKind, AlarmRequest, MemberAlarm, StateMachine, StateMachineOptions,
+    AlarmKind, AlarmRequest, MemberAlarm, QuotaAndAuthConfig, StateMachine,
 };
-use netpipe_kv_server::{ApplyOutcome, RaftCommand, StateChange, TypeConfig};
+use netpipe_kv_server::{ApplyOutcome, RaftCommand, StateMachineOperation, TypeConfig};
 use netpipe_store::state::{EventHistoryRequest, StoreHash};
 use netpipe_store::{Compare, Op, PutRequest, RangeRequest, Txn};
 use openraft::alias::EntryOf;
@@ -20,7 +20,7 @@ use crate::disk::FaultDisk;
 /// A log of commands, and how to make more of it.
 pub struct RandomCommandLog {
     dice: Box<dyn FnMut() -> u64>,
-    pub changes: Vec<StateChange>,
+    pub changes: Vec<StateMachineOperation>,
     revision: i64,
 }
 
@@ -74,38 +74,40 @@ impl RandomCommandLog {
     /// Adds a command; some of them are refused.
     pub fn push_random_command(&mut self) {
         let change = match self.random_below(20) {
-            0 => StateChange::LeaseGrant {
+            0 => StateMachineOperation::LeaseGrant {
                 id: 1 + self.random_below(4) as i64,
                 ttl: 60,
             },
-            1 => StateChange::LeaseRevoke(1 + self.random_below(4) as i64),
+            1 => StateMachineOperation::LeaseRevoke(1 + self.random_below(4) as i64),
             2 => {
                 let to = self.revision.max(2) as u64;
-                StateChange::Compact(1 + self.random_below(to) as i64)
+                StateMachineOperation::Compact(1 + self.random_below(to) as i64)
             }
             3 | 4 => {
                 let (from, to) = (self.random_put(), self.random_key());
                 let Op::Put(PutRequest { key, .. }) = from else {
                     unreachable!()
                 };
-                StateChange::Txn(Txn::unconditional([Op::delete_range(key, to)]))
+                StateMachineOperation::Txn(Txn::unconditional([Op::delete_range(key, to)]))
             }
             5 | 6 => {
                 let (first, second) = (self.random_put(), self.random_put());
                 let Op::Put(put) = &first else { unreachable!() };
                 let read = Op::Range(RangeRequest::for_prefix("k").with_limit(3));
                 let when = Compare::key_exists(put.key.clone());
-                StateChange::Txn(Txn::when([when]).then([first, read]).otherwise([second]))
+                StateMachineOperation::Txn(
+                    Txn::when([when]).then([first, read]).otherwise([second]),
+                )
             }
-            7 => StateChange::Alarm(AlarmRequest::Raise(MemberAlarm {
+            7 => StateMachineOperation::Alarm(AlarmRequest::Raise(MemberAlarm {
                 kind: AlarmKind::NoSpace,
                 member: 1,
             })),
-            8 | 9 => StateChange::Alarm(AlarmRequest::End(MemberAlarm {
+            8 | 9 => StateMachineOperation::Alarm(AlarmRequest::End(MemberAlarm {
                 kind: AlarmKind::NoSpace,
                 member: 1,
             })),
-            _ => StateChange::Txn(Txn::unconditional([self.random_put()])),
+            _ => StateMachineOperation::Txn(Txn::unconditional([self.random_put()])),
         };
         self.changes.push(change);
     }
@@ -129,7 +131,11 @@ impl RandomCommandLog {
 }
 
 /// Applies one command.
-pub async fn apply_change(machine: &StateMachine, index: u64, change: StateChange) -> ApplyOutcome {
+pub async fn apply_change(
+    machine: &StateMachine,
+    index: u64,
+    change: StateMachineOperation,
+) -> ApplyOutcome {
     try_apply_change(machine, index, change).await.unwrap()
 }
 
@@ -137,7 +143,7 @@ pub async fn apply_change(machine: &StateMachine, index: u64, change: StateChang
 pub async fn try_apply_change(
     machine: &StateMachine,
     index: u64,
-    change: StateChange,
+    change: StateMachineOperation,
 ) -> std::io::Result<ApplyOutcome> {
     let before = machine.revision();
     let entry = EntryOf::<TypeConfig>::new_normal(
@@ -162,11 +168,11 @@ pub fn open_in_memory() -> StateMachine {
 
 /// A machine on a disk.
 pub fn open_on_disk(disk: &FaultDisk) -> StateMachine {
-    StateMachine::open_on_disk(Arc::new(disk.clone()), &StateMachineOptions::default()).unwrap()
+    StateMachine::open_on_disk(Arc::new(disk.clone()), &QuotaAndAuthConfig::default()).unwrap()
 }
 
 pub fn open_in_dir(dir: &std::path::Path) -> StateMachine {
-    StateMachine::open(dir, &StateMachineOptions::default()).unwrap()
+    StateMachine::open(dir, &QuotaAndAuthConfig::default()).unwrap()
 }
 
 /// How far a machine is.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use netpipe_kv_server::log::{RaftLog, RaftLogSettings};
+use netpipe_kv_server::log::{RaftLog, RaftLogSizeConfig};
 use openraft::entry::RaftEntry as _;
 use openraft::storage::RaftLogStorage as _;
 
@@ -173,7 +173,7 @@ fn a_power_cut_after_a_power_cut() {
 #[test]
 fn a_note_before_a_new_segment_is_there_with_it() {
     let files = FaultyFileSystem::default();
-    let settings = RaftLogSettings {
+    let settings = RaftLogSizeConfig {
         alone: false,
         ..SMALL_SEGMENT_SETTINGS
     };

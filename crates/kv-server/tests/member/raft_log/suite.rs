@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, TryStreamExt};
-use netpipe_kv_server::log::{RaftLog, RaftLogSettings};
+use netpipe_kv_server::log::{RaftLog, RaftLogSizeConfig};
 use netpipe_kv_server::{ApplyOutcome, TypeConfig};
 use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -22,7 +22,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StubStateMachine, TempDir> for TempStoreB
         &self,
     ) -> Result<(TempDir, RaftLog, StubStateMachine), StorageError<TypeConfig>> {
         let directory = tempfile::tempdir().unwrap();
-        let settings = RaftLogSettings {
+        let settings = RaftLogSizeConfig {
             alone: false,
             ..SMALL_SEGMENT_SETTINGS
         };

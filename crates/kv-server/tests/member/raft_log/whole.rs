@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use netpipe_kv_server::TypeConfig;
 use netpipe_kv_server::log::files::{LogDirectory, LogFileSystem};
-use netpipe_kv_server::log::{RaftLog, RaftLogSettings};
+use netpipe_kv_server::log::{RaftLog, RaftLogSizeConfig};
 use netpipe_store::local::disk::StorageFile;
 use nix::errno::Errno;
 use openraft::entry::RaftEntry;
@@ -23,7 +23,7 @@ use super::work::{
 };
 
 /// Opens a log in a directory of the disk.
-pub fn open_log_in_dir(directory: &TempDir, settings: RaftLogSettings) -> RaftLog {
+pub fn open_log_in_dir(directory: &TempDir, settings: RaftLogSizeConfig) -> RaftLog {
     let files = LogDirectory::create_and_lock(&directory.path().join("raft")).unwrap();
     RaftLog::open_with_settings(Arc::new(files), settings).unwrap()
 }
@@ -33,7 +33,7 @@ pub fn open_log_in_dir(directory: &TempDir, settings: RaftLogSettings) -> RaftLo
 #[test]
 fn appends_at_once_share_syncs() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = RaftLogSettings {
+    let settings = RaftLogSizeConfig {
         segment: 64 << 10,
         cache: 16 << 10,
         alone: false,
@@ -105,7 +105,7 @@ fn appends_at_once_share_syncs() {
 #[test]
 fn a_runtime_that_ends_takes_no_flush_with_it() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = RaftLogSettings {
+    let settings = RaftLogSizeConfig {
         alone: false,
         ..SMALL_SEGMENT_SETTINGS
     };
@@ -122,7 +122,7 @@ fn a_runtime_that_ends_takes_no_flush_with_it() {
 #[test]
 fn what_is_committed_is_written_though_nothing_else_is() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = RaftLogSettings {
+    let settings = RaftLogSizeConfig {
         alone: false,
         ..SMALL_SEGMENT_SETTINGS
     };
@@ -250,7 +250,7 @@ fn an_append_waits_while_there_are_too_many_open_files() {
         LogDirectory::create_and_lock(directory.path()).unwrap(),
         lacking.clone(),
     );
-    let settings = RaftLogSettings {
+    let settings = RaftLogSizeConfig {
         alone: false,
         ..SMALL_SEGMENT_SETTINGS
     };
@@ -324,7 +324,7 @@ fn an_entry_that_leaves_a_hole_is_refused() {
 #[test]
 fn a_large_log_is_opened_whole() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = RaftLogSettings::default();
+    let settings = RaftLogSizeConfig::default();
     block_on(async {
         let mut log = open_log_in_dir(&directory, settings);
         for from in (0..100_000).step_by(1000) {

@@ -4,8 +4,8 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 
-use netpipe_kv_server::log::{RaftLog, RaftLogSettings};
-use netpipe_kv_server::{RaftCommand, StateChange, TypeConfig};
+use netpipe_kv_server::log::{RaftLog, RaftLogSizeConfig};
+use netpipe_kv_server::{RaftCommand, StateMachineOperation, TypeConfig};
 use netpipe_store::{Op, Txn};
 use openraft::EntryPayload;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
@@ -21,7 +21,7 @@ pub type LogId = LogIdOf<TypeConfig>;
 pub type Vote = VoteOf<TypeConfig>;
 
 /// Segments so small that a few entries fill one.
-pub const SMALL_SEGMENT_SETTINGS: RaftLogSettings = RaftLogSettings {
+pub const SMALL_SEGMENT_SETTINGS: RaftLogSizeConfig = RaftLogSizeConfig {
     segment: 8 << 10,
     first: 4 << 10,
     cache: 2 << 10,
@@ -83,7 +83,9 @@ pub fn build_entry(term: u64, index: u64, size: usize) -> Entry {
     let put = Txn::unconditional([Op::put("key", value)]);
     EntryOf::<TypeConfig>::new(
         log_id::<TypeConfig>(term, 1, index),
-        EntryPayload::Normal(RaftCommand::with_internal_identity(StateChange::Txn(put))),
+        EntryPayload::Normal(RaftCommand::with_internal_identity(
+            StateMachineOperation::Txn(put),
+        )),
     )
 }
 

@@ -17,7 +17,7 @@ const NFTABLES_CONFIG_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/
 pub const DOCKER_NFT_TABLE: &str = "docker-bridges";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FirewallBlocker {
+pub struct FirewallBlockerAdvice {
     pub cause: DropCause,
     /// Who drops what.
     pub detail: String,
@@ -30,7 +30,7 @@ pub struct FirewallBlocker {
     position: Option<(String, usize)>,
 }
 
-impl fmt::Display for FirewallBlocker {
+impl fmt::Display for FirewallBlockerAdvice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let run = if self.is_command { " run:" } else { "" };
         match self.cause {
@@ -40,7 +40,7 @@ impl fmt::Display for FirewallBlocker {
     }
 }
 
-impl FirewallBlocker {
+impl FirewallBlockerAdvice {
     /// `entered` are the chains that the packet has passed on its way to the `halt`.
     pub(super) fn new(
         flow: &SimulatedFlow,

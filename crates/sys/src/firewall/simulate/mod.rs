@@ -27,7 +27,7 @@ use chain_walk::{ChainWalker, MatchedRuleVerdict};
 use netpipe_base::Result;
 use nft_rule::SetLookupResult;
 
-pub use advice::{DOCKER_NFT_TABLE, FirewallBlocker};
+pub use advice::{DOCKER_NFT_TABLE, FirewallBlockerAdvice};
 pub use chain_walk::DropCause;
 pub use flow::{AllowRuleConditions, FilterHook, FlowProtocol, SimulatedFlow};
 
@@ -74,13 +74,13 @@ impl FirewallSimulator {
         &mut self,
         flow: &SimulatedFlow,
         own: BridgeNfCallFlags,
-    ) -> Result<Vec<FirewallBlocker>> {
+    ) -> Result<Vec<FirewallBlockerAdvice>> {
         let mut found = Vec::new();
         self.visit_base_chains(flow, own, |backend, base, mut walk| {
             if let Some(halt) =
                 walk.find_drop_location(&base.name, is_dropped_by_policy(base, flow))?
             {
-                found.push(FirewallBlocker::new(
+                found.push(FirewallBlockerAdvice::new(
                     flow,
                     backend,
                     base,

@@ -9,7 +9,7 @@ use super::nft_rule::{self, SetLookupResult};
 use crate::firewall::foreign_rules::{self, ForwardChainEntry};
 use crate::firewall::uapi::*;
 use crate::firewall::{
-    AcceptedTraffic, IpFamily, LinkAndSubnetMatch, MatchDirection, NftVerdict, RuleBridgeName,
+    AcceptRuleMatch, IpFamily, LinkAndSubnetMatch, MatchDirection, NftVerdict, RuleBridgeName,
     RuleSubnet, accept_rule_codec, drop_counters, iptables_legacy,
 };
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes};
@@ -170,7 +170,7 @@ fn nft_and_legacy_rules_evaluate_alike() {
 /// A rule of netpipe's for a flow, in both forms.
 fn gen_own_rule(
     draw: &mut ValueGenerator<'_>,
-) -> (SimulatedFlow, AcceptedTraffic, Vec<u8>, String) {
+) -> (SimulatedFlow, AcceptRuleMatch, Vec<u8>, String) {
     let mut flow = gen_flow(draw);
     let name = format!("b{}0", draw.gen_string(13, "br-.@+!#"));
     let (subject, condition) =
@@ -179,7 +179,7 @@ fn gen_own_rule(
                 flow = SimulatedFlow::new_bridged(&name, flow.source, flow.destination);
                 let bridge = RuleBridgeName::new(&name).unwrap();
                 (
-                    AcceptedTraffic::Bridge(bridge),
+                    AcceptRuleMatch::Bridge(bridge),
                     format!("-i {name} -o {name}"),
                 )
             }
@@ -193,7 +193,7 @@ fn gen_own_rule(
                 let subnet = RuleSubnet::new(draw.gen_subnet_around(end)).unwrap();
                 let condition = format!("{} {subnet}", way.iptables_address_flag());
                 match draw.pick_one(&[None, Some(("", "")), Some(("*", "+"))]) {
-                    None => (AcceptedTraffic::Route(subnet, way), condition),
+                    None => (AcceptRuleMatch::Route(subnet, way), condition),
                     Some((star, plus)) => {
                         let link = if is_from { &flow.input } else { &flow.output };
                         let nat = LinkAndSubnetMatch::try_new(
@@ -203,7 +203,7 @@ fn gen_own_rule(
                         );
                         let condition =
                             format!("{condition} {} {link}{plus}", way.iptables_interface_flag());
-                        (AcceptedTraffic::Nat(nat.unwrap()), condition)
+                        (AcceptRuleMatch::Nat(nat.unwrap()), condition)
                     }
                 }
             }

@@ -4,7 +4,7 @@ use std::slice::from_ref;
 use std::time::Duration;
 
 use super::batch::TableBatch;
-use super::read::{NftTableConnection, parse_counter_packets};
+use super::read::{OpenNftTable, parse_counter_packets};
 use crate::firewall::set::{NftSet, NftValue, SetElement, encode_values};
 use crate::firewall::uapi::*;
 use crate::netlink::KernelResult;
@@ -15,7 +15,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
 
 /// An element with a timeout. It has packets only if a rule has added it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CountedSetElement {
+pub struct ExpiringSetElement {
     pub key: Vec<NftValue>,
     pub packets: u64,
     /// The time until it expires.
@@ -27,10 +27,10 @@ fn parse_time_to_expiry(element: AttributeReader<'_>) -> Option<Duration> {
     Some(Duration::from_millis(milliseconds))
 }
 
-impl NftTableConnection {
-    pub fn read_element_counters(&mut self, set: &NftSet) -> KernelResult<Vec<CountedSetElement>> {
+impl OpenNftTable {
+    pub fn read_element_counters(&mut self, set: &NftSet) -> KernelResult<Vec<ExpiringSetElement>> {
         let mut all = self.reader().list_set_elements(&set.name, &|element| {
-            Some(CountedSetElement {
+            Some(ExpiringSetElement {
                 key: set.parse_element(element)?.key,
                 packets: element
                     .find_nested(NFTA_SET_ELEM_EXPR)

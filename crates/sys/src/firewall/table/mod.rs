@@ -3,7 +3,7 @@
 //! | Table | Is read by | Is compared by | Is written by |
 //! |---|---|---|---|
 //! | small | [`NftTableSnapshot::read`] | [`NftTableSnapshot::diff_against_desired`] | [`NftTable::create_or_replace`], [`SetElementChanges::apply`](super::SetElementChanges::apply) |
-//! | large | [`NftTableConnection`], in parts | [`NftTablePatch::from_diff`] | [`NftTablePatch::apply`] |
+//! | large | [`OpenNftTable`], in parts | [`NftTablePatch::from_diff`] | [`NftTablePatch::apply`] |
 //! | owned by a socket | | | [`SocketOwnedTable`] |
 //! | of one port | | [`PortIngressTable::has_exact_rules`] | [`PortIngressTable::create_or_replace`] |
 //!
@@ -32,9 +32,9 @@ use crate::netlink::attribute::AttributeWriter;
 
 pub use compare::{DesiredChainsAndElements, NftTableDiff, NftTablePatch};
 pub use connmark_cache::build_connmark_cache_rules;
-pub use expiring_elements::CountedSetElement;
+pub use expiring_elements::ExpiringSetElement;
 pub use port_ingress::PortIngressTable;
-pub use read::{NftTableConnection, NftTableSnapshot};
+pub use read::{NftTableSnapshot, OpenNftTable};
 pub use socket_owned::SocketOwnedTable;
 
 /// The start of the names of netpipe's tables. A search for obstacles skips these tables, because they stop only what

@@ -32,7 +32,7 @@ impl NftTableSnapshot {
         name: &'static str,
         with_sets: bool,
     ) -> KernelResult<Option<Self>> {
-        let Some(mut table) = NftTableConnection::open_in_family(layer, name, false)? else {
+        let Some(mut table) = OpenNftTable::open_in_family(layer, name, false)? else {
             return Ok(None);
         };
         let mut seen = Self::default();
@@ -62,7 +62,7 @@ impl NftTableSnapshot {
 }
 
 /// An existing table, in the network namespace of the thread that opened it.
-pub struct NftTableConnection {
+pub struct OpenNftTable {
     pub(super) nf: NfnetlinkSocket,
     pub(super) layer: NftFamily,
     pub(super) name: &'static str,
@@ -72,7 +72,7 @@ pub struct NftTableConnection {
     pub size: usize,
 }
 
-impl NftTableConnection {
+impl OpenNftTable {
     /// Opens a table of the family `inet`. None if the table is missing, or the kernel has no nf_tables.
     pub fn open(name: &'static str) -> KernelResult<Option<Self>> {
         Self::open_in_family(NftFamily::Inet, name, true)

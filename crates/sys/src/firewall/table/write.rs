@@ -7,7 +7,7 @@ use netlink_packet_core::NLM_F_CREATE;
 
 use super::batch::TableBatch;
 use super::compare::NftTablePatch;
-use super::read::NftTableConnection;
+use super::read::OpenNftTable;
 use super::{NfHook, NftChain, NftFamily, NftRule, NftTable};
 use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
 use crate::firewall::nft_expr::NftExpr;
@@ -155,7 +155,7 @@ impl NftTable {
     }
 
     pub fn delete_in_family(layer: NftFamily, name: &'static str) -> KernelResult<bool> {
-        let Some(mut table) = NftTableConnection::open_in_family(layer, name, false)? else {
+        let Some(mut table) = OpenNftTable::open_in_family(layer, name, false)? else {
             return Ok(false);
         };
         let mut batch = TableBatch::new(layer, name);

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use super::deny_log::{
     build_deny_log_chains, build_unmatched_packet_chains, deny_log_sets, log_rate_limit_set,
 };
-use super::lan::{HostLan, host_address_set, lan_set};
+use super::lan::{HostLanAddresses, host_address_set, lan_set};
 use super::list_chains::{backend_hairpin_set, compile_access_lists};
 use super::member_names::{ip_to_owner_and_names_map, name_address_set};
 use super::resolved_ips::resolved_ips_set;
@@ -89,7 +89,7 @@ pub fn base_chain_and_set_count() -> usize {
 pub fn build_base_ruleset(
     served: &ManagedNetworks,
     tenant: &TenantName,
-    lan: &HostLan,
+    lan: &HostLanAddresses,
     kept: &[(AccessDirection, IpNetwork)],
 ) -> DesiredChainsAndElements {
     let mut pieces = DesiredChainsAndElements {

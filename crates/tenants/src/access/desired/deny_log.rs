@@ -9,7 +9,7 @@ use crate::nft::rule;
 use crate::ports::ingress;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    CountedSetElement, IpFamily, L4Protocol, NftDataType, NftExpr, NftRule, NftSet, NftValue,
+    ExpiringSetElement, IpFamily, L4Protocol, NftDataType, NftExpr, NftRule, NftSet, NftValue,
     NftVerdict, SetKeyField,
 };
 
@@ -28,7 +28,7 @@ const IPPROTO_UDP: u8 = L4Protocol::Udp as u8;
 
 /// Packets between two addresses that no entry has allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DenyLogEntry {
+pub struct DeniedFlowLogEntry {
     pub direction: AccessDirection,
     /// Whether they passed because of `watch`.
     pub is_watched: bool,
@@ -233,9 +233,9 @@ pub(super) fn log_rate_limit_set(family: IpFamily) -> NftSet {
     )
 }
 
-impl DenyLogEntry {
+impl DeniedFlowLogEntry {
     /// Reads an element of one of the [`deny_log_sets`].
-    pub fn from_set_element(element: &CountedSetElement) -> Option<Self> {
+    pub fn from_set_element(element: &ExpiringSetElement) -> Option<Self> {
         use NftValue::{Address, Number, Port, Protocol};
         let [
             Number(kind),

@@ -12,9 +12,9 @@ use super::list_chains::{
     preserve_lost_network_chains,
 };
 use super::member_names::{AddressOwnerAndNames, address_in_element};
-use super::{AccessDirection, HostLan, TABLE_NAME};
+use super::{AccessDirection, HostLanAddresses, TABLE_NAME};
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::MeshMember;
+use crate::mesh::member::MeshAttachmentIdentity;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{TenantName, escape_truncated};
 use netpipe_sys::firewall::{
@@ -36,7 +36,7 @@ pub fn has_access_lists<'r>(
 pub struct AccessTableInputs<'f> {
     pub served: &'f ManagedNetworks,
     pub tenant: &'f TenantName,
-    pub lan: HostLan,
+    pub lan: HostLanAddresses,
     /// The tenant's attachments on this host.
     pub records: Vec<AttachmentRecord>,
     /// The names of the router's links.
@@ -44,7 +44,7 @@ pub struct AccessTableInputs<'f> {
     /// The addresses that the router leads to containers' ports, each with its port.
     pub routes: BTreeMap<IpAddr, String>,
     /// The tenant's members on other hosts.
-    pub far: BTreeMap<IpAddr, MeshMember>,
+    pub far: BTreeMap<IpAddr, MeshAttachmentIdentity>,
     /// Whether those were just read from the store. Otherwise the kernel may know better.
     pub is_current: bool,
 }
@@ -136,7 +136,7 @@ impl AccessTableInputs<'_> {
         for (ip, record) in local {
             holdings.insert(
                 ip,
-                AddressOwnerAndNames::new(&MeshMember::from_record(record), true),
+                AddressOwnerAndNames::new(&MeshAttachmentIdentity::from_record(record), true),
             );
             collect_attachment_chains(&mut pieces, self.served, record, ip);
         }

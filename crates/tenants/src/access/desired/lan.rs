@@ -25,7 +25,7 @@ pub const PRIVATE_SUBNETS: [(IpAddr, u8); 5] = [
 ];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HostLan {
+pub struct HostLanAddresses {
     /// The host's addresses, each with its prefix length.
     own: BTreeSet<IpNetwork>,
 }
@@ -47,7 +47,7 @@ pub(super) fn uplink_subnet(family: IpFamily) -> IpNetwork {
     names::uplink_supernet(family == IpFamily::V6)
 }
 
-impl HostLan {
+impl HostLanAddresses {
     pub fn new(host_addresses: impl IntoIterator<Item = IpNetwork>) -> Self {
         let counts = |own: &IpNetwork| match own.ip() {
             IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),

@@ -14,7 +14,7 @@ use super::{
     AccessDirection, address_to_chain_map, chain_name, goto_verdict, icmp_protocol_number,
     simultaneous_open,
 };
-use crate::managed_network::{ManagedNetworks, TenantNetworks};
+use crate::managed_network::{ManagedNetworks, ManagedTenantRef};
 use crate::nft::rule;
 use crate::ports::desired::to_l4_protocol;
 use crate::ports::ingress;
@@ -127,7 +127,7 @@ pub fn preserve_lost_network_chains(
 
 /// The rules of those lists that are given.
 pub(super) fn compile_access_lists(
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
     family: IpFamily,
 ) -> Vec<(AccessDirection, Vec<NftRule>)> {
@@ -187,7 +187,7 @@ fn match_subnet(family: IpFamily, end: PacketSide, subnet: IpNetwork) -> Option<
 
 /// The ways in which a client can match, which is that `end` of the connection.
 fn build_client_matches(
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     who: &InboundSource,
     family: IpFamily,
     end: PacketSide,
@@ -249,7 +249,7 @@ fn build_client_matches(
 
 /// The rules for a connection whose two ends may [both be clients](simultaneous_open).
 fn build_simultaneous_open_rules(
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {
@@ -288,7 +288,7 @@ fn build_simultaneous_open_rules(
 }
 
 fn build_inbound_rules(
-    tenant: TenantNetworks<'_>,
+    tenant: ManagedTenantRef<'_>,
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {

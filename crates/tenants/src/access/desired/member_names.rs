@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::deny_log::{DENY_LOG_TIMEOUT, deny_log_sets};
 use super::{NameHash, resolved_ips_set};
-use crate::mesh::member::MeshMember;
+use crate::mesh::member::MeshAttachmentIdentity;
 use netpipe_plan::router::stale::VacatedAndTakenAddresses;
 use netpipe_registry::record::AttachmentId;
 use netpipe_sys::firewall::{
@@ -22,7 +22,7 @@ use netpipe_sys::firewall::{
 pub struct AddressOwnerHash(NameHash);
 
 impl AddressOwnerHash {
-    fn new(member: &MeshMember, is_local: bool) -> Self {
+    fn new(member: &MeshAttachmentIdentity, is_local: bool) -> Self {
         let NameHash([port, _]) =
             NameHash::from_name(member.port.as_ref().map_or("", |it| it.as_str()));
         Self(NameHash([
@@ -94,7 +94,7 @@ pub(super) fn address_in_element(element: &SetElement) -> Option<IpAddr> {
 }
 
 impl AddressOwnerAndNames {
-    pub fn new(member: &MeshMember, is_local: bool) -> Self {
+    pub fn new(member: &MeshAttachmentIdentity, is_local: bool) -> Self {
         Self {
             holder: AddressOwnerHash::new(member, is_local),
             names: member

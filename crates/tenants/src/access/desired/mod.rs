@@ -15,11 +15,11 @@ pub use base_ruleset::{
     base_chain_and_set_count, build_base_ruleset, build_table_layout, lan_and_host_sets,
 };
 pub use deny_log::{
-    DENY_LOG_BURST, DENY_LOG_TIMEOUT, DenyCounters, DenyLogEntry, MAX_DENY_LOG_ENTRIES,
+    DENY_LOG_BURST, DENY_LOG_TIMEOUT, DeniedFlowLogEntry, DenyCounters, MAX_DENY_LOG_ENTRIES,
     deny_log_sets,
 };
 pub use full_ruleset::{AccessTableInputs, describe_patch, has_access_lists};
-pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLan, PRIVATE_SUBNETS};
+pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses, PRIVATE_SUBNETS};
 pub use list_chains::{
     chain_names_for_address, collect_attachment_chains, nft_set_keys_for_address,
     preserve_lost_network_chains,
@@ -28,7 +28,7 @@ pub use member_names::{
     AddressOwnerAndNames, AddressOwnerHash, find_reassigned_addresses, owner_and_names_map_key,
 };
 pub use resolved_ips::{
-    RESOLVED_IP_TIMEOUT, ResolvedIpEntry, ResolvedIpOrTargetName, resolved_ips_set,
+    AllowedDnsAnswer, RESOLVED_IP_TIMEOUT, ResolvedIpOrTargetName, resolved_ips_set,
 };
 
 use sha2::{Digest as _, Sha256};

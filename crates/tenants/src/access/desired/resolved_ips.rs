@@ -34,13 +34,13 @@ pub enum ResolvedIpOrTargetName {
 
 /// What an answer has given a container for a name in its list `out`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ResolvedIpEntry {
+pub struct AllowedDnsAnswer {
     pub domain: DomainPattern,
     pub client: IpAddr,
     pub told: ResolvedIpOrTargetName,
 }
 
-impl ResolvedIpEntry {
+impl AllowedDnsAnswer {
     /// None for an address of the other family than the client's.
     pub fn to_set_element(&self) -> Option<SetElement> {
         let (Self { domain, client, .. }, family) = (self, IpFamily::from_ip(self.client));

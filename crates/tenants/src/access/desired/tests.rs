@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 
 use super::*;
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::MeshMember;
+use crate::mesh::member::MeshAttachmentIdentity;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::InboundSource;
 use netpipe_spec::{StoreId, TenantName};
@@ -15,8 +15,8 @@ fn parse_ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn lan_from_addresses(addresses: &[&str]) -> HostLan {
-    HostLan::new(addresses.iter().map(|it| it.parse().unwrap()))
+fn lan_from_addresses(addresses: &[&str]) -> HostLanAddresses {
+    HostLanAddresses::new(addresses.iter().map(|it| it.parse().unwrap()))
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn build_sample_ruleset(
     let mut facts = AccessTableInputs {
         served: &served,
         tenant: &tenant,
-        lan: HostLan::default(),
+        lan: HostLanAddresses::default(),
         records: vec![sample_attachment(
             "h1",
             "db",
@@ -119,7 +119,7 @@ fn ruleset_to_kernel_table(pieces: DesiredChainsAndElements) -> NftTableSnapshot
 
 #[test]
 fn names_of_other_hosts_go_only_if_the_store_says_so() {
-    let api = MeshMember::address_map_from_record(&sample_attachment(
+    let api = MeshAttachmentIdentity::address_map_from_record(&sample_attachment(
         "h2",
         "api",
         "10.0.0.6",

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netpipe_plan::router::names;
-use netpipe_spec::{IfName, TenantExit, escape_truncated};
+use netpipe_spec::{IfName, TenantExitSelector, escape_truncated};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
@@ -70,12 +70,12 @@ impl fmt::Display for ExitUnavailable {
 impl HostRoutingState {
     pub(super) fn resolve_egress_path(
         &self,
-        exit: &TenantExit,
+        exit: &TenantExitSelector,
         ipv6: bool,
     ) -> Result<EgressPath, ExitUnavailable> {
         match exit {
-            TenantExit::Link(name) => self.resolve_link_exit(name, ipv6),
-            TenantExit::Addresses(all) => self.resolve_address_exit(all, ipv6),
+            TenantExitSelector::Link(name) => self.resolve_link_exit(name, ipv6),
+            TenantExitSelector::Addresses(all) => self.resolve_address_exit(all, ipv6),
         }
     }
 

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 use crate::managed_network::ManagedNetworks;
 use netpipe_plan::router::{NetnsConfigObject, names};
-use netpipe_spec::{IfName, TenantExit, TenantName};
+use netpipe_spec::{IfName, TenantExitSelector, TenantName};
 use netpipe_sys::route::policy_routing::NonMainTableRoute;
 use netpipe_sys::route::routing_rule::RoutingRule;
 use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
@@ -37,7 +37,7 @@ pub fn is_exit_routing_table(table: u32) -> bool {
 pub struct ResolvedExit {
     pub tenant: TenantName,
     pub number: u16,
-    pub exit: TenantExit,
+    pub exit: TenantExitSelector,
     /// The address under which the host sees the tenant.
     pub address: IpAddr,
     pub way: Result<EgressPath, ExitUnavailable>,

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crate::apply::attachment_plan::{self, group_by_target, match_requests_to_records};
 use crate::apply::link_lookup::resolve_attach_request;
 use crate::apply::prune::PruneSet;
-use crate::apply::snapshot::ApplySnapshot;
+use crate::apply::snapshot::HostRecordsSnapshot;
 use netpipe_attach::attach::managed_network;
 use netpipe_attach::fabric_port::{self, may_share_host_port};
 use netpipe_attach::publish;
@@ -30,7 +30,7 @@ struct RequestedAttachment<'s> {
 }
 
 pub(super) fn check_networks_and_ports(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     problems: &mut FileProblems,
 ) -> Result<()> {
@@ -53,7 +53,7 @@ pub(super) fn check_networks_and_ports(
 
 /// In the order of the file. One whose link is missing fails with its target, and is left out here.
 fn list_requested_attachments<'s>(
-    survey: &'s ApplySnapshot<'_>,
+    survey: &'s HostRecordsSnapshot<'_>,
     problems: &mut FileProblems,
 ) -> Vec<RequestedAttachment<'s>> {
     let (mut all, networks) = (Vec::new(), survey.networks_after_apply());
@@ -105,7 +105,7 @@ fn list_requested_attachments<'s>(
 
 /// The attachments that keep their ports. One that the file makes anew has only those of the file.
 fn list_remaining_port_owners(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     all: &[RequestedAttachment<'_>],
 ) -> Result<Vec<AttachmentRecord>> {
@@ -191,7 +191,7 @@ fn reject_duplicate_ports(
 }
 
 fn reject_ports_in_use(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     one: &RequestedAttachment<'_>,
     holders: &[AttachmentRecord],
     coming: &BTreeSet<IpAddr>,

@@ -5,7 +5,7 @@
 mod attachments;
 mod networks;
 
-use super::snapshot::ApplySnapshot;
+use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyOptions, PruneMode, prune};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
@@ -54,10 +54,10 @@ pub fn resolve_and_validate(
     // The survey of the plan or of the apply repeats this one's warnings.
     let warnings = ctx.take_warnings();
     let mut problems = FileProblems::default();
-    let survey = ApplySnapshot::read(ctx, &topology, options)?;
+    let survey = HostRecordsSnapshot::read(ctx, &topology, options)?;
     let leaving = prune::build_prune_set(&survey)?;
     topology.networks = networks::complete_specs(&survey, &leaving, &mut problems);
-    let survey = ApplySnapshot::read(ctx, &topology, options)?;
+    let survey = HostRecordsSnapshot::read(ctx, &topology, options)?;
     attachments::check_networks_and_ports(&survey, &leaving, &mut problems)?;
     let _ = ctx.take_warnings();
     warnings.into_iter().for_each(|warning| ctx.warn(warning));

@@ -8,12 +8,12 @@ use crate::apply::networks::{
     specs_match, with_unpruned_settings,
 };
 use crate::apply::prune::PruneSet;
-use crate::apply::snapshot::ApplySnapshot;
+use crate::apply::snapshot::HostRecordsSnapshot;
 use netpipe_base::{Error, Result};
 use netpipe_plan::router::allocation;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::topology::{FileProblems, NetworkItem};
-use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantExit, Topology};
+use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, Topology};
 use netpipe_tenants::ipam::{network, network_update, resolve_request};
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
@@ -21,7 +21,7 @@ type NamedNetworkRecord = (NetworkName, NetworkRecord);
 /// The complete networks in the order in which they are applied: registered ones first, since they may give up
 /// what a new one needs. One with a mistake stays as it is.
 pub(super) fn complete_specs(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     problems: &mut FileProblems,
 ) -> Vec<NetworkItem> {
@@ -55,7 +55,7 @@ pub(super) fn complete_specs(
 /// Gives all networks of a tenant the exit that one of them names. An exit that the file lacks stays, unless pruning
 /// covers all networks that have it.
 fn copy_exit_to_tenant_specs(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     items: &mut [NetworkItem],
     problems: &mut FileProblems,
 ) {
@@ -90,7 +90,7 @@ fn copy_exit_to_tenant_specs(
 }
 
 /// Whether an exit is a link or an address that the file has yet to give the host.
-fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExit) -> bool {
+fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) -> bool {
     let mut tunnels = topology.tunnels.iter();
     let is_exit = |(_, NetworkRecord { spec, .. }): &NamedNetworkRecord| {
         let mut own = spec.subnets.iter();
@@ -158,7 +158,7 @@ fn placeholder_records_for_links(topology: &Topology, vlans: bool) -> Vec<NamedN
 }
 
 fn complete_and_check_spec(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     item: &NetworkItem,
     all: &[NamedNetworkRecord],
@@ -204,7 +204,7 @@ fn complete_and_check_spec(
 
 /// Refuses a change of a network that its members could not follow, apart from those that the file moves or prunes.
 fn check_members_can_follow_edit(
-    survey: &ApplySnapshot<'_>,
+    survey: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     name: &NetworkName,
     known: &NetworkRecord,
