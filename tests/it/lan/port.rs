@@ -252,3 +252,19 @@ fn what_a_dry_run_shows_is_what_moves() {
     assert!(back.contains("ip address add 192.168.7.2/24 brd 192.168.7.255 label eth0 dev eth0\n"));
     assert!(back.contains("ip link set eth0 nomaster\n"));
 }
+
+#[test]
+fn the_bridge_announces_only_the_addresses_that_it_keeps() {
+    let (host, _blue) = setup_lan_host_with_bridge();
+    host.netpipe(ADD).status(0);
+
+    let dry_run = host
+        .netpipe("bridge port del br0 eth0 --dry-run")
+        .status(0)
+        .stdout_has("-U -I br0 10.1.0.1");
+    assert!(
+        !dry_run.out.contains("-U -I br0 192.168.7."),
+        "{}",
+        dry_run.out
+    );
+}

@@ -412,8 +412,8 @@ fn plan_nic_restore(
         return steps;
     };
     let kept = facts.addresses_on_link(facts.bridge.as_ref()).into_iter();
-    let mut taken = moved.addresses.iter().chain(&moved.copied);
-    let kept = kept.filter(|held| !taken.any(|own| own.is_same(held)));
+    let taken = moved.addresses.iter().chain(&moved.copied);
+    let kept = kept.filter(|held| !taken.clone().any(|own| own.is_same(held)));
     let kept: Vec<_> = kept.map(|address| address.ip.ip()).collect();
     if moved.bridge_up && !kept.is_empty() && !steps.is_empty() {
         steps.extend(plan_address_announcement(
