@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use netpipe_store::proto::etcdserverpb as pb;
+use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -69,6 +70,10 @@ async fn answers(program: ServerProgram) -> Vec<String> {
         large.key = vec![b'k'; bytes];
         answers.push(told(kv.put(large).await));
     }
+    let role = pb::AuthRoleAddRequest {
+        name: "r".repeat(3_200_000),
+    };
+    answers.push(told(AuthClient::new(channel.clone()).role_add(role).await));
     let lease = pb::LeaseGrantRequest { ttl: 5, id: 0 };
     let lease = LeaseClient::new(channel.clone()).lease_grant(lease).await;
     answers.push(format!("TTL {}", lease.unwrap().into_inner().ttl));

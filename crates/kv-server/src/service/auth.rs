@@ -106,14 +106,14 @@ macro_rules! define_auth_change_rpcs {
     ($($name:ident($asked:ident { $($field:ident),* }) -> $answer:ident: $command:expr;)*) => {$(
         fn $name<'life0, 'async_trait>(
             &'life0 self,
-            mut request: Request<pb::$asked>,
+            request: Request<pb::$asked>,
         ) -> Pin<Box<dyn Future<Output = GrpcResult<pb::$answer>> + Send + 'async_trait>>
         where
             'life0: 'async_trait,
             Self: 'async_trait,
         {
             Box::pin(async move {
-                let pb::$asked { $($field),* } = std::mem::take(request.get_mut());
+                let pb::$asked { $($field),* } = request.get_ref().clone();
                 propose_and_respond!(self, request, $answer, $command)
             })
         }
@@ -198,9 +198,9 @@ impl pb::auth_server::Auth for EtcdServices {
 
     async fn user_add(
         &self,
-        mut request: Request<pb::AuthUserAddRequest>,
+        request: Request<pb::AuthUserAddRequest>,
     ) -> GrpcResult<pb::AuthUserAddResponse> {
-        let asked = std::mem::take(request.get_mut());
+        let asked = request.get_ref().clone();
         let hash = match asked.options {
             Some(options) if options.no_password => None,
             _ => Some(
@@ -240,9 +240,9 @@ impl pb::auth_server::Auth for EtcdServices {
 
     async fn user_change_password(
         &self,
-        mut request: Request<pb::AuthUserChangePasswordRequest>,
+        request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
-        let asked = std::mem::take(request.get_mut());
+        let asked = request.get_ref().clone();
         let hash = if asked.password.is_empty() {
             self.require_admin_linearized(&request).await?;
             // As etcd: a hash that the client made, or none, which no password matches.
@@ -286,9 +286,9 @@ impl pb::auth_server::Auth for EtcdServices {
 
     async fn role_grant_permission(
         &self,
-        mut request: Request<pb::AuthRoleGrantPermissionRequest>,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> GrpcResult<pb::AuthRoleGrantPermissionResponse> {
-        let asked = std::mem::take(request.get_mut());
+        let asked = request.get_ref().clone();
         let Some(permission) = asked.perm else {
             self.require_admin_linearized(&request).await?;
             return Err(EtcdError::PermissionNotGiven.into());
