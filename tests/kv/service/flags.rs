@@ -157,3 +157,10 @@ async fn limits_are_those_that_were_asked_for() {
     assert_eq!(ours[1], "done");
     assert!(ours.contains(&"TTL 8".to_owned()), "{ours:?}");
 }
+
+#[test]
+fn a_retention_may_have_more_seconds_than_fit_32_bits() {
+    let mut server =
+        TestKvServer::start_with_options(Netpipe, ["--auto-compaction-retention=1193047"]);
+    assert!(server.is_serving());
+}

@@ -264,9 +264,10 @@ impl FlagParser<'_> {
         match self.value_or_default("auto-compaction-mode") {
             "periodic" => {
                 // A bare number is hours.
-                let hours = length.parse().ok().map(|hours: u32| hours * 3600);
-                let seconds = hours.map(|seconds| Duration::from_secs(seconds.into()));
-                let length = seconds.or_else(|| duration::parse(length));
+                let hours = length.parse::<u32>().ok();
+                let length = hours
+                    .map(|hours| Duration::from_hours(hours.into()))
+                    .or_else(|| duration::parse(length));
                 Ok(AutoCompactionPolicy::Periodic(length.ok_or_else(wrong)?))
             }
             "revision" => Ok(AutoCompactionPolicy::Revisions(
