@@ -332,3 +332,20 @@ async fn a_flag_has_an_effect_or_is_said_to_have_none() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn the_leader_measures_round_trips_to_its_peers() {
+    let cluster = Cluster::start_new(3).await;
+    until("a round trip is measured", || async {
+        let leader = &cluster.members[cluster.leader().await];
+        let mut stream = TcpStream::connect(leader.address()).unwrap();
+        let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+
+        let mut metrics = String::new();
+        stream.read_to_string(&mut metrics).unwrap();
+        assert!(metrics.contains("etcd_server_has_leader"), "{metrics}");
+        metrics.find("etcd_network_peer_round_trip_time_seconds_count{")
+    })
+    .await;
+}

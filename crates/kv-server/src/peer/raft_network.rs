@@ -102,6 +102,8 @@ struct AppendPipeline<S> {
     channel: PeerStream,
     pending: usize,
     last: Instant,
+    /// The peer, if this stream carries heartbeats. Only they measure the network: entries also wait for its disk.
+    heartbeat_peer: Option<MemberId>,
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
@@ -115,6 +117,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
             tokio::select! {
                 biased;
                 answer = self.channel.receive(), if self.pending > 0 => {
+                    if let Some(peer) = self.heartbeat_peer && answer.is_ok() {
+                        stats::record_peer_round_trip(peer, self.last.elapsed());
+                    }
                     self.pending -= 1;
                     self.last = Instant::now();
                     return Some(answer.map_err(|error| io_error_to_rpc_error(&error)));
@@ -171,20 +176,10 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // Those with entries wait for the other's disk.
-        let is_heartbeat = rpc.entries.is_empty();
         let request = Box::pin(futures_util::stream::once(std::future::ready(rpc)));
-        let target = self.target;
         let mut answers = self.stream_append(request, option).await?;
-        let begun = Instant::now();
         match answers.next().await {
-            Some(answer) => {
-                let answer = answer?;
-                if is_heartbeat {
-                    stats::record_peer_round_trip(target, begun.elapsed());
-                }
-                Ok(answer.into())
-            }
+            Some(answer) => Ok(answer?.into()),
             None => Err(io_error_to_rpc_error(&io::ErrorKind::UnexpectedEof.into())),
         }
     }
@@ -205,6 +200,8 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
                 channel: connection.open_stream(),
                 pending: 0,
                 last: Instant::now(),
+                heartbeat_peer: matches!(self.purpose, PeerConnectionPurpose::Control)
+                    .then_some(self.target),
             };
             let answers = futures_util::stream::unfold(Some(pipeline), |pipeline| async move {
                 let mut pipeline = pipeline?;
