@@ -40,6 +40,9 @@ fn an_attach_asks_udhcpd_and_applies_what_it_gives() {
     assert!(shown.contains("default via 10.9.0.1 dev eth1"), "{shown}");
     assert!(lan.blue.eventually_reaches("10.9.0.1"));
     let after = lan.host.snapshot();
+    lan.netpipe("detach netns:blue --dry-run")
+        .status(0)
+        .stdout_has("dhclient -4 -r eth1");
     lan.netpipe("attach netns:blue br0 dhcp")
         .status(0)
         .stdout_has("unchanged");

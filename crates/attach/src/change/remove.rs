@@ -227,17 +227,8 @@ pub fn release_leases(
     let TargetPresence::Here(place) = presence else {
         return FailedSteps::new();
     };
-    let steps = lease::release_steps(record, kinds);
-    // Podman disconnects a container at each stop, and the container expects its address back.
-    let network = ctx.origin.engine_network().map(|it| &it.name);
-    let may_return = matches!(network, Some(EngineNetworkName::Podman(_)));
-    // A script that calls `pipework` for a recreated container asks for its other leases again.
-    let is_inherited = record
-        .pipework_for
-        .as_ref()
-        .zip(record.container.as_ref())
-        .is_some_and(|(first, now)| first != now);
-    if steps.is_empty() || record.restoring || may_return || is_inherited {
+    let steps = plan_lease_release(ctx, record, kinds);
+    if steps.is_empty() {
         return FailedSteps::new();
     }
     let work = || {
@@ -258,6 +249,28 @@ pub fn release_leases(
             FailedSteps::new()
         }
     }
+}
+
+/// The steps that release leases; none if the container will ask for them again.
+pub fn plan_lease_release(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    kinds: &[LeaseKind],
+) -> Vec<Step> {
+    // Podman disconnects a container at each stop, and the container expects its address back.
+    let network = ctx.origin.engine_network().map(|it| &it.name);
+    let may_return = matches!(network, Some(EngineNetworkName::Podman(_)));
+    // A script that calls `pipework` for a recreated container asks for its other leases again.
+    let is_inherited = record
+        .pipework_for
+        .as_ref()
+        .zip(record.container.as_ref())
+        .is_some_and(|(first, now)| first != now);
+
+    if record.restoring || may_return || is_inherited {
+        return Vec::new();
+    }
+    lease::release_steps(record, kinds)
 }
 
 /// The steps that remove the shim and VLANs that were created for a link on a NIC.

@@ -156,6 +156,17 @@ impl<'a> DetachSimulation<'a> {
                 NetnsSide::Host => self.links.iter().any(is_its),
                 NetnsSide::Target => self.doomed.iter().any(is_its),
             };
+            let is_in_target = self
+                .doomed
+                .iter()
+                .any(|link| link_has_name(link, &record.owner.ifname));
+            if is_in_target {
+                steps.extend(remove::plan_lease_release(
+                    ctx,
+                    record,
+                    &record.leasing.asks,
+                ));
+            }
             if self.switched.has_port(record) {
                 steps.extend(ovs::delete_port_step(record));
             }
