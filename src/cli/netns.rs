@@ -6,7 +6,7 @@ use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_base::Result;
 use netpipe_console::output::ConsolePrinter;
-use netpipe_context::Context;
+use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::netns::{self, NamedNetns};
 use netpipe_spec::options::parse_for_clap;
 use netpipe_spec::{Target, comma_list_or_dash};
@@ -52,6 +52,10 @@ fn parse_netns_name(text: &str) -> std::result::Result<String, String> {
 }
 
 impl RunCommand for NetnsCommand {
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(matches!(self, Self::List))
+    }
+
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(NetnsNameArg { name }) => {

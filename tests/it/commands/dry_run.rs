@@ -202,6 +202,7 @@ fn no_store_is_made_for_it() {
         "attach netns:blue br0 auto --subnet 10.0.0.0/24 --dry-run",
         "detach netns:blue --dry-run",
         "bridge add br0 --dry-run",
+        "netns list",
     ] {
         host.netpipe(line).status(0);
         assert!(!host.state_dir().exists(), "{line}");
