@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
@@ -115,12 +115,18 @@ fn query_over_udp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
         SocketAddr::V6(_) => ([0_u16; 8], 0).into(),
     };
     let socket = UdpSocket::bind(any)?;
-    socket.set_read_timeout(Some(DNS_QUERY_TIMEOUT))?;
     // Only its own answers arrive then.
     socket.connect(server)?;
     socket.send(question)?;
     let mut answer = vec![0; 4096];
+
+    let deadline = Instant::now() + DNS_QUERY_TIMEOUT;
     loop {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        socket.set_read_timeout(Some(remaining))?;
         let length = socket.recv(&mut answer)?;
         if answer.get(..2) == question.get(..2) {
             answer.truncate(length);
@@ -181,5 +187,21 @@ mod tests {
             .collect::<Vec<_>>();
         assert_eq!(found, ["10.0.0.1", "fd00::1", "10.0.0.3"]);
         assert_eq!(parse_nameservers("")[0].to_string(), "127.0.0.1");
+    }
+
+    #[test]
+    fn responses_with_another_id_do_not_extend_the_timeout() {
+        let server = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = server.local_addr().unwrap();
+        let query = std::thread::spawn(move || super::query_over_udp(address, &[0, 1]));
+        let (_, client) = server.recv_from(&mut [0; 2]).unwrap();
+
+        let deadline = std::time::Instant::now() + super::DNS_QUERY_TIMEOUT * 10;
+        while !query.is_finished() {
+            assert!(std::time::Instant::now() < deadline, "the query goes on");
+            server.send_to(&[0, 2], client).unwrap();
+            std::thread::sleep(super::DNS_QUERY_TIMEOUT / 20);
+        }
+        assert!(query.join().unwrap().is_err());
     }
 }
