@@ -117,13 +117,22 @@ pub fn probe_macs_using_ip(
                 .wait_any_readable(&[socket.as_fd()], Some(end))
                 .or_fail_with(cannot)?;
             interrupt.fail_if_interrupted()?;
-            while let Some(heard) = receive_reply(socket).or_fail_with(cannot)? {
-                let from = heard.filter(|(from, mac)| *from == ip && !macs.contains(mac));
-                macs.extend(from.map(|(_, mac)| mac));
-            }
+            collect_pending_macs(socket, ip, &mut macs).or_fail_with(cannot)?;
         }
     }
     Ok(macs)
+}
+
+/// Reads a bounded number of frames, so that a flood cannot keep the caller from its deadline or a signal.
+fn collect_pending_macs(socket: &OwnedFd, ip: IpAddr, macs: &mut Vec<Mac>) -> KernelResult<()> {
+    for _ in 0..MAX_FRAMES_PER_READ {
+        match receive_reply(socket)? {
+            None => break,
+            Some(Some((sender, mac))) if sender == ip && !macs.contains(&mac) => macs.push(mac),
+            Some(_) => {}
+        }
+    }
+    Ok(())
 }
 
 fn query_with_retransmits(
@@ -422,5 +431,13 @@ mod tests {
             frame[if question.source.is_ipv4() { 19 } else { 20 }] = 16;
             assert_eq!(parse_reply_sender(&frame), None);
         }
+    }
+
+    #[test]
+    fn endless_frames_do_not_hold_the_search_for_macs() {
+        let flood = std::fs::File::open("/dev/zero").unwrap().into();
+        let mut macs = Vec::new();
+        super::collect_pending_macs(&flood, "10.0.0.1".parse().unwrap(), &mut macs).unwrap();
+        assert_eq!(macs, []);
     }
 }
