@@ -258,8 +258,8 @@ fn legend_entries(
 ) -> Vec<(String, String, GraphElementState)> {
     let mut keys: Vec<(String, String, GraphElementState)> = Vec::new();
     for name in palette.networks() {
+        let colour = palette.colour_for(Some(name));
         let name = FontStyle::Plain.truncate_to_width(name, width - 2 * MARGIN_PX - 30);
-        let colour = palette.colour_for(Some(name.as_str()));
         keys.push((name, colour, GraphElementState::Recorded));
     }
     for (state, text) in [
@@ -273,4 +273,20 @@ fn legend_entries(
         }
     }
     keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NetworkPalette, legend_entries};
+    use crate::cli::graph::test_data::sample_graph;
+
+    #[test]
+    fn a_truncated_name_keeps_its_colour_in_the_legend() {
+        let name = "w".repeat(60);
+        let palette = NetworkPalette::new(vec![&name]);
+
+        let (label, colour, _) = &legend_entries(&sample_graph(), &palette, 300)[0];
+        assert_ne!(*label, name);
+        assert_eq!(*colour, palette.colour_for(Some(&name)));
+    }
 }
