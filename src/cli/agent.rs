@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{RunCommand, metrics};
-use netpipe_agent::dns::{self, DnsLaunchConfig, DnsMode};
+use netpipe_agent::dns::{self, DnsLaunchConfig, DnsServerMode};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging};
 use netpipe_context::agent::{AgentEvent, follow_events};
 use netpipe_context::pause::{self, AgentPause};
 use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
-use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_plugins::docker::server;
 use netpipe_reconcile::ObjectKind;
 use netpipe_spec::{escape_truncated, find_similar_name};
@@ -114,9 +114,9 @@ impl AgentCommand {
                 let log =
                     move |event: &AgentEvent| print_event(event, "", &ConsolePrinter::new(is_json));
                 let mode = if self.no_dns {
-                    DnsMode::Off
+                    DnsServerMode::Off
                 } else {
-                    DnsMode::On(is_json.then_some(ConsolePrinter::print_json_log_line as _))
+                    DnsServerMode::On(is_json.then_some(ConsolePrinter::print_json_log_line as _))
                 };
                 netpipe_agent::run_agent(global, settings, plugin, &interrupt, log, mode)?;
                 // It ends without a signal when the settings have changed.
@@ -153,7 +153,7 @@ impl AgentCommand {
         settings.start_cache()?;
         self.metrics.start_server_if_requested(&settings)?;
         if !self.no_dns && netpipe_context::agent::running_pid(&settings.state_dir).is_none() {
-            FallbackDnsBlocker::new(&settings.state_dir).create_state_dir()?;
+            FallbackDnsBlockSymlinkDir::new(&settings.state_dir).create_state_dir()?;
         }
         Ok(settings)
     }
@@ -252,7 +252,7 @@ fn format_repair_pause(pause: &AgentPause) -> String {
 }
 
 /// The name that the records have for a thing; a container may be given by its id.
-fn resolve_object_name(ctx: &Context, thing: &str) -> Result<String> {
+fn pause_arg_to_recorded_object_name(ctx: &Context, thing: &str) -> Result<String> {
     let mut names = Vec::new();
     for kind in ObjectKind::ALL {
         let objects = kind.list_objects(ctx)?;
@@ -293,7 +293,8 @@ fn pause_repairs(
     thing: Option<&str>,
     seconds: u64,
 ) -> Result<()> {
-    let name = thing.map(|thing| resolve_object_name(&open_read_only_context(global)?, thing));
+    let name = thing
+        .map(|thing| pause_arg_to_recorded_object_name(&open_read_only_context(global)?, thing));
     let pause = AgentPause {
         name: name.transpose()?,
         until: unix_now_secs() + seconds,
@@ -319,7 +320,7 @@ fn resume_repairs(global: &GlobalOptions, out: &ConsolePrinter, thing: Option<&s
     // Its record may be gone by now.
     let name = thing.map(|thing| match is_paused(thing) {
         true => Ok(thing.to_owned()),
-        false => resolve_object_name(&open_read_only_context(global)?, thing),
+        false => pause_arg_to_recorded_object_name(&open_read_only_context(global)?, thing),
     });
     let name = name.transpose()?;
     let (ended, left) = pause::update_pause_file(&state_dir, |all| {

@@ -91,7 +91,7 @@ impl RunCommand for ApplyTopologyCommand {
             _ => None,
         });
         renewer_process::warn_if_leases_will_expire(ctx, attached);
-        hooks::disown_objects(
+        hooks::exempt_objects_from_hook_cleanup(
             ctx,
             &HostObjectRequest::list_objects_of_file(topology.topology()),
         )?;

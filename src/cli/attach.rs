@@ -144,7 +144,9 @@ impl RunCommand for AttachCommand {
         let is_exact = self.exact;
         self.validate_hold_option()?;
         let request = self.into_request(ctx)?;
-        let ctx = &ctx.for_origin(RequestOrigin::Typed(attach_argv::scan_own_command_line));
+        let ctx = &ctx.for_origin(RequestOrigin::Typed(
+            attach_argv::find_positionals_in_process_argv,
+        ));
 
         if dry_run && is_exact {
             let object = ExactObjectRequest::for_attachment(ctx, request, wait)?;

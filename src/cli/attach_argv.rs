@@ -6,15 +6,15 @@ use clap::{Args, Command};
 
 use super::attach::AttachCommand;
 use netpipe_console::GlobalOptions;
-use netpipe_context::AttachCommandLine;
+use netpipe_context::OriginalAttachArgv;
 
 /// The command line of this process, if it is an attach command.
-pub fn scan_own_command_line() -> Option<AttachCommandLine> {
-    scan_positional_args(&super::args_with_implied_subcommand().collect::<Vec<_>>())
+pub fn find_positionals_in_process_argv() -> Option<OriginalAttachArgv> {
+    scan_positional_args(&super::args_with_pipework_verb_from_argv0().collect::<Vec<_>>())
 }
 
 /// None if it is no such command, or has a password in it.
-pub fn scan_positional_args(words: &[OsString]) -> Option<AttachCommandLine> {
+pub fn scan_positional_args(words: &[OsString]) -> Option<OriginalAttachArgv> {
     let words = words.get(1..)?.iter();
     let words: Option<Vec<String>> = words.map(|word| Some(word.to_str()?.to_owned())).collect();
     let words = words.filter(|words| words.first().is_some_and(|word| word == "attach"))?;
@@ -34,7 +34,7 @@ pub fn scan_positional_args(words: &[OsString]) -> Option<AttachCommandLine> {
             None => places.push(at),
         }
     }
-    Some(AttachCommandLine { words, places })
+    Some(OriginalAttachArgv { words, places })
 }
 
 /// Whether the value of an option, without its first dash, is the next word.

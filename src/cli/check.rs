@@ -128,7 +128,7 @@ impl RunCommand for CheckDriftCommand {
                 .for_each(|text| out.print_warning(text));
         }
         if target.is_none() {
-            let reports = diagnose::read_exit_status_reports(ctx, None).unwrap_or_default();
+            let reports = diagnose::diagnose_exits_on_this_host(ctx, None).unwrap_or_default();
             let faults = reports.iter().flat_map(|report| &report.faults);
             faults.for_each(|fault| out.print_warning(&fault.format_warning()));
         }
@@ -150,7 +150,9 @@ fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<(
     if report.errors.is_empty() {
         Ok(())
     } else {
-        Err(netpipe_context::undo::combine_errors(report.errors))
+        Err(netpipe_context::undo::first_error_with_rest_as_hints(
+            report.errors,
+        ))
     }
 }
 

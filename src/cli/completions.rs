@@ -115,7 +115,9 @@ fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
                 Some(_) if arg.get_id() == "link" => {
                     arg.add(ArgValueCompleter::new(complete_link_arg))
                 }
-                Some(names) => arg.add(ArgValueCandidates::new(move || list_candidates(names))),
+                Some(names) => arg.add(ArgValueCandidates::new(move || {
+                    read_object_names_as_candidates(names)
+                })),
                 None => arg,
             },
         );
@@ -170,7 +172,7 @@ fn complete_link_arg(typed: &OsStr) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-fn list_candidates(names: ListNamesFn) -> Vec<CompletionCandidate> {
+fn read_object_names_as_candidates(names: ListNamesFn) -> Vec<CompletionCandidate> {
     read_candidate_names(names)
         .into_iter()
         .map(CompletionCandidate::new)

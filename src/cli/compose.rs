@@ -156,7 +156,7 @@ impl RunCommand for ComposeProviderCommand {
         };
         let work = || match self.command {
             ComposeSubcommand::Metadata => {
-                out.write_raw(format!("{}\n", metadata::build_option_metadata_json()).as_bytes());
+                out.write_raw(format!("{}\n", metadata::describe_all_options_as_json()).as_bytes());
                 Ok(())
             }
             ComposeSubcommand::List => print_provider_service_table(ctx, project.as_ref(), out),
@@ -170,7 +170,7 @@ impl RunCommand for ComposeProviderCommand {
                 }
             }
             ComposeSubcommand::Down(ComposeServiceArgs { service, dry_run }) => match dry_run {
-                true => out.print_dry_run_commands(dry_run_down(
+                true => out.print_dry_run_commands(list_service_teardown_commands(
                     ctx,
                     &require_project_name(project)?,
                     &service,
@@ -202,7 +202,7 @@ fn require_project_name(project: Option<ComposeName>) -> Result<ComposeName> {
     })
 }
 
-fn dry_run_down(
+fn list_service_teardown_commands(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
@@ -218,7 +218,7 @@ fn print_provider_service_table(
     project: Option<&ComposeName>,
     out: &ConsolePrinter,
 ) -> Result<()> {
-    let mut all = compose::list_service_records(ctx)?;
+    let mut all = compose::list_services_of_all_projects(ctx)?;
     all.retain(|record| project.is_none_or(|project| *project == record.project));
     let row = |view: &ComposeServiceView<'_>| {
         vec![

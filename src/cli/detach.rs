@@ -9,7 +9,9 @@ use netpipe_base::Result;
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::hints::spelling;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_spec::{AttachmentLookupName, Target, TargetArg, TargetOrName, comma_list_or_dash};
+use netpipe_spec::{
+    AttachmentSearchTerm, Target, TargetArg, TargetOrSearchTerm, comma_list_or_dash,
+};
 
 /// Disconnect a container from a network
 ///
@@ -28,11 +30,11 @@ Examples:
   netpipe detach host")]
 pub struct DetachCommand {
     /// The container or other target, as in `netpipe attach`, or the address of an attachment
-    target: TargetOrName,
+    target: TargetOrSearchTerm,
     /// The interface in the container, or its link, network or address; required if the container
     /// has several attachments
     #[arg(conflicts_with = "all")]
-    ifname: Option<AttachmentLookupName>,
+    ifname: Option<AttachmentSearchTerm>,
     /// Disconnect all interfaces that netpipe created
     #[arg(long)]
     all: bool,
@@ -45,14 +47,18 @@ pub struct DetachCommand {
 enum DetachScope {
     Interfaces(Target, InterfaceSelector),
     NoInterface(Target),
-    NoTarget(AttachmentLookupName),
+    NoTarget(AttachmentSearchTerm),
 }
 
 impl DetachCommand {
-    fn select_attachments(&self, ctx: &Context, target: &TargetOrName) -> Result<DetachScope> {
+    fn select_attachments(
+        &self,
+        ctx: &Context,
+        target: &TargetOrSearchTerm,
+    ) -> Result<DetachScope> {
         let target = match target {
-            TargetOrName::Target(arg) => ctx.resolve_target_arg(arg)?,
-            TargetOrName::Name(name) => {
+            TargetOrSearchTerm::Target(arg) => ctx.resolve_target_arg(arg)?,
+            TargetOrSearchTerm::Name(name) => {
                 let scope = self.select_by_name(ctx, name)?;
                 return Ok(scope.unwrap_or_else(|| DetachScope::NoTarget(name.clone())));
             }
@@ -80,7 +86,7 @@ impl DetachCommand {
     fn select_by_name(
         &self,
         ctx: &Context,
-        name: &AttachmentLookupName,
+        name: &AttachmentSearchTerm,
     ) -> Result<Option<DetachScope>> {
         let owner = select::select_by_address_or_host_ifname(ctx, name, self.ifname.as_ref())?;
         Ok(owner.map(|owner| {
@@ -101,7 +107,7 @@ impl RunCommand for DetachCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let containers = match &self.target {
-            TargetOrName::Target(TargetArg::Exact(target)) => {
+            TargetOrSearchTerm::Target(TargetArg::Exact(target)) => {
                 ctx.compose_service_containers(target)
             }
             _ => None,
@@ -111,7 +117,11 @@ impl RunCommand for DetachCommand {
         };
 
         for container in containers {
-            self.detach_target(ctx, &TargetOrName::Target(TargetArg::Exact(container)), out)?;
+            self.detach_target(
+                ctx,
+                &TargetOrSearchTerm::Target(TargetArg::Exact(container)),
+                out,
+            )?;
         }
         Ok(())
     }
@@ -121,7 +131,7 @@ impl DetachCommand {
     fn detach_target(
         &self,
         ctx: &Context,
-        target: &TargetOrName,
+        target: &TargetOrSearchTerm,
         out: &ConsolePrinter,
     ) -> Result<()> {
         let (target, outcome) = match self.select_attachments(ctx, target)? {

@@ -30,7 +30,7 @@ Examples:
   netpipe dns web
   netpipe dns web --tenant acme
   netpipe dns 10.0.0.5")]
-pub struct DnsRecordsCommand {
+pub struct ListDnsRecordsCommand {
     /// Show only the records with this DNS name or IP address
     name: Option<String>,
 
@@ -39,7 +39,7 @@ pub struct DnsRecordsCommand {
     tenant: Option<TenantName>,
 }
 
-impl RunCommand for DnsRecordsCommand {
+impl RunCommand for ListDnsRecordsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
@@ -97,7 +97,7 @@ impl RunCommand for DnsRecordsCommand {
     }
 }
 
-impl DnsRecordsCommand {
+impl ListDnsRecordsCommand {
     fn find_matching_records<'n>(
         &self,
         all: &NameTablesByTenant,

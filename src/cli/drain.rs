@@ -15,8 +15,8 @@ use netpipe_registry::Registry;
 use netpipe_spec::{escape_truncated, find_similar_name};
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_tenants::drain::{
-    DEFAULT_DRAIN_TIMEOUT, DrainImpact, DrainWaitOptions, PROXY_GRACE_PERIOD, RemainingConnections,
-    close_remaining_connections,
+    ConnectionsLeftOnDrainedHost, DEFAULT_DRAIN_TIMEOUT, DrainWaitOptions,
+    HostDrainImpactOnServices, PROXY_GRACE_PERIOD, close_connections_on_drained_host,
 };
 use netpipe_tenants::{drain, mesh};
 
@@ -74,7 +74,7 @@ impl DrainArgs {
             );
             return Ok(());
         }
-        let impact = DrainImpact::read(ctx, host)?;
+        let impact = HostDrainImpactOnServices::read(ctx, host)?;
         let changed = drain::begin(ctx, host, None)?;
         impact.warnings().for_each(|text| out.print_warning(&text));
         if self.no_wait {
@@ -82,7 +82,7 @@ impl DrainArgs {
                 host,
                 changed,
                 &impact,
-                &RemainingConnections(None),
+                &ConnectionsLeftOnDrainedHost(None),
             ));
             out.print_line(&format!("draining: host {name}"));
             return Ok(());
@@ -94,7 +94,7 @@ impl DrainArgs {
         let (mut left, mut closed) = (left.map_err(|error| error.with_hint(&stays))?, 0);
         require_still_drained(ctx, host)?;
         if self.close && left.count() != Some(0) {
-            let done = close_remaining_connections(ctx, host, &impact.awaited);
+            let done = close_connections_on_drained_host(ctx, host, &impact.awaited);
             (closed, left) = done.map_err(|error| error.with_hint(&stays))?;
             let plural = if closed == 1 { "" } else { "s" };
             ConsolePrinter::print_notice(&format!("closed: {closed} connection{plural}"));
@@ -125,8 +125,8 @@ impl DrainArgs {
 fn drain_result_to_json(
     host: &str,
     changed: bool,
-    impact: &DrainImpact,
-    left: &RemainingConnections,
+    impact: &HostDrainImpactOnServices,
+    left: &ConnectionsLeftOnDrainedHost,
 ) -> serde_json::Value {
     let unserved = impact.unserved.iter();
     let unserved = unserved.map(|(tenant, name)| json!({ "tenant": tenant, "service": name }));
@@ -187,7 +187,7 @@ fn drain_for_shutdown(
         return unchanged("this host is not shutting down");
     }
     let impact = (ctx.membership.is_some() && host_may_have_backends(ctx))
-        .then(|| DrainImpact::read(ctx, &ctx.host));
+        .then(|| HostDrainImpactOnServices::read(ctx, &ctx.host));
     let impact = impact.transpose()?.unwrap_or_default();
     let replaced = &impact.replaced;
     if replaced.is_empty() {

@@ -68,7 +68,7 @@ impl RunCommand for GcCommand {
         }
         match outcome.errors.is_empty() {
             true => Ok(()),
-            false => Err(detach::combine_errors(outcome.errors)),
+            false => Err(detach::first_error_with_rest_as_hints(outcome.errors)),
         }
     }
 }

@@ -50,10 +50,10 @@ fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
 /// options of a shared store only on netpipe's own page.
 pub fn with_help_layout(mut root: Command) -> Command {
     root.build();
-    move_examples_before_options(root).mut_subcommands(with_subcommand_help_layout)
+    move_examples_before_options(root).mut_subcommands(with_grouped_options_examples_first)
 }
 
-fn with_subcommand_help_layout(command: Command) -> Command {
+fn with_grouped_options_examples_first(command: Command) -> Command {
     let name = command.get_display_name().unwrap_or_default();
     let name = name.trim_start_matches("netpipe-").to_owned();
     let command = command.mut_args(|arg| {
@@ -70,7 +70,7 @@ fn with_subcommand_help_layout(command: Command) -> Command {
             _ => arg,
         }
     });
-    move_examples_before_options(command).mut_subcommands(with_subcommand_help_layout)
+    move_examples_before_options(command).mut_subcommands(with_grouped_options_examples_first)
 }
 
 /// Moves the examples of `after_long_help` to `before_long_help`.

@@ -11,7 +11,7 @@ use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::ConsolePrinter;
 use netpipe_plugins::oci_hook;
-use netpipe_plugins::oci_hook::dns::ResolvConfEdit;
+use netpipe_plugins::oci_hook::dns::PrependAgentNameserverEdit;
 use netpipe_spec::NetworkName;
 
 /// Connect a container while it starts (called by container engines)
@@ -45,7 +45,7 @@ Examples:
 pub struct OciHookCommand {
     /// The network of the container's netpipe/net device
     network: Option<NetworkName>,
-    #[arg(long = ResolvConfEdit::CLI_OPTION_NAME, hide = true)]
+    #[arg(long = PrependAgentNameserverEdit::CLI_OPTION_NAME, hide = true)]
     listing: Option<String>,
 }
 
@@ -56,7 +56,7 @@ pub fn log_if_ignorable_and_get_exit_code(
     status: u8,
 ) -> ExitCode {
     let is_hook = words.get(1).is_some_and(|word| word == "hook");
-    match is_hook && oci_hook::log_error_if_ignorable(&error.to_string()) {
+    match is_hook && oci_hook::log_if_ignore_errors_env_is_set(&error.to_string()) {
         true => ExitCode::SUCCESS,
         false => ExitCode::from(status),
     }

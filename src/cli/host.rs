@@ -9,7 +9,7 @@ use super::drain::DrainArgs;
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_host::tunnel::{self, PeerRemovalCommand};
+use netpipe_host::tunnel::{self, PeerRemovalCommandLine};
 use netpipe_observe::host_list;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::host_removal::HostRecordsToRemove;
@@ -138,7 +138,7 @@ fn delete_host(
         .with_hint("see `netpipe fabric status`"));
     }
     let in_fabric = node.as_ref().map(|(_, vtep)| vtep.address);
-    let peers = tunnel::list_peer_removal_commands(ctx, host, in_fabric)?;
+    let peers = tunnel::format_peer_removals_for_other_hosts(ctx, host, in_fabric)?;
     let tell = || {
         let mut report = print_removal_report(out, host, &estate, is_there, dry_run);
         if !peers.is_empty() {
@@ -250,11 +250,14 @@ fn print_removal_report(
 }
 
 /// Prints the commands that remove the host from tunnels, and returns them as JSON.
-fn print_tunnel_peer_del_commands(out: &ConsolePrinter, removals: &[PeerRemovalCommand]) -> Value {
+fn print_tunnel_peer_del_commands(
+    out: &ConsolePrinter,
+    removals: &[PeerRemovalCommandLine],
+) -> Value {
     out.print_line(
         "tunnels still send to its address, and trust that address's next owner; to stop that:",
     );
-    let report_one = |PeerRemovalCommand { host, command }: &PeerRemovalCommand| {
+    let report_one = |PeerRemovalCommandLine { host, command }: &PeerRemovalCommandLine| {
         out.print_line(&format!("  {command}  # on {}", escape_truncated(host)));
         json!({ "host": host, "command": command })
     };

@@ -103,7 +103,7 @@ impl RunCommand for IpReservationCommand {
                 out.print_json_or_line(&shown, &format!("released: {ip} of {network}"));
             }
             Self::List { network } => {
-                let taken = list_allocated_addresses(ctx, network.as_ref())?;
+                let taken = read_allocated_ips_with_owners(ctx, network.as_ref())?;
                 let all: Vec<_> = taken.iter().map(RegisteredAddressView::from).collect();
                 out.print_json(&all);
                 print_address_table(&all, out);
@@ -114,7 +114,7 @@ impl RunCommand for IpReservationCommand {
 }
 
 /// The registered addresses. The store has those of a veth pair under one end; here each end has its own.
-pub(super) fn list_allocated_addresses(
+pub(super) fn read_allocated_ips_with_owners(
     ctx: &Context,
     network: Option<&NetworkName>,
 ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {

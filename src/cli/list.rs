@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::RunCommand;
-use super::output_view::DefaultAccessListsAndServices;
+use super::output_view::NetworkAclAndServiceStatusLookup;
 use netpipe_base::{ErrorKind, Result, unix_now_secs};
 use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
@@ -44,7 +44,7 @@ pub struct ListAttachmentsCommand {
     all_hosts: bool,
 }
 
-fn attachment_to_json(one: &ListedAttachment, around: &DefaultAccessListsAndServices) -> Value {
+fn attachment_to_json(one: &ListedAttachment, around: &NetworkAclAndServiceStatusLookup) -> Value {
     let mut view = around.attachment_to_json(&one.record);
     view["kernel"] = one.kernel.as_str().into();
     if let Some((_, kernel)) = &one.far {
@@ -75,7 +75,7 @@ type AttachmentRow<'a> = (&'a AttachmentRecord, KernelLinkState);
 impl ListAttachmentsCommand {
     fn find_attachments(&self, ctx: &Context) -> Result<Vec<ListedAttachment>> {
         if let Some(name) = &self.tenant {
-            tenant::find(ctx, name)?;
+            tenant::require_local_overview(ctx, name)?;
         }
         let is_chosen = |it: &AttachmentRecord| self.tenant.is_none() || it.tenant == self.tenant;
         let target = self
@@ -124,7 +124,8 @@ impl RunCommand for ListAttachmentsCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let all = self.find_attachments(ctx)?;
-        let around = DefaultAccessListsAndServices::read(ctx, all.iter().map(|one| &one.record))?;
+        let around =
+            NetworkAclAndServiceStatusLookup::read(ctx, all.iter().map(|one| &one.record))?;
         out.print_json(&Vec::from_iter(
             all.iter().map(|one| attachment_to_json(one, &around)),
         ));

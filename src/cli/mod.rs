@@ -199,7 +199,7 @@ define_subcommands! {
     Metrics(metrics::MetricsCommand),
     Trace(trace::TracePathCommand),
     Denied(denied::DeniedTrafficCommand),
-    Dns(dns::DnsRecordsCommand),
+    Dns(dns::ListDnsRecordsCommand),
     Check(check::CheckDriftCommand),
     Gc(gc::GcCommand),
     Graph(graph::GraphCommand),
@@ -289,7 +289,7 @@ impl Command {
             let request = self.requested_objects(ctx);
             self.run(ctx, out)?;
             request.map_or(Ok(()), |request| {
-                hooks::disown_objects(ctx, &request.list_objects())
+                hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())
             })
         })
     }
@@ -300,7 +300,7 @@ pub fn build_clap_command() -> clap::Command {
 }
 
 /// The same refusal with hostile text in it quoted: no control characters, nothing long.
-fn sanitize_clap_error(mut error: clap::Error) -> clap::Error {
+fn escape_user_input_in_clap_error(mut error: clap::Error) -> clap::Error {
     use clap::error::{ContextKind, ContextValue, ErrorKind};
     let mut hostile = vec![ContextKind::InvalidValue, ContextKind::InvalidSubcommand];
     if error.kind() == ErrorKind::UnknownArgument {
@@ -321,7 +321,7 @@ fn sanitize_clap_error(mut error: clap::Error) -> clap::Error {
 }
 
 /// The command line: called by the name of a subcommand, the program is that one.
-fn args_with_implied_subcommand() -> impl Iterator<Item = OsString> {
+fn args_with_pipework_verb_from_argv0() -> impl Iterator<Item = OsString> {
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
     let by_name = Path::new(&name).file_name() == Some(pipework::PROGRAM_NAME.as_ref());
@@ -335,7 +335,7 @@ const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
 
 pub fn main() -> ExitCode {
     nss::restrict_to_builtin_sources();
-    let words: Vec<OsString> = args_with_implied_subcommand().collect();
+    let words: Vec<OsString> = args_with_pipework_verb_from_argv0().collect();
     if completions::print_candidates_if_shell_asks(&words) {
         return ExitCode::SUCCESS;
     }
@@ -373,7 +373,7 @@ fn run_if_cni_or_netavark_call(words: &[OsString]) -> Option<ExitCode> {
 pub fn kv_server_main() -> ExitCode {
     nss::restrict_to_builtin_sources();
     parse_args_and_run(
-        args_with_implied_subcommand().collect(),
+        args_with_pipework_verb_from_argv0().collect(),
         |cli, out| match cli.command {
             Command::Kv(kv) => {
                 kv.run_in_member_binary(&cli.global, out, &service::TenantServicePrinter)
@@ -396,26 +396,27 @@ fn parse_args_and_run(
         ConsolePrinter::new(false).write_raw(text.as_bytes());
         return ExitCode::SUCCESS;
     }
-    let cli =
-        match fast_parse::try_parse_args(&words).map_or_else(|| Cli::try_parse_from(&words), Ok) {
-            Ok(cli) => cli,
-            Err(error) => {
-                let error = suggest::add_corrected_command_hint(
-                    &words,
-                    sanitize_clap_error(help::rerender_help_or_usage_error(&words, error)),
-                );
-                if for_compose && error.use_stderr() {
-                    compose::print_usage_error_for_compose(&ConsolePrinter::new(false), &error);
-                }
-                // Help and version go to stdout with status 0, errors to stderr with 2.
-                let _ = error.print();
-                return hook::log_if_ignorable_and_get_exit_code(
-                    &words,
-                    &error,
-                    u8::try_from(error.exit_code()).unwrap_or(2),
-                );
+    let cli = match fast_parse::try_parse_args(&words)
+        .map_or_else(|| Cli::try_parse_from(&words), Ok)
+    {
+        Ok(cli) => cli,
+        Err(error) => {
+            let error = suggest::add_corrected_command_hint(
+                &words,
+                escape_user_input_in_clap_error(help::rerender_help_or_usage_error(&words, error)),
+            );
+            if for_compose && error.use_stderr() {
+                compose::print_usage_error_for_compose(&ConsolePrinter::new(false), &error);
             }
-        };
+            // Help and version go to stdout with status 0, errors to stderr with 2.
+            let _ = error.print();
+            return hook::log_if_ignorable_and_get_exit_code(
+                &words,
+                &error,
+                u8::try_from(error.exit_code()).unwrap_or(2),
+            );
+        }
+    };
     logging::init_cli_log(cli.global.verbose);
     wait_notice::set_printer(ConsolePrinter::print_notice);
     let out = ConsolePrinter::new(cli.global.json);

@@ -130,7 +130,7 @@ impl RunCommand for NetworkCommand {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(NetworkNameArg { name }) => {
-                stray_links::reject_strays_in_networks(ctx, |other, _| *other == name)?;
+                stray_links::refuse_network_removal_if_strays(ctx, |other, _| *other == name)?;
                 let was_served = network::find(ctx, &name)
                     .is_ok_and(|found| found.is_some_and(|it| it.is_managed()));
                 let removed = network::delete(ctx, &name)?;
@@ -153,7 +153,7 @@ impl RunCommand for NetworkCommand {
                     Error::not_found(format!("there is no network `{name}`"))
                         .with_hint("see `netpipe network list`")
                 })?;
-                let taken = ip::list_allocated_addresses(ctx, Some(&name))?;
+                let taken = ip::read_allocated_ips_with_owners(ctx, Some(&name))?;
                 let addresses: Vec<_> = taken.iter().map(ip::RegisteredAddressView::from).collect();
                 let network = (name, spec);
                 let view = NetworkView::from(&network);
@@ -309,7 +309,7 @@ impl NetworkAddArgs {
             && !self.exact
             && asked.eq_ignoring_access_and_exit(&NetworkSpec::default());
         if let Some(stored) = spec.as_ref().filter(|_| !made && !is_partial) {
-            network_defaults::warn_of_kept_settings(ctx, &self.name, &asked, stored)?;
+            network_defaults::warn_of_kept_access_lists_and_exit(ctx, &self.name, &asked, stored)?;
         }
         let word = match (made, updated) {
             (true, _) => "registered",

@@ -122,13 +122,13 @@ define_json_view! {
 }
 
 /// The facts about attachments that their own records lack.
-pub struct DefaultAccessListsAndServices {
+pub struct NetworkAclAndServiceStatusLookup {
     /// The networks that have default access lists.
     networks: BTreeMap<NetworkName, NetworkSpec>,
     pub services: AllServicesStatus,
 }
 
-impl DefaultAccessListsAndServices {
+impl NetworkAclAndServiceStatusLookup {
     /// Reads the networks only if one of these attachments is in a tenant, and the services only for a backend.
     pub fn read<'r>(
         ctx: &Context,

@@ -81,7 +81,7 @@ impl PipeworkCompatCommand {
             .iter()
             .for_each(|warning| out.print_warning(warning));
         let open_context = |purpose, interrupt| {
-            super::sidecar::compose_context_if_hook(
+            super::sidecar::with_compose_service_lookup_if_hook(
                 global,
                 global.build_context(purpose, interrupt)?,
             )

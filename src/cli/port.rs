@@ -78,7 +78,7 @@ pub struct BridgePortAddArgs {
 }
 
 define_json_view! {
-    BridgePortView of port: port::HostBridgePort where
+    BridgePortView of port: port::PortLinkWithOptionalRecord where
         record = port.record.as_ref();
     {
         name: &'a str = &port.link.name,
@@ -145,7 +145,7 @@ impl BridgePortCommand {
                 out.print_json_or_table(
                     TABLE_HEADER,
                     all.iter().map(BridgePortView::from),
-                    format_table_row,
+                    format_bridge_port_row,
                 );
             }
         }
@@ -194,7 +194,7 @@ impl BridgePortAddArgs {
     }
 }
 
-fn format_table_row(view: &BridgePortView<'_>) -> Vec<String> {
+fn format_bridge_port_row(view: &BridgePortView<'_>) -> Vec<String> {
     let state = match (view.up, view.forwarding) {
         (false, _) => "down",
         (true, true) => "forwarding",

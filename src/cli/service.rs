@@ -20,7 +20,7 @@ impl TenantServiceLister for TenantServicePrinter {
         tenant: Option<&TenantName>,
     ) -> Result<TenantServiceListOutput> {
         if let Some(tenant) = tenant {
-            tenant::find(ctx, tenant)?;
+            tenant::require_local_overview(ctx, tenant)?;
         }
         let mut services = AllServicesStatus::read(ctx)?;
         services.all.retain(|one| {

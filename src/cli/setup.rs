@@ -112,7 +112,7 @@ impl SetupCommand {
             plan()?
         } else {
             if self.docker_runtime {
-                require_runc_wrapper()?;
+                require_runc_wrapper_file_exists()?;
             }
             let member = self
                 .member
@@ -127,7 +127,7 @@ impl SetupCommand {
             )?
         };
         if self.undo
-            && !netpipe_host::dns::fallback::FallbackDnsBlocker::new(&plan.ctx.state_dir)
+            && !netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir::new(&plan.ctx.state_dir)
                 .tracked_netns_cookies()
                 .is_empty()
         {
@@ -325,7 +325,7 @@ fn parse_kv_serve_settings(_words: &[String]) -> Result<KvServeSettings> {
 }
 
 /// Refuses to name a runtime in Docker's settings that is not there.
-fn require_runc_wrapper() -> Result<()> {
+fn require_runc_wrapper_file_exists() -> Result<()> {
     let runtime = DockerRuntimeEntry::next_to_program(&runc_wrapper::current_exe_path()?);
     if runtime.path().exists() {
         return Ok(());

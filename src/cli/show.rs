@@ -2,19 +2,19 @@
 
 use clap::Args;
 
-use super::output_view::{DefaultAccessListsAndServices, format_backend_state, host_shim_name};
+use super::output_view::{NetworkAclAndServiceStatusLookup, format_backend_state, host_shim_name};
 use super::{RunCommand, ip};
 use netpipe_attach::check::{self, AttachmentDrift, DriftChecker};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::output::{ConsolePrinter, StatusColour};
-use netpipe_context::targets::listed_names::retain_records_matching_name;
+use netpipe_context::targets::listed_names::filter_by_ifname_else_other_fields;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::list::attach_point_name;
 use netpipe_registry::lease::INFINITE_LEASE_SECS;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::IMAGE_LABEL_NARROWS_HINT;
 use netpipe_spec::{
-    AttachmentLookupName, Target, TargetOrName, comma_list_or_dash, escape_truncated,
+    AttachmentSearchTerm, Target, TargetOrSearchTerm, comma_list_or_dash, escape_truncated,
 };
 
 /// Show the details of a container's attachments, and any differences from the records
@@ -28,14 +28,14 @@ use netpipe_spec::{
 #[derive(Debug, Args)]
 pub struct ShowAttachmentsCommand {
     /// The container or other target, as in `netpipe attach`, or another name that `netpipe ls` prints
-    target: TargetOrName,
+    target: TargetOrSearchTerm,
     /// Show only this interface, or those with this link, network or address
-    ifname: Option<AttachmentLookupName>,
+    ifname: Option<AttachmentSearchTerm>,
 }
 
 fn attachment_to_json(
     one: &AttachmentDrift,
-    around: &DefaultAccessListsAndServices,
+    around: &NetworkAclAndServiceStatusLookup,
 ) -> serde_json::Value {
     let mut view = around.attachment_to_json(&one.record);
     let drift: Vec<_> = one.drift.iter().map(ToString::to_string).collect();
@@ -48,13 +48,16 @@ impl RunCommand for ShowAttachmentsCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let all = match &self.target {
-            TargetOrName::Target(arg) => self.find_by_target(ctx, &ctx.resolve_target_arg(arg)?)?,
-            TargetOrName::Name(name) => {
+            TargetOrSearchTerm::Target(arg) => {
+                self.find_by_target(ctx, &ctx.resolve_target_arg(arg)?)?
+            }
+            TargetOrSearchTerm::Name(name) => {
                 self.check_selected_for_drift(ctx, name, find_attachments_by_name(ctx, name)?)?
             }
         };
 
-        let around = DefaultAccessListsAndServices::read(ctx, all.iter().map(|one| &one.record))?;
+        let around =
+            NetworkAclAndServiceStatusLookup::read(ctx, all.iter().map(|one| &one.record))?;
         out.print_json(&Vec::from_iter(
             all.iter().map(|one| attachment_to_json(one, &around)),
         ));
@@ -84,7 +87,7 @@ impl ShowAttachmentsCommand {
             return check::list_attachments_with_drift(ctx, target, None);
         };
         let mut own = ctx.list_target_interfaces(target)?;
-        retain_records_matching_name(&mut own, name);
+        filter_by_ifname_else_other_fields(&mut own, name);
         match name.to_ifname() {
             // This also reports a record that cannot be read.
             Some(ifname) if own.iter().all(|it| it.owner.ifname == ifname) => {
@@ -103,7 +106,7 @@ impl ShowAttachmentsCommand {
     ) -> Result<Vec<AttachmentDrift>> {
         let mut subject = format!("`{subject}`");
         if let Some(name) = &self.ifname {
-            retain_records_matching_name(&mut records, name);
+            filter_by_ifname_else_other_fields(&mut records, name);
             subject += &format!(" `{name}`");
         }
         if records.is_empty() {
@@ -134,7 +137,7 @@ impl ShowAttachmentsCommand {
 /// The attachments that have a name. For an address that something else has, the error names the owner.
 fn find_attachments_by_name(
     ctx: &Context,
-    name: &AttachmentLookupName,
+    name: &AttachmentSearchTerm,
 ) -> Result<Vec<AttachmentRecord>> {
     let mut found = ctx.find_local_attachments(name)?;
     found.extend(ctx.find_remote_attachments(name)?);
@@ -209,7 +212,7 @@ fn print_host_link_fields(record: &AttachmentRecord, field: &dyn Fn(&str, String
 
 fn print_attachment(
     one: &AttachmentDrift,
-    around: &DefaultAccessListsAndServices,
+    around: &NetworkAclAndServiceStatusLookup,
     host: &str,
     out: &ConsolePrinter,
 ) {

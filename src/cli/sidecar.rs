@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, CommandFactory as _};
 
-use super::{Cli, Command, RunCommand as _, args_with_implied_subcommand};
+use super::{Cli, Command, RunCommand as _, args_with_pipework_verb_from_argv0};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
@@ -17,7 +17,7 @@ use netpipe_registry::compose_hooks::{HookCommand, HookTarget};
 use netpipe_spec::{AttachLinkArgs, OvsdbRemote, TargetArg};
 use netpipe_sys::host_mount_namespace;
 use netpipe_sys::signal::Interrupt;
-use netpipe_topology::hooks::{HookSession, HostObjectRequest};
+use netpipe_topology::hooks::{HostObjectRequest, OwnComposeSidecarContext};
 
 /// The sidecar's files set this to `hook`, `main` or `command`. Those of 0.5.0 do not, so their hooks stay plain
 /// commands. [`enter_host_mount_namespace`] reads it before any thread starts.
@@ -94,7 +94,7 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
 /// The sidecar's own command: waits for the last hook, and then removes what no hook has requested.
 pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let ctx = global.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
-    let Some(session) = HookSession::find_for_own_container(&ctx)? else {
+    let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
         return Ok(());
     };
     if !session.wait_for_last_hook(&ctx)? {
@@ -120,9 +120,12 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -
 }
 
 /// The context in which a hook's targets are first the services of its project.
-pub fn compose_context_if_hook(global: &GlobalOptions, ctx: Context) -> Result<Context> {
+pub fn with_compose_service_lookup_if_hook(
+    global: &GlobalOptions,
+    ctx: Context,
+) -> Result<Context> {
     if is_compose_hook()
-        && let Some(session) = HookSession::find_for_own_container(&ctx)?
+        && let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)?
     {
         let reader = global.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
         return context_with_compose_services(&session, &reader, &ctx);
@@ -131,13 +134,13 @@ pub fn compose_context_if_hook(global: &GlobalOptions, ctx: Context) -> Result<C
 }
 
 fn context_with_compose_services(
-    session: &HookSession,
+    session: &OwnComposeSidecarContext,
     reader: &Context,
     ctx: &Context,
 ) -> Result<Context> {
     let mut services = session.list_services(reader)?;
     services.retain(|name, _| {
-        args_with_implied_subcommand().all(|word| word != *format!("docker:{name}"))
+        args_with_pipework_verb_from_argv0().all(|word| word != *format!("docker:{name}"))
     });
     Ok(ctx.with_compose_services(services))
 }
@@ -149,7 +152,7 @@ pub fn run_compose_hook(
     out: &ConsolePrinter,
 ) -> Result<()> {
     let ctx = global.build_context(command.store_access(), interrupt.clone())?;
-    let Some(session) = HookSession::find_for_own_container(&ctx)? else {
+    let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
         return run_and_print_warnings(ctx, out, |ctx| command.run(ctx, out));
     };
 
@@ -221,7 +224,7 @@ pub fn run_compose_hook(
 fn build_hook_request(
     command: &Command,
     objects: Option<&HostObjectRequest>,
-    session: &HookSession,
+    session: &OwnComposeSidecarContext,
     ctx: &Context,
 ) -> Result<Option<HookCommand>> {
     let resolve_target = |arg: &TargetArg| {
@@ -239,7 +242,7 @@ fn build_hook_request(
             let grammar = AttachLinkArgs::augment_args(clap::Command::new("attach"));
             let words = matches_to_canonical_args(
                 &grammar,
-                &parse_innermost_subcommand(args_with_implied_subcommand())?.1,
+                &parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?.1,
             );
             attach
                 .build_hook_request(ctx, words, resolve_target)
@@ -247,7 +250,8 @@ fn build_hook_request(
         }
         (Command::Shape(shape), _) => shape.build_hook_request(resolve_target),
         (_, Some(objects)) => {
-            let (grammar, matches) = parse_innermost_subcommand(args_with_implied_subcommand())?;
+            let (grammar, matches) =
+                parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?;
             Ok(Some(HookCommand::Host {
                 words: matches_to_canonical_args(&grammar, &matches),
                 objects: objects.list_objects(),

@@ -12,7 +12,7 @@ use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_console::seconds_parser;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::stats::{
-    self, ContainerStats, HostStats, InterfaceStats, StatsSampler, TrafficStats,
+    self, ContainerStats, HostStats, InterfaceStats, OneWayTrafficStats, StatsSampler,
 };
 use netpipe_spec::Target;
 
@@ -85,7 +85,7 @@ impl RunCommand for ContainerStatsCommand {
 
 fn print_stats(stats: &stats::StatsReport, is_single: bool, out: &ConsolePrinter) {
     if let Some(host) = &stats.host {
-        print_host_stats(host, out);
+        print_host_cpu_memory_disk_and_links(host, out);
         let rows = stats.images.iter().map(|image| {
             let name = image.names.first().unwrap_or(&image.id);
             vec![
@@ -136,7 +136,7 @@ fn print_table_if_nonempty(
     }
 }
 
-fn print_host_stats(host: &HostStats, out: &ConsolePrinter) {
+fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) {
     let memory = &host.memory;
     let used = memory.total_bytes.saturating_sub(memory.available_bytes);
     let [one, five, fifteen] = host.load;
@@ -222,9 +222,10 @@ fn truncate_command(command: &str) -> String {
 }
 
 fn format_interface_row(target: &str, one: &InterfaceStats, out: &ConsolePrinter) -> Vec<String> {
-    let flow =
-        |traffic: &TrafficStats| format!("{}/s", format_bytes(traffic.bytes_per_second as u64));
-    let count = |of: fn(&TrafficStats) -> u64| match of(&one.received) + of(&one.sent) {
+    let flow = |traffic: &OneWayTrafficStats| {
+        format!("{}/s", format_bytes(traffic.bytes_per_second as u64))
+    };
+    let count = |of: fn(&OneWayTrafficStats) -> u64| match of(&one.received) + of(&one.sent) {
         0 => "0".to_owned(),
         some => out.colourize(StatusColour::Warn, &some.to_string()),
     };

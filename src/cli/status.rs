@@ -12,7 +12,7 @@ use netpipe_host::setup::SetupPaths;
 use netpipe_observe::fabric;
 use netpipe_observe::finding::Finding;
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
-use netpipe_observe::summary::{HostSummary, NetworkSummary, StatusSummary};
+use netpipe_observe::summary::{NetworkContainerCount, PerHostStatusRow, StatusSummary};
 use netpipe_spec::{comma_list_or_dash, escape_truncated, join_with_commas};
 use netpipe_sys::capability;
 use netpipe_sys::signal::Interrupt;
@@ -102,7 +102,7 @@ pub(super) fn format_count_with_noun(count: usize, noun: &str) -> String {
 }
 
 fn format_host_row(
-    host: &HostSummary,
+    host: &PerHostStatusRow,
     summary: &StatusSummary,
     out: &ConsolePrinter,
 ) -> Vec<String> {
@@ -150,7 +150,7 @@ fn format_summary_fields(summary: &StatusSummary) -> Vec<(&'static str, String)>
         }
         all.push(("backup", text));
     }
-    let network = |it: &NetworkSummary| {
+    let network = |it: &NetworkContainerCount| {
         format!(
             "{} ({})",
             it.name,

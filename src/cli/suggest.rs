@@ -8,7 +8,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::attach_argv;
 use netpipe_base::Error;
-use netpipe_context::AttachCommandLine;
+use netpipe_context::OriginalAttachArgv;
 use netpipe_spec::pipework::{self, PipeworkAction};
 use netpipe_spec::{AddressSpec, IfName, StaticAddress};
 
@@ -52,7 +52,7 @@ fn looks_like_link_name(word: &str) -> bool {
 }
 
 /// The mistake in the words of an attach command, and the right command line.
-fn diagnose_attach_args(typed: &AttachCommandLine) -> Option<(String, String)> {
+fn diagnose_attach_args(typed: &OriginalAttachArgv) -> Option<(String, String)> {
     if let Some(found) = diagnose_missing_equals(typed) {
         return Some(found);
     }
@@ -92,7 +92,7 @@ fn diagnose_attach_args(typed: &AttachCommandLine) -> Option<(String, String)> {
 }
 
 /// An option that takes its value behind an equals sign alone, with one that stands apart.
-fn diagnose_missing_equals(typed: &AttachCommandLine) -> Option<(String, String)> {
+fn diagnose_missing_equals(typed: &OriginalAttachArgv) -> Option<(String, String)> {
     let mut places = typed.places.iter().filter(|at| **at > 0);
     places.find_map(|at| {
         let (option, value) = (typed.words[at - 1].as_str(), typed.words[*at].as_str());

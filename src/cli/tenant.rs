@@ -75,7 +75,7 @@ impl TenantSetArgs {
             Some(ConnectionLimitArg(most)) => tenant::set_connection_limit(ctx, name, most)?,
             None => tenant::set_exit(ctx, name, TenantExitSelector::merge_all(self.exit)?)?,
         }
-        let tenant = tenant::find(ctx, name)?;
+        let tenant = tenant::require_local_overview(ctx, name)?;
         let most = tenant.max_connections;
         let change = match (self.max_connections, &tenant.exit) {
             (Some(_), _) => format!("at most {most} connections"),
@@ -222,22 +222,25 @@ impl RunCommand for TenantCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::List => {
-                let all = TenantAcrossHosts::read(ctx, tenant::list(ctx)?)?;
+                let all = TenantAcrossHosts::read(ctx, tenant::list_local_overviews(ctx)?)?;
                 out.print_json(&Vec::from_iter(all.iter().map(TenantView::from)));
                 print_tenant_table(&all, out);
             }
             Self::Show(TenantNameArg { tenant }) => {
-                let found = TenantAcrossHosts::read(ctx, vec![tenant::find(ctx, &tenant)?])?;
+                let found = TenantAcrossHosts::read(
+                    ctx,
+                    vec![tenant::require_local_overview(ctx, &tenant)?],
+                )?;
                 found
                     .iter()
                     .for_each(|whole| print_tenant_details(whole, out));
             }
             Self::Set(set) => set.run(ctx, out)?,
             Self::Del(TenantNameArg { tenant }) => {
-                stray_links::reject_strays_in_networks(ctx, |_, spec| {
+                stray_links::refuse_network_removal_if_strays(ctx, |_, spec| {
                     spec.tenant.as_ref() == Some(&tenant)
                 })?;
-                let networks: Vec<NetworkName> = tenant::delete(ctx, &tenant)?;
+                let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, &tenant)?;
                 mirrored_network::sync_changed_networks(ctx, &networks);
                 let removed = !networks.is_empty();
                 let line = match removed {

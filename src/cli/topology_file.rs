@@ -132,7 +132,7 @@ pub fn read_file_or_stdin(file: &Path, most: u64) -> std::io::Result<Vec<u8>> {
     // A Compose hook may name a file of its sidecar, or one of the host.
     let in_sidecar = path_into_own_container_root(file);
     match file.as_os_str().as_encoded_bytes() {
-        b"-" => file::read_with_byte_limit(std::io::stdin(), most + 1),
+        b"-" => file::read_stream_truncated(std::io::stdin(), most + 1),
         _ if in_sidecar.exists() => file::read_first_bytes(&in_sidecar, most + 1),
         _ => file::read_first_bytes(file, most + 1),
     }

@@ -89,11 +89,11 @@ impl RunCommand for TunnelCommand {
                 if dry_run {
                     return out.print_dry_run_commands(tunnel::dry_run_delete(ctx, &name));
                 }
-                let removed = netpipe_tenants::tunnel::delete(ctx, &name)?;
+                let removed = netpipe_tenants::tunnel::delete_and_update_nat(ctx, &name)?;
                 out.print_named_change("removed", removed, "tunnel", name.as_str());
             }
             Self::List => {
-                let all = tunnel::list(ctx)?;
+                let all = tunnel::list_recorded_and_foreign(ctx)?;
                 out.print_json_or_table(
                     TABLE_HEADER,
                     all.iter().map(TunnelView::from),
@@ -280,7 +280,7 @@ define_json_view! {
         port = listed.port.as_ref(),
         record = listed.record.as_ref(),
         link = listed.found.as_ref().map(|found| &found.link),
-        encap = listed_tunnel_encapsulation(listed),
+        encap = encap_params_of_list_entry(listed),
         gre = encap.kind.is_gre();
     {
         name: &'a str = listed.name(),
@@ -326,7 +326,7 @@ define_json_view! {
     }
 }
 
-fn listed_tunnel_encapsulation(listed: &TunnelListEntry) -> &TunnelEncapParams {
+fn encap_params_of_list_entry(listed: &TunnelListEntry) -> &TunnelEncapParams {
     match (&listed.record, &listed.found, &listed.port) {
         (.., Some(port)) => &port.encap,
         (Some(record), ..) => &record.encap,

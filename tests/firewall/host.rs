@@ -8,8 +8,8 @@ use std::thread;
 
 use netpipe_base::Result;
 use netpipe_sys::firewall::{
-    self, BridgeAcceptRule, FirewallBackend, IpFamily, IptablesChainName, IptablesTableName,
-    RuleBridgeName,
+    self, BridgeAcceptRule, FirewallBackend, IpFamily, IptablesChainName, IptablesFilterTable,
+    IptablesSafeBridgeName,
 };
 use netpipe_sys::link::BridgeNfCallFlags;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -226,11 +226,11 @@ pub fn bridge_rule(
     chain: IptablesChainName,
     bridge: &str,
 ) -> BridgeAcceptRule {
-    let bridge = RuleBridgeName::new(bridge).unwrap();
+    let bridge = IptablesSafeBridgeName::new(bridge).unwrap();
     BridgeAcceptRule {
         family,
         backend,
-        table: IptablesTableName::Filter,
+        table: IptablesFilterTable::Filter,
         chain,
         bridge,
     }

@@ -10,7 +10,7 @@ use netpipe_sys::conntrack::{self, ConntrackFlow};
 use netpipe_sys::firewall::{
     IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftRule, NftSet,
     NftTable, NftTableDiff, NftTableSnapshot, NftValue, NftVerdict, PacketSide, SetElement,
-    SetElementChanges, SetKeyField, has_third_party_tables,
+    SetElementChanges, SetKeyField, has_tables_besides_iptables_and_engines,
 };
 
 use crate::host::{
@@ -148,7 +148,7 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
         assert_eq!(published(), BTreeSet::new());
         assert_eq!(NftTable::delete(NAME), Ok(false));
         table.create_or_replace().unwrap();
-        assert!(is_there(&table) && !has_third_party_tables().unwrap());
+        assert!(is_there(&table) && !has_tables_besides_iptables_and_engines().unwrap());
         let listed = sh("nft list ruleset");
         for line in [
             "tcp . 8080 : 10.1.0.2 . 80",

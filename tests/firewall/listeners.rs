@@ -3,7 +3,7 @@
 use std::net::{TcpListener, TcpStream, UdpSocket};
 
 use netpipe_sys::firewall::L4Protocol::{Tcp, Udp};
-use netpipe_sys::listeners::find_port_owner;
+use netpipe_sys::listeners::find_first_used_port_and_process;
 
 use crate::host::{run_in_new_netns, run_shell_script};
 
@@ -35,15 +35,16 @@ fn a_socket_holds_its_port_for_the_addresses_that_it_hears() {
             (Udp, Some("::"), &[]),
         ] {
             let address = address.map(|address| address.parse().unwrap());
-            let held =
-                (1..=9).filter(|port| find_port_owner(transport, address, *port..=*port).is_some());
+            let held = (1..=9).filter(|port| {
+                find_first_used_port_and_process(transport, address, *port..=*port).is_some()
+            });
             assert_eq!(
                 held.collect::<Vec<u16>>(),
                 ports,
                 "{transport:?} {address:?}"
             );
         }
-        let (port, words) = find_port_owner(Tcp, None, 2..=100).unwrap();
+        let (port, words) = find_first_used_port_and_process(Tcp, None, 2..=100).unwrap();
         assert_eq!(port, 2);
         assert!(
             words.starts_with("process `") && words.contains("` (pid "),

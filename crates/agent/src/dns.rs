@@ -77,14 +77,14 @@ type JsonLogWriter = Option<fn(&serde_json::Value)>;
 
 /// Whether the host is to have the server.
 #[derive(Clone, Copy)]
-pub enum DnsMode {
+pub enum DnsServerMode {
     Off,
     On(JsonLogWriter),
 }
 
 /// Starts or retires the server in the background. The channel ends when that is done.
 pub(crate) fn start_or_stop_server(
-    mode: DnsMode,
+    mode: DnsServerMode,
     options: &HostGlobalOptions,
     settings: &ResolvedHostOptions,
     interrupt: Interrupt,
@@ -92,7 +92,7 @@ pub(crate) fn start_or_stop_server(
     let (options, settings, (done, is_done)) = (options.clone(), settings.clone(), mpsc::channel());
     thread::spawn(move || {
         let _done = done;
-        let DnsMode::On(json_log) = mode else {
+        let DnsServerMode::On(json_log) = mode else {
             return stop_dns_and_unblock_fallbacks(&settings.state_dir);
         };
         ensure_server_running(&options, &settings, json_log, interrupt);

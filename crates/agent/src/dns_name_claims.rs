@@ -16,7 +16,7 @@ pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent)
             compose: Some((project, service)),
             ..
         } => {
-            agent::send_dns_control_request(
+            agent::connect_and_write_dns_request(
                 state_dir,
                 &DnsControlRequest::Claim(project.clone(), service.clone()),
             );

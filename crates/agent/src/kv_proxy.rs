@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::records::shared_config::SharedStoreConfig;
-use netpipe_store::KvUrl;
+use netpipe_store::MemberEndpointUrl;
 
 /// The pause before a proxy that has ended is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ pub fn spawn_and_supervise(
         Error::usage("--kv-proxy needs a shared store")
             .with_hint("specify its members with --kv (NETPIPE_KV)")
     })?;
-    let url = KvUrl::from_socket_path(socket)
+    let url = MemberEndpointUrl::from_socket_path(socket)
         .ok_or_else(|| Error::usage("--kv-proxy needs the absolute path of a socket"))?;
     if !socket.parent().is_some_and(Path::is_dir) {
         let text = format!(

@@ -48,9 +48,9 @@ pub fn run_agent(
     docker_plugin: Option<&Path>,
     interrupt: &Interrupt,
     log: impl Fn(&AgentEvent) + Send + Sync + 'static,
-    dns: dns::DnsMode,
+    dns: dns::DnsServerMode,
 ) -> Result<()> {
-    let pulse = watchdog::start_if_systemd_enabled();
+    let pulse = watchdog::start_systemd_pings_and_hang_killer();
     settings
         .build_context(StoreAccessMode::Read, Interrupt::default())?
         .require_supported_kernel()?;
@@ -99,7 +99,7 @@ pub fn run_agent(
     let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
     let _socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
     let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
-    event_sources::store::subscribe_to_cache(
+    event_sources::store::start_queueing_work_on_changes(
         &cache,
         ctx.host,
         engines.clone(),

@@ -14,10 +14,10 @@ use crate::queue::WorkHealthChange;
 use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison, unix_now_secs};
 use netpipe_containers::engine_status;
 use netpipe_context::agent::{
-    self, AgentEvent, AgentEventKind, AgentProblem, AgentStatus, DnsControlRequest,
+    self, AgentEvent, AgentEventKind, AgentStatus, DnsControlRequest, UnrepairedProblemReport,
 };
 use netpipe_context::{ResolvedHostOptions, pause};
-use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_registry::record::AttachmentId;
 
 /// The pause after a connection could not be accepted, which is for lack of descriptors.
@@ -60,7 +60,7 @@ struct ReporterState {
     /// The engines that have been connected.
     connected: BTreeSet<PathBuf>,
     counts: BTreeMap<String, u64>,
-    problems: BTreeMap<WorkKey, AgentProblem>,
+    problems: BTreeMap<WorkKey, UnrepairedProblemReport>,
 }
 
 pub struct AgentReporter {
@@ -97,16 +97,18 @@ impl AgentReporter {
         subject: &WorkSubject,
         notice: WorkHealthChange,
     ) {
-        let problem =
-            |detail| AgentProblem::new(subject.kind, &subject.label, detail, &subject.hint);
+        let problem = |detail| {
+            UnrepairedProblemReport::new(subject.kind, &subject.label, detail, &subject.hint)
+        };
         let (what, detail) = match notice {
             WorkHealthChange::Healthy => {
                 return drop(lock_ignoring_poison(&self.state).problems.remove(&key));
             }
             WorkHealthChange::Still(why) => {
                 let new = problem(why);
-                let update =
-                    |one: &mut AgentProblem| (one.detail, one.hint) = (new.detail, new.hint);
+                let update = |one: &mut UnrepairedProblemReport| {
+                    (one.detail, one.hint) = (new.detail, new.hint);
+                };
                 lock_ignoring_poison(&self.state)
                     .problems
                     .entry(key)
@@ -153,10 +155,10 @@ impl AgentReporter {
         thread::spawn(move || {
             for stream in listener.incoming() {
                 status.paused = pause::list_active(&state_dir).unwrap_or_default();
-                status.dns = FallbackDnsBlocker::new(&state_dir).is_active();
+                status.dns = FallbackDnsBlockSymlinkDir::new(&state_dir).is_active();
                 status.dns_pid = agent::dns_server_pid(&state_dir);
                 let of_dns =
-                    agent::send_dns_control_request(&state_dir, &DnsControlRequest::Warnings)
+                    agent::connect_and_write_dns_request(&state_dir, &DnsControlRequest::Warnings)
                         .and_then(|it| {
                             // A DNS server that hangs must not make the agent seem to.
                             it.set_read_timeout(Some(ACCEPT_RETRY_DELAY / 4)).ok()?;

@@ -17,7 +17,7 @@ use netpipe_context::targets::renamed;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_exec::dns::docker_dns_guard::DockerDnsRejectTableState;
 use netpipe_host::dns::bypass_guard;
-use netpipe_lookup::net_admin::NetnsProcessSelector;
+use netpipe_lookup::net_admin::NetnsInodeAndMainPid;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_registry::attachment_list::AttachmentList;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
@@ -31,7 +31,7 @@ pub struct AttachmentDrift {
 }
 
 /// The identity of an attachment's namespace. Attachments that share it are checked with one read.
-fn netns_identity(record: &AttachmentRecord) -> impl PartialEq {
+fn group_key_for_recorded_netns(record: &AttachmentRecord) -> impl PartialEq {
     let target = (&record.owner.target, &record.container, &record.engine);
     let cookies = (record.netns_cookie, record.host_cookie);
     (target, &record.boot_id, cookies)
@@ -40,7 +40,7 @@ fn netns_identity(record: &AttachmentRecord) -> impl PartialEq {
 struct TargetSnapshot {
     inside: NetnsSnapshot,
     guard: DockerDnsRejectTableState,
-    processes: Option<NetnsProcessSelector>,
+    processes: Option<NetnsInodeAndMainPid>,
     records: Vec<AttachmentRecord>,
 }
 
@@ -142,7 +142,12 @@ impl<'a> DriftChecker<'a> {
 
     fn compare_with_kernel(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
         let last = match self.target.take() {
-            Some(last) if netns_identity(&last.0) == netns_identity(record) => last,
+            Some(last)
+                if group_key_for_recorded_netns(&last.0)
+                    == group_key_for_recorded_netns(record) =>
+            {
+                last
+            }
             _ => (record.clone(), self.resolve_and_read_target(record)?),
         };
         let (_, looked) = self.target.insert(last);

@@ -72,7 +72,7 @@ pub fn create_or_extend_network(
 }
 
 /// Removes those without an address or another user.
-pub fn delete_unused_networks(ctx: &Context) -> Result<()> {
+pub fn unregister_unused_networks(ctx: &Context) -> Result<()> {
     // The copy of a shared store does not show the addresses of other hosts.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());

@@ -32,12 +32,12 @@ impl TargetMissingItsNetwork {
     }
 }
 
-fn state_dir_path(ctx: &Context) -> PathBuf {
+fn eviction_markers_dir_path(ctx: &Context) -> PathBuf {
     agent::per_boot_state_dir_path(&ctx.state_dir, "disconnected")
 }
 
 /// Call this before the attachment is removed, so that no crash loses the note.
-pub(crate) fn write_state_file(
+pub(crate) fn write_eviction_marker(
     ctx: &Context,
     record: &AttachmentRecord,
     reason: String,
@@ -68,15 +68,15 @@ pub(crate) fn write_state_file(
             .map(str::to_owned),
     };
 
-    let directory = state_dir_path(ctx);
+    let directory = eviction_markers_dir_path(ctx);
     file::create_private_dir(&directory).or_file_error("create", &directory)?;
     let path = directory.join(format!("{}-{}", note.netns_cookie, record.mac));
     let text = serde_json::to_vec(&note).or_fail_with(|| "cannot write a note".into())?;
     file::write_atomically(&path, &text, FileMode::Private, Durability::Unsynced)
 }
 
-fn read_state_files(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {
-    let entries = fs::read_dir(state_dir_path(ctx))
+fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {
+    let entries = fs::read_dir(eviction_markers_dir_path(ctx))
         .into_iter()
         .flatten()
         .flatten();
@@ -91,7 +91,7 @@ fn read_state_files(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {
 pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetwork>> {
     let since = Instant::now();
     let mut all = Vec::new();
-    for (_, note) in read_state_files(ctx) {
+    for (_, note) in read_eviction_markers(ctx) {
         let in_netns = AttachmentFilter::Netns(ctx.boot_id()?, note.netns_cookie);
         let links = ctx.registry()?.find_attachments(&[in_netns])?;
         let is_connected = links
@@ -105,8 +105,8 @@ pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetw
 }
 
 /// Deletes a target's notes, because the user wants it detached.
-pub(crate) fn delete_state_files(ctx: &Context, target: &Target) -> Result<()> {
-    for (path, note) in read_state_files(ctx) {
+pub(crate) fn delete_eviction_markers(ctx: &Context, target: &Target) -> Result<()> {
+    for (path, note) in read_eviction_markers(ctx) {
         if note.target == *target {
             file::remove_if_exists(&path)?;
         }

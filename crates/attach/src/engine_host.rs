@@ -16,7 +16,9 @@ use netpipe_tenants::ipam::network;
 pub fn find_default_route_interface(ctx: &Context) -> Result<Option<IfName>> {
     let cannot = || "cannot read the host's default route".to_owned();
     let mut netlink = ctx.open_host_netlink()?;
-    let routes = route::list(&mut netlink).or_fail_with(cannot)?.into_iter();
+    let routes = route::list_main_table(&mut netlink)
+        .or_fail_with(cannot)?
+        .into_iter();
     let defaults = routes.filter(|route| route.is_default() && route.link != 0);
     let Some(first) = defaults.min_by_key(|one| (one.destination.is_ipv6(), one.metric)) else {
         return Ok(None);
@@ -26,20 +28,22 @@ pub fn find_default_route_interface(ctx: &Context) -> Result<Option<IfName>> {
 }
 
 /// Fails if the request's link is missing and would not be made.
-pub fn check_link_available(ctx: &Context, request: &AttachRequest) -> Result<()> {
+pub fn check_link_exists_or_is_creatable(ctx: &Context, request: &AttachRequest) -> Result<()> {
     nic::resolve_request_attach_point(ctx, &mut ctx.open_host_netlink()?, request, None).map(drop)
 }
 
 /// The network of a request's addresses, on the request's link. One that is not registered has no
 /// subnets.
-pub fn find_network_for_request(
+pub fn load_ipam_network_for_request(
     ctx: &Context,
     request: &AttachRequest,
 ) -> Result<(NetworkName, NetworkSpec)> {
     let networks = ctx.registry()?.readable_networks()?;
     let name = match &request.network {
         Some(name) => name.clone(),
-        None => network::default_network_for_request(&networks, request, &request.link.name)?,
+        None => {
+            network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?
+        }
     };
     let known = networks.into_iter().find(|(known, _)| *known == name);
     let mut spec = known.map(|(_, spec)| spec).unwrap_or_default();
@@ -66,7 +70,7 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
 }
 
 /// The same for a new attachment, which takes the addresses of containers that are gone.
-pub fn require_pool_free_or_reclaimable(
+pub fn require_free_or_reclaimable_ip(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -78,7 +82,7 @@ pub fn require_pool_free_or_reclaimable(
     }
     let is_gone = |record: &AttachmentRecord| {
         record.network.as_ref() == Some(name)
-            && target_state::may_engine_reclaim_addresses(ctx, record).unwrap_or(false)
+            && target_state::may_plugin_reuse_gone_targets_ips(ctx, record).unwrap_or(false)
     };
     let has_gone = ctx.registry()?.attachments()?.records.iter().any(is_gone);
     match has_gone || netpipe_tenants::services::allocate::has_unused_services(ctx, name)? {

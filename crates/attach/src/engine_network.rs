@@ -10,7 +10,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::runc_init::SHORT_ID_LEN;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::undo::combine_errors;
+use netpipe_context::undo::first_error_with_rest_as_hints;
 use netpipe_context::{Context, NetworkDriverCall, RequestOrigin};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{NetnsSide, Step};
@@ -79,7 +79,11 @@ pub fn add_addresses_and_routes(
     if routed != record {
         attach::addresses::check_gateways_and_mtu(&routed)?;
         ctx.registry()?.update_attachment(&record, &routed)?;
-        attach::restore_from_record(ctx, &ctx.resolve_target(&request.target, None)?, &routed)?;
+        attach::restore_torn_down_attachment(
+            ctx,
+            &ctx.resolve_target(&request.target, None)?,
+            &routed,
+        )?;
     }
     Ok(routed)
 }
@@ -90,10 +94,10 @@ pub fn find_recorded_container_netns(
     container: &str,
     ifname: &IfName,
 ) -> Result<Option<Target>> {
-    Ok(find_record_by_engine_id(ctx, container, ifname)?.and_then(|own| own.sandbox))
+    Ok(find_attachment_by_container_id(ctx, container, ifname)?.and_then(|own| own.sandbox))
 }
 
-fn find_record_by_engine_id(
+fn find_attachment_by_container_id(
     ctx: &Context,
     id: &str,
     ifname: &IfName,
@@ -109,16 +113,16 @@ fn find_record_by_engine_id(
 ///
 /// # Errors
 /// A conflict if the container already has the interface, or any error of `attach`.
-pub fn connect_container(ctx: &Context, request: &AttachRequest) -> Result<AttachOutcome> {
+pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<AttachOutcome> {
     let Some(ifname) = &request.ifname else {
         return attach::attach_target(ctx, request, None);
     };
     check_not_connected(ctx, &request.target, ifname)?;
     let owner = ctx.attachment_id(&request.target, ifname);
     let before = match ctx.registry()?.attachment(&owner)? {
-        Some(named) if belongs_to_requested_container(ctx, &named) => Some(named),
+        Some(named) if is_record_of_plugin_call_container(ctx, &named) => Some(named),
         Some(former) => match (
-            find_renamed_record(ctx, ifname)?,
+            find_record_of_renamed_container(ctx, ifname)?,
             rename_record_to_id_if_running(ctx, &former)?,
         ) {
             (None, false) => Some(former),
@@ -126,16 +130,18 @@ pub fn connect_container(ctx: &Context, request: &AttachRequest) -> Result<Attac
             (own, false) => {
                 // Both containers were renamed before a reboot; each must find its own record.
                 match record_to_container_id_target(&former)? {
-                    Some(target) => rename_record(ctx, &former, target).map(drop)?,
+                    Some(target) => {
+                        move_record_to_container_name(ctx, &former, target).map(drop)?;
+                    }
                     None => detach_by_record(ctx, &former)?,
                 }
                 own
             }
         },
-        None => find_renamed_record(ctx, ifname)?,
+        None => find_record_of_renamed_container(ctx, ifname)?,
     };
     match before {
-        Some(before) => reconnect_container(ctx, request, &before),
+        Some(before) => reattach_restarted_container(ctx, request, &before),
         None => match find_pre_outage_record(ctx, &owner)? {
             Some(before) => attach_with_previous_addresses(ctx, request, &before, false),
             None => attach::attach_target(ctx, request, None),
@@ -152,17 +158,20 @@ fn find_pre_outage_record(ctx: &Context, owner: &AttachmentId) -> Result<Option<
 }
 
 /// Whether a record belongs to the call's container.
-fn belongs_to_requested_container(ctx: &Context, record: &AttachmentRecord) -> bool {
+fn is_record_of_plugin_call_container(ctx: &Context, record: &AttachmentRecord) -> bool {
     let called = ctx.origin.engine_network();
     let own = record.engine_network.as_ref();
     called.is_some_and(|called| own.is_some_and(|own| own.container == called.container))
 }
 
 /// The record of the call's container under its previous name.
-fn find_renamed_record(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
+fn find_record_of_renamed_container(
+    ctx: &Context,
+    ifname: &IfName,
+) -> Result<Option<AttachmentRecord>> {
     let network = ctx.origin.engine_network();
     network.map_or(Ok(None), |it| {
-        find_record_by_engine_id(ctx, &it.container, ifname)
+        find_attachment_by_container_id(ctx, &it.container, ifname)
     })
 }
 
@@ -176,9 +185,11 @@ fn rename_record_to_id_if_running(ctx: &Context, former: &AttachmentRecord) -> R
         (TargetState::Here(place), Some(_))
             if let Some(target) = record_to_container_id_target(former)? =>
         {
-            rename_running_attachment(ctx, former, &place, target).map(|()| true)
+            rekey_record_and_update_link_mark(ctx, former, &place, target).map(|()| true)
         }
-        (TargetState::Here(_) | TargetState::Stopped, _) => Err(name_conflict_error(&former.owner)),
+        (TargetState::Here(_) | TargetState::Stopped, _) => {
+            Err(name_taken_by_container_error(&former.owner))
+        }
         _ => Ok(false),
     }
 }
@@ -190,14 +201,14 @@ pub fn rename_record_to_id_with_alias(
     place: &ResolvedTarget,
 ) -> Result<()> {
     let target = record_to_container_id_target(former)?.filter(|id| *id != former.owner.target);
-    let target = target.ok_or_else(|| name_conflict_error(&former.owner))?;
+    let target = target.ok_or_else(|| name_taken_by_container_error(&former.owner))?;
     let mut named = former.clone();
     let name = former.owner.target.to_string().parse().ok();
     named
         .aliases
         .extend(name.filter(|name| !former.aliases.contains(name)));
     ctx.registry()?.update_attachment(former, &named)?;
-    rename_running_attachment(ctx, &named, place, target)
+    rekey_record_and_update_link_mark(ctx, &named, place, target)
 }
 
 /// The record's container, named by its id.
@@ -215,12 +226,12 @@ fn record_to_container_id_target(record: &AttachmentRecord) -> Result<Option<Tar
 /// The length of a full container id.
 const FULL_CONTAINER_ID_LEN: usize = 64;
 
-pub fn name_conflict_error(AttachmentId { ifname, target, .. }: &AttachmentId) -> Error {
+pub fn name_taken_by_container_error(AttachmentId { ifname, target, .. }: &AttachmentId) -> Error {
     Error::conflict(format!("`{ifname}` of `{target}` is another container's"))
 }
 
 /// Moves a record to another target name.
-fn rename_record(
+fn move_record_to_container_name(
     ctx: &Context,
     former: &AttachmentRecord,
     target: Target,
@@ -233,20 +244,20 @@ fn rename_record(
 }
 
 /// Moves a running container's record to another name, and updates its link's mark.
-pub fn rename_running_attachment(
+pub fn rekey_record_and_update_link_mark(
     ctx: &Context,
     former: &AttachmentRecord,
     place: &ResolvedTarget,
     target: Target,
 ) -> Result<()> {
-    let aside = rename_record(ctx, former, target)?;
+    let aside = move_record_to_container_name(ctx, former, target)?;
     let mut site = OpenTarget::open(ctx, place, |_| inspect::list_sysctl_keys(former))?;
     site.executor(ctx)
-        .run_steps(&[build_owner_mark_step(former, &aside)])
+        .run_steps(&[owner_mark_step_after_rename(former, &aside)])
 }
 
 /// The step that updates a link's mark to its renamed record.
-pub fn build_owner_mark_step(before: &AttachmentRecord, after: &AttachmentRecord) -> Step {
+pub fn owner_mark_step_after_rename(before: &AttachmentRecord, after: &AttachmentRecord) -> Step {
     let (side, name) = match &after.host_ifname {
         Some(name) => (NetnsSide::Host, name),
         None => (NetnsSide::Target, &after.owner.ifname),
@@ -260,7 +271,7 @@ pub fn build_owner_mark_step(before: &AttachmentRecord, after: &AttachmentRecord
 }
 
 /// Reconnects a container that has a record from an earlier run, with the same addresses.
-fn reconnect_container(
+fn reattach_restarted_container(
     ctx: &Context,
     request: &AttachRequest,
     before: &AttachmentRecord,
@@ -311,12 +322,15 @@ fn ip_to_static_address_spec(ip: IpNetwork) -> AddressSpec {
 
 /// Disconnects the call's container, and succeeds if it is not connected. Its name may belong to
 /// another container by now, since engines rename containers and clean up late.
-pub fn disconnect_container(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let named = ctx
         .registry()?
         .attachment(&ctx.attachment_id(target, ifname))?;
-    let named = named.filter(|named| belongs_to_requested_container(ctx, named));
-    if let Some(own) = named.map_or_else(|| find_renamed_record(ctx, ifname), |it| Ok(Some(it)))? {
+    let named = named.filter(|named| is_record_of_plugin_call_container(ctx, named));
+    if let Some(own) = named.map_or_else(
+        || find_record_of_renamed_container(ctx, ifname),
+        |it| Ok(Some(it)),
+    )? {
         return detach_by_record(ctx, &own);
     }
     // Without a journal, the local copy may lack a record that was written just before the outage.
@@ -353,7 +367,7 @@ fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
 fn check_same_container(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match ctx.registry()?.attachment(&record.owner)? {
         Some(now) if now.engine_network != record.engine_network => {
-            Err(name_conflict_error(&now.owner))
+            Err(name_taken_by_container_error(&now.owner))
         }
         _ => Ok(()),
     }
@@ -368,7 +382,7 @@ pub struct CniPrevResult {
 
 /// Fails if the container is not connected as its record says, or lacks a listed address. A route
 /// that is not listed was removed on purpose.
-pub fn verify_container_connected(
+pub fn check_link_matches_record(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
@@ -394,7 +408,7 @@ pub fn verify_container_connected(
 
 /// Disconnects a network's containers that its engine no longer has. One failure does not stop the
 /// others.
-pub fn disconnect_stale_containers(
+pub fn detach_containers_gone_from_engine(
     ctx: &Context,
     network: &EngineNetworkName,
     is_valid: impl Fn(&EngineNetworkMembership, &IfName) -> bool,
@@ -415,10 +429,10 @@ pub fn disconnect_stale_containers(
             network: own.clone(),
             binds_ports: false,
         }));
-        errors.extend(disconnect_container(ctx, target, ifname).err());
+        errors.extend(detach_for_plugin_call(ctx, target, ifname).err());
     }
     match errors.is_empty() {
         true => Ok(()),
-        false => Err(combine_errors(errors)),
+        false => Err(first_error_with_rest_as_hints(errors)),
     }
 }

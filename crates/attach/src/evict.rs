@@ -11,15 +11,23 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::LinkKind;
 
 /// Says why an attachment with a disputed address must go; none if it may stay.
-pub fn find_eviction_reason(ctx: &Context, owner: &AttachmentId) -> Result<Option<String>> {
+pub fn explain_lost_address_or_network(
+    ctx: &Context,
+    owner: &AttachmentId,
+) -> Result<Option<String>> {
     if ctx.fabric_overlay().is_none() || owner.host != ctx.host || ctx.records.is_offline() {
         return Ok(None);
     }
     let record = ctx.registry()?.attachment(owner)?;
-    record.map_or(Ok(None), |record| find_reason_for_record(ctx, &record))
+    record.map_or(Ok(None), |record| {
+        explain_if_record_lost_ip_or_network(ctx, &record)
+    })
 }
 
-fn find_reason_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
+fn explain_if_record_lost_ip_or_network(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<String>> {
     let (Some(tenant), Some(name)) = (&record.tenant, &record.network) else {
         return Ok(None);
     };
@@ -48,18 +56,18 @@ fn find_reason_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Op
     Ok(None)
 }
 
-/// Removes the attachment if there is still a [`find_eviction_reason`].
+/// Removes the attachment if there is still a [`explain_lost_address_or_network`].
 pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let seen = ctx.registry()?.attachment(owner)?;
     let locked = seen.map(|seen| target_state::query_and_lock(ctx, &seen));
     let Some(locked) = locked.transpose()?.flatten() else {
         return Ok(());
     };
-    let Some(reason) = find_reason_for_record(ctx, &locked.record)? else {
+    let Some(reason) = explain_if_record_lost_ip_or_network(ctx, &locked.record)? else {
         return Ok(());
     };
     if matches!(locked.target_state, TargetState::Here(_)) {
-        disconnected::write_state_file(ctx, &locked.record, reason)?;
+        disconnected::write_eviction_marker(ctx, &locked.record, reason)?;
     }
     let presence = match &locked.target_state {
         TargetState::Here(place) => TargetPresence::Here(place),

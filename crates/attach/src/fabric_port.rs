@@ -73,7 +73,11 @@ pub fn check_remote_conflicts(
             let matters = (one.fabric || other.fabric)
                 && !may_share_host_port(one, service, other, its.as_ref());
             if let Some(port) = one.conflicting_host_port(other).filter(|_| matters) {
-                return Err(port_claims::port_in_use_error(one.protocol, port, record));
+                return Err(port_claims::published_port_taken_error(
+                    one.protocol,
+                    port,
+                    record,
+                ));
             }
         }
     }
@@ -157,7 +161,7 @@ fn release_unused_port_claims(ctx: &Context) -> Result<()> {
 
 /// Removes the ports that no backend has any more, closes them on this host, and returns them. The caller holds no
 /// lock of a link.
-pub fn remove_unused_ports(ctx: &Context) -> Result<FabricPortClaims> {
+pub fn release_and_close_unused_ports(ctx: &Context) -> Result<FabricPortClaims> {
     let unused = port_claims::delete_unused_claims(ctx)?;
     if !unused.is_empty() {
         converge_affected_tenants(ctx, &unused)?;

@@ -137,7 +137,7 @@ fn gateway_displaces_default_route(
 
 /// How `auto` chooses a member's addresses in a new family.
 #[derive(Default)]
-pub(crate) struct AutoAddressRetryHints<'a> {
+pub(crate) struct FormerIpsAndRetryCount<'a> {
     /// The addresses that it had before a change that is being undone.
     pub former: &'a [IpNetwork],
     /// How often another process was faster.
@@ -151,7 +151,7 @@ pub(crate) struct AutoAddressRetryHints<'a> {
 pub(crate) fn merge_network_into_record(
     ctx: &Context,
     record: &mut AttachmentRecord,
-    choice: &AutoAddressRetryHints<'_>,
+    choice: &FormerIpsAndRetryCount<'_>,
 ) -> Result<()> {
     let Some(network) = read_network(ctx, record) else {
         return Ok(());
@@ -159,7 +159,7 @@ pub(crate) fn merge_network_into_record(
     let mut pool = network.spec.clone();
     pool.subnets = list_subnets_needing_address(record, &network);
 
-    let added = choose_addresses(ctx, record, &pool, choice)?;
+    let added = choose_free_ip_per_new_subnet(ctx, record, &pool, choice)?;
     if let Some(updated) = plan_record_with_addresses(ctx, record, &network, &added)? {
         *record = updated;
     }
@@ -175,15 +175,15 @@ pub(crate) fn merge_network_for_link_rebuild(
     if ctx.records.is_offline() && read_network(ctx, record).is_some_and(needs_address) {
         return Ok(());
     }
-    merge_network_into_record(ctx, record, &AutoAddressRetryHints::default())
+    merge_network_into_record(ctx, record, &FormerIpsAndRetryCount::default())
 }
 
 /// A free address in each subnet of `network`.
-fn choose_addresses(
+fn choose_free_ip_per_new_subnet(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkSpec,
-    choice: &AutoAddressRetryHints<'_>,
+    choice: &FormerIpsAndRetryCount<'_>,
 ) -> Result<Vec<IpNetwork>> {
     let Some(name) = record
         .network
@@ -200,7 +200,7 @@ fn choose_addresses(
 
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
-    let mut beside = address::list_address_spaces(
+    let mut beside = address::list_segment_address_spaces(
         ctx,
         &networks,
         Segment::from_attachment(record).as_ref(),

@@ -9,7 +9,9 @@ use ipnetwork::IpNetwork;
 
 use crate::attach::host_target::check_subnet_overlaps;
 use crate::change::update::lock_and_update_attachment;
-use crate::inherited_settings::{self, AutoAddressRetryHints, describe_update, plan_record_update};
+use crate::inherited_settings::{
+    self, FormerIpsAndRetryCount, describe_update, plan_record_update,
+};
 use crate::inspect::self_managed::is_self_managed;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -36,9 +38,9 @@ pub fn update_network_and_members(
     let former = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Network(name)])?;
-    let update = |ctx: &Context| update_members_reusing_old_ips(ctx, name, &former);
+    let update = |ctx: &Context| update_members_restoring_former_ips(ctx, name, &former);
     network_update::replace_network(ctx, name, before, after, moving, &update)?;
-    netpipe_host::setup::sync_devices_or_warn(ctx);
+    netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
 
     if before.spec.is_managed() && !after.spec.is_managed() {
         ctx.warn(format!(
@@ -53,7 +55,7 @@ pub fn update_network_and_members(
     Ok(())
 }
 
-/// Like [`network_defaults::set_access_lists_exit_and_ipv6`], and with `ipv6` the members get their addresses.
+/// Like [`network_defaults::store_network_access_lists_exit_ipv6`], and with `ipv6` the members get their addresses.
 pub fn set_access_lists_exit_and_ipv6(
     ctx: &Context,
     name: &NetworkName,
@@ -69,7 +71,7 @@ pub fn set_access_lists_exit_and_ipv6(
             Ok(())
         }
     };
-    let has_changed = network_defaults::set_access_lists_exit_and_ipv6(
+    let has_changed = network_defaults::store_network_access_lists_exit_ipv6(
         ctx, name, before, lists, exit, ipv6, &update,
     )?;
     if ipv6 && has_changed {
@@ -93,7 +95,7 @@ pub fn describe_member_updates(
         if let Some(updated) = plan_record_update(ctx, &member, network)? {
             let what = describe_update(&member, &updated);
             lines.push(format!("`{ifname}` of `{target}` follows, and gets {what}"));
-        } else if is_member_update_unfinished(&member) {
+        } else if is_this_attachment_mid_update(&member) {
             lines.push(format!(
                 "the change of `{ifname}` of `{target}` is unfinished"
             ));
@@ -103,18 +105,18 @@ pub fn describe_member_updates(
 }
 
 /// Whether a process was killed, or is still at work, while it changed what the member takes from its network.
-fn is_member_update_unfinished(member: &AttachmentRecord) -> bool {
+fn is_this_attachment_mid_update(member: &AttachmentRecord) -> bool {
     let earlier = member.replaces.as_ref();
     earlier.is_some_and(|it| it.network == member.network && it.inherited != member.inherited)
 }
 
 /// Makes this host's members match the stored network.
 pub fn update_members(ctx: &Context, name: &NetworkName) -> Result<()> {
-    update_members_reusing_old_ips(ctx, name, &[])
+    update_members_restoring_former_ips(ctx, name, &[])
 }
 
 /// A member that regains an address family gets its address in `former` back.
-fn update_members_reusing_old_ips(
+fn update_members_restoring_former_ips(
     ctx: &Context,
     name: &NetworkName,
     former: &[AttachmentRecord],
@@ -148,13 +150,13 @@ fn update_member(
 ) -> Result<()> {
     let updated = plan_record_update(ctx, member, network)?;
     if let Some(updated) = &updated {
-        reject_already_routed_subnets(ctx, member, updated)?;
+        reject_subnets_routed_in_container(ctx, member, updated)?;
     }
-    if !is_member_update_unfinished(member) && updated.is_none() {
+    if !is_this_attachment_mid_update(member) && updated.is_none() {
         return Ok(());
     }
 
-    let mut choice = AutoAddressRetryHints { former, lost: 0 };
+    let mut choice = FormerIpsAndRetryCount { former, lost: 0 };
     loop {
         let mut chosen = Vec::new();
         let edited = lock_and_update_attachment(ctx, &member.owner, |record| {
@@ -195,7 +197,7 @@ fn is_any_ip_taken_by_other(
 }
 
 /// Refuses a new or larger subnet that the target already routes elsewhere, as a new attachment would.
-fn reject_already_routed_subnets(
+fn reject_subnets_routed_in_container(
     ctx: &Context,
     member: &AttachmentRecord,
     updated: &AttachmentRecord,

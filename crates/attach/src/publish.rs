@@ -15,7 +15,7 @@ use netpipe_plan::Step;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{FabricPortClaims, ServiceId};
 use netpipe_spec::{
-    BridgeFlag, IfName, LinkKind, NetworkSpec, PortMapping, PortProtocol, Target, TenantName,
+    BridgeOrPortFlag, IfName, LinkKind, NetworkSpec, PortMapping, PortProtocol, Target, TenantName,
     escape_truncated,
 };
 use netpipe_sys::listeners;
@@ -29,7 +29,7 @@ use netpipe_tenants::{ConvergeScope, host_member};
 pub const AUTO_PORT_RANGE: std::ops::RangeInclusive<u16> = 61100..=65000;
 
 /// Checks that an attachment's network and addresses allow its ports.
-pub fn validate_ports(
+pub fn check_network_can_publish_ports(
     ports: &[PortMapping],
     addresses: &[IpNetwork],
     network: Option<&NetworkSpec>,
@@ -115,11 +115,11 @@ pub fn check_ports_and_set_hairpin_flag(
     if record.publish.is_empty() {
         return Ok(());
     }
-    validate_ports(&record.publish, &record.addresses, network)?;
+    check_network_can_publish_ports(&record.publish, &record.addresses, network)?;
     // br_netfilter sends a container's packet for its own port back through the port that it came by.
     let is_bridged = record.kind == LinkKind::Bridge && record.tenant.is_none();
-    if is_bridged && !record.bridge_flags.contains(&BridgeFlag::Hairpin) {
-        record.bridge_flags.push(BridgeFlag::Hairpin);
+    if is_bridged && !record.bridge_flags.contains(&BridgeOrPortFlag::Hairpin) {
+        record.bridge_flags.push(BridgeOrPortFlag::Hairpin);
     }
     Ok(())
 }
@@ -208,7 +208,7 @@ pub fn check_attachment_conflicts<'r>(
     };
     let names_host = record.has_fabric_ports() || ports.iter().any(|one| one.fabric);
     let mut error = match names_host && ctx.fabric_overlay().is_some() {
-        true => port_claims::port_in_use_error(protocol, port, record),
+        true => port_claims::published_port_taken_error(protocol, port, record),
         false => port_in_use_error(port, protocol, &port_claims::describe_attachment(record)),
     };
     if service.is_some() && record.published_ports_service_id().as_ref() == service {
@@ -262,8 +262,11 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
         }
         let transport = netpipe_tenants::ports::desired::to_l4_protocol(one.protocol);
         if (one.fabric || !is_bound)
-            && let Some((port, holder)) =
-                listeners::find_port_owner(transport, one.address, one.host_ports())
+            && let Some((port, holder)) = listeners::find_first_used_port_and_process(
+                transport,
+                one.address,
+                one.host_ports(),
+            )
         {
             let host = one
                 .fabric
@@ -331,7 +334,7 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
         }
     }
     // The interface may have no name yet, and no attachment has this one.
-    let nobody = ctx.attachment_id(&target, &netpipe_plan::router::names::loopback_ifname());
+    let nobody = ctx.attachment_id(&target, &netpipe_plan::router::names::lo_ifname());
     check_new_ports_free(ctx, &nobody, service.as_ref(), &ports, &[])
 }
 
@@ -426,7 +429,7 @@ pub fn set_ports(
         let gets_flag = after.bridge_flags.len() > before.bridge_flags.len();
         let port = after.host_ifname.iter().filter(|_| gets_flag);
         let steps = Vec::from_iter(
-            port.map(|port| Step::new_enable_bridge_flag(port, BridgeFlag::Hairpin)),
+            port.map(|port| Step::new_enable_bridge_flag(port, BridgeOrPortFlag::Hairpin)),
         );
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     };
@@ -434,7 +437,10 @@ pub fn set_ports(
 }
 
 /// Withdraws the ports, lists and names of attachments whose records were removed or put back. A signal does not stop it.
-pub(super) fn withdraw_published_ports(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
+pub(super) fn withdraw_ports_and_access_lists(
+    ctx: &Context,
+    records: &[&AttachmentRecord],
+) -> Result<()> {
     if records
         .iter()
         .copied()
@@ -448,14 +454,14 @@ pub(super) fn withdraw_published_ports(ctx: &Context, records: &[&AttachmentReco
     Ok(())
 }
 
-/// [`withdraw_published_ports`] after a failure, which stays the error.
+/// [`withdraw_ports_and_access_lists`] after a failure, which stays the error.
 pub(super) fn roll_back_published_ports(
     ctx: &Context,
     records: &[&AttachmentRecord],
     error: Error,
 ) -> Error {
     let released = fabric_port::roll_back_port_claims(&ctx.to_uninterruptible(), records);
-    match withdraw_published_ports(ctx, records).and(released) {
+    match withdraw_ports_and_access_lists(ctx, records).and(released) {
         Ok(()) => error,
         Err(why) => error.with_hint(format!(
             "ports may still be published ({why}): netpipe check --repair"

@@ -105,7 +105,7 @@ pub fn set_or_clear_shaping(
             .target_state
             .into_resolved_or_error(&record.owner.target)?;
         let end = AttachmentEnd { record, ..seen };
-        let end = recover_if_unfinished(ctx, &place, end)?;
+        let end = recover_interrupted_attach_or_detach(ctx, &place, end)?;
         let (mut site, change) = plan_change(ctx, &place, end, shape)?;
         apply_change(ctx, &mut site, change)
     })
@@ -135,7 +135,7 @@ pub fn dry_run_shaping(
 }
 
 /// Recovers the record first if a crash left it unfinished.
-fn recover_if_unfinished(
+fn recover_interrupted_attach_or_detach(
     ctx: &Context,
     place: &ResolvedTarget,
     end: AttachmentEnd,

@@ -73,13 +73,13 @@ pub fn is_address_in_use(
     let Some(side) = side else {
         return Ok(false);
     };
-    let inside = read_in_each_netns(&other_netns::list_netns_paths(), |netlink| {
+    let inside = read_in_each_netns(&other_netns::list_netns_paths_except_current(), |netlink| {
         let all = addr::list(netlink).ok()?.into_iter();
         all.filter(|one| one.ip.ip() == ip).find(|one| {
             let link = link::get_by_index(netlink, one.link).ok().flatten();
             link.is_some_and(|link| {
                 let is_nic = link.kind.is_none() && !link.is_loopback();
-                is_nic || other_netns::is_peer_in_netns(netlink, &link, side.as_fd())
+                is_nic || other_netns::is_peer_or_parent_in_netns(netlink, &link, side.as_fd())
             })
         })
     });
@@ -174,7 +174,7 @@ fn filter_unrecorded(ctx: &Context, mut all: Vec<StrayLink>) -> Result<Vec<Stray
 
 /// The links without a record.
 pub fn find_all(ctx: &Context) -> Result<Vec<StrayLink>> {
-    find_in_namespaces(ctx, &other_netns::list_netns_paths())
+    find_in_namespaces(ctx, &other_netns::list_netns_paths_except_current())
 }
 
 /// Those of the host, and of the namespace with this cookie.
@@ -221,7 +221,7 @@ pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<boo
 }
 
 /// Refuses to remove routed networks in which such a link is, for it would be cut off.
-pub fn reject_strays_in_networks(
+pub fn refuse_network_removal_if_strays(
     ctx: &Context,
     is_meant: impl Fn(&NetworkName, &NetworkSpec) -> bool,
 ) -> Result<()> {
@@ -402,7 +402,7 @@ impl StrayLink {
             };
             let plug = DetectedAttachPoint {
                 kind: LinkKind::Routed,
-                link: lookup::find_routed_network_gateway(ctx, Some(name))?.0,
+                link: lookup::require_router_attach_point(ctx, Some(name))?.0,
                 vlan: None,
                 nic: None,
             };

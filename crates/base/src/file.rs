@@ -150,14 +150,14 @@ pub fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Reads to the end of the input, or until it has `limit` bytes.
-pub fn read_with_byte_limit(input: impl Read, limit: u64) -> io::Result<Vec<u8>> {
+pub fn read_stream_truncated(input: impl Read, limit: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(limit).read_to_end(&mut bytes).map(|_| bytes)
 }
 
 /// The first `limit` bytes of a file.
 pub fn read_first_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8>> {
-    read_with_byte_limit(File::open(path)?, limit)
+    read_stream_truncated(File::open(path)?, limit)
 }
 
 /// The result of an operation on a file that may be missing.

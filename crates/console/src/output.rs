@@ -19,7 +19,7 @@ use tabled::settings::object::Rows;
 use tabled::settings::peaker::Peaker;
 use tabled::settings::{Alignment, Padding, Style, Width};
 
-use crate::table_layout::TableLayout;
+use crate::table_layout::HeaderAndRowCells;
 use netpipe_base::{Error, ErrorKind, Result};
 
 const DEFAULT_TERMINAL_WIDTH: usize = 80;
@@ -67,7 +67,7 @@ fn escape_control_chars(text: &str, colours: bool) -> Cow<'_, str> {
     while let Some(at) = rest.find(control) {
         let (plain, more) = rest.split_at(at);
         out.push_str(plain);
-        let length = match leading_ansi_span_len(more).filter(|_| colours) {
+        let length = match leading_coloured_word_len(more).filter(|_| colours) {
             Some(length) => {
                 out.extend(more.get(..length));
                 length
@@ -103,7 +103,7 @@ pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: Stri
 }
 
 /// The length of the toned word that a text starts with.
-fn leading_ansi_span_len(text: &str) -> Option<usize> {
+fn leading_coloured_word_len(text: &str) -> Option<usize> {
     StatusColour::ALL.into_iter().find_map(|tone| {
         let (on, off) = (
             tone.ansi_style().to_string(),
@@ -342,7 +342,7 @@ impl ConsolePrinter {
                 .map(|cell| escape_control_chars(cell, self.colour));
             cells.map(Cow::into_owned).collect()
         };
-        let mut layout = TableLayout::new(head, rows.into_iter().map(escaped));
+        let mut layout = HeaderAndRowCells::new(head, rows.into_iter().map(escaped));
         layout.drop_columns_to_fit(spare, most);
         self.print_line(&layout.render_lines(most).join("\n"));
     }
@@ -364,7 +364,7 @@ impl ConsolePrinter {
         if terminal_width().is_some() {
             return self.print_table_to_fit(&head, &spare, rows);
         }
-        let mut layout = TableLayout::new(&head, rows);
+        let mut layout = HeaderAndRowCells::new(&head, rows);
         layout.drop_columns_to_fit(&spare, DEFAULT_TERMINAL_WIDTH);
         let mut rows = layout.into_rows();
         let head = rows.remove(0);

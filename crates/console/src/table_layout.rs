@@ -9,9 +9,9 @@ const COLUMN_GAP: usize = 2;
 const MIN_READABLE_WIDTH: usize = 24;
 
 /// The first row is the head, and all rows have its length.
-pub(super) struct TableLayout(Vec<Vec<String>>);
+pub(super) struct HeaderAndRowCells(Vec<Vec<String>>);
 
-impl TableLayout {
+impl HeaderAndRowCells {
     pub fn new(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
         let first = head.iter().map(|name| (*name).to_owned()).collect();
         let mut all: Vec<Vec<String>> = std::iter::once(first).chain(rows).collect();
@@ -138,7 +138,7 @@ fn render_row_lines(row: &[String], widths: &[usize], most: usize) -> Vec<String
 
 #[cfg(test)]
 mod tests {
-    use super::{TableLayout, get_line_width, split_words};
+    use super::{HeaderAndRowCells, get_line_width, split_words};
 
     const SAMPLE_ROWS: [&str; 2] = [
         "customer-portal-background-worker-1|eth0|10.64.0.2/22,fd00::2/64|-|8080:80/tcp",
@@ -148,7 +148,7 @@ mod tests {
     fn render_table(rows: &[&str], most: usize) -> String {
         let head = ["TARGET", "IFNAME", "ADDRESSES", "VLAN", "PORTS"];
         let cells = |row: &&str| row.split('|').map(Into::into).collect();
-        let mut layout = TableLayout::new(&head, rows.iter().map(cells));
+        let mut layout = HeaderAndRowCells::new(&head, rows.iter().map(cells));
         layout.drop_columns_to_fit(&["IFNAME"], most);
         layout.render_lines(most).join("\n")
     }
@@ -194,7 +194,8 @@ db            10.64.0.3/22             -";
     fn a_command_and_a_coloured_text_stay_whole() {
         let command = "fix: sysctl -w net.ipv4.conf.all.rp_filter=2";
         let detail = format!("strict on all links: some packets are dropped\n{command}");
-        let layout = TableLayout::new(&["CHECK", "DETAIL"], [vec!["rp_filter".into(), detail]]);
+        let layout =
+            HeaderAndRowCells::new(&["CHECK", "DETAIL"], [vec!["rp_filter".into(), detail]]);
         let expected = [
             "CHECK      DETAIL",
             "rp_filter  strict on all links: some packets are",

@@ -45,7 +45,7 @@ pub struct ProjectContainer {
 
 /// The container in which this process runs.
 #[derive(Debug, Clone)]
-pub struct ComposeSidecar {
+pub struct OwnSidecarContainer {
     pub id: String,
     pub project: ComposeName,
     pub service: ComposeName,
@@ -132,7 +132,10 @@ impl EngineClient {
     }
 
     /// None if Compose has not created this process's container.
-    pub fn find_own_sidecar(&mut self, interrupt: &Interrupt) -> Result<Option<ComposeSidecar>> {
+    pub fn find_own_sidecar(
+        &mut self,
+        interrupt: &Interrupt,
+    ) -> Result<Option<OwnSidecarContainer>> {
         let id = find_own_container_id().ok_or_else(|| {
             Error::failed("cannot determine the ID of the sidecar's container")
                 .with_hint("do not mount a file at /etc/hostname in the sidecar")
@@ -158,7 +161,7 @@ impl EngineClient {
         let health_check = config
             .healthcheck
             .and_then(|check| Some(check.test?.get(1..)?.join(" ")));
-        Ok(Some(ComposeSidecar {
+        Ok(Some(OwnSidecarContainer {
             id,
             project,
             service,
@@ -182,7 +185,7 @@ impl EngineClient {
     /// Waits until a hook fails, or none has run for the time `quiet`. Compose does not mark the last hook.
     pub fn wait_for_compose_hooks(
         &mut self,
-        sidecar: &ComposeSidecar,
+        sidecar: &OwnSidecarContainer,
         quiet: Duration,
         interrupt: &Interrupt,
         on_hook: &dyn Fn(),
@@ -195,7 +198,7 @@ impl EngineClient {
 
 async fn wait_for_hook_execs(
     api: &mut EngineApiClient,
-    sidecar: &ComposeSidecar,
+    sidecar: &OwnSidecarContainer,
     quiet: Duration,
     on_hook: &dyn Fn(),
 ) -> EngineApiResult<SidecarHooksOutcome> {

@@ -7,7 +7,7 @@ use bollard::models::ContainerInspectResponse;
 
 use crate::health::healthcheck_status;
 use crate::labels::EngineLabels;
-use crate::network_settings::{self, ContainerEndpoint, parse_dns_servers};
+use crate::network_settings::{self, ContainerEndpoint, parse_dns_server_addresses};
 use crate::ports::{self, DockerPortBinding};
 use crate::runc_init::is_full_container_id;
 use netpipe_spec::labels::is_one_off;
@@ -125,7 +125,7 @@ impl From<ContainerInspectResponse> for Container {
             volumes_from: options.volumes_from.unwrap_or_default(),
             check,
             networks: endpoints.len().try_into().unwrap_or(u32::MAX),
-            dns: parse_dns_servers(options.dns),
+            dns: parse_dns_server_addresses(options.dns),
             resolv_conf: file.filter(|path| own.iter().any(|own| path.ends_with(own))),
             endpoints,
             addresses: if runs { addresses } else { Vec::new() },

@@ -216,8 +216,13 @@ impl EngineClient {
         if let Some(starting) = &self.starting {
             return starting.find_container(name);
         }
-        let asked =
-            inspect::try_fast_inspect(&self.socket, name, REQUEST_TIMEOUT, interrupt, meanwhile)?;
+        let asked = inspect::try_inspect_via_raw_http(
+            &self.socket,
+            name,
+            REQUEST_TIMEOUT,
+            interrupt,
+            meanwhile,
+        )?;
         if let Some(found) = asked {
             return Ok(found);
         }

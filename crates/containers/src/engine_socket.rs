@@ -19,7 +19,7 @@ pub(super) const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 const DEFAULT_SOCKETS: [&str; 2] = [DOCKER_SOCKET, PODMAN_SOCKET];
 
 /// The socket that the user's settings of Docker name, if it is not a usual one.
-pub fn find_non_default_socket() -> Option<PathBuf> {
+pub fn find_custom_socket_in_docker_config() -> Option<PathBuf> {
     let found = find(None).ok()?;
     (!DEFAULT_SOCKETS
         .iter()
@@ -120,7 +120,7 @@ fn url_to_socket_path(url: &str) -> Result<PathBuf> {
 }
 
 /// A file of docker's in JSON.
-fn read_json(path: &Path) -> Option<Value> {
+fn read_json_file(path: &Path) -> Option<Value> {
     serde_json::from_str(&fs::read_to_string(path).ok()?).ok()
 }
 
@@ -137,7 +137,7 @@ fn active_docker_context_url() -> Result<Option<String>> {
         .ok()
         .filter(|name| !name.is_empty())
         .or_else(|| {
-            let config = read_json(&config.join("config.json"))?;
+            let config = read_json_file(&config.join("config.json"))?;
             config["currentContext"].as_str().map(ToOwned::to_owned)
         });
     match chosen.as_deref() {
@@ -156,7 +156,7 @@ fn active_docker_context_url() -> Result<Option<String>> {
 
 fn read_docker_context_url(config: &Path, name: &str) -> Option<String> {
     let entries = fs::read_dir(config.join("contexts/meta")).ok()?.flatten();
-    let mut contexts = entries.filter_map(|entry| read_json(&entry.path().join("meta.json")));
+    let mut contexts = entries.filter_map(|entry| read_json_file(&entry.path().join("meta.json")));
     let context = contexts.find(|context| context["Name"] == name)?;
     let host = context["Endpoints"]["docker"]["Host"].as_str();
     host.map(ToOwned::to_owned)

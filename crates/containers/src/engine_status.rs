@@ -48,7 +48,7 @@ pub fn is_only_systemd_listening(socket: &Path) -> bool {
 
 /// Ends when systemd's Docker begins to stop, and never for another engine. Docker closes idle
 /// connections at once then, but waits 5 seconds for a stream of events, and a shutdown with it.
-pub(super) async fn wait_for_docker_shutdown(socket: &Path) {
+pub(super) async fn wait_until_docker_begins_stopping(socket: &Path) {
     let closed = async {
         let mut idle = tokio::net::UnixStream::connect(socket).await?;
         let ping = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";

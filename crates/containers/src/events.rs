@@ -64,7 +64,7 @@ pub enum EngineEvent {
     /// Something has happened to a running container that may change its health.
     Health {
         id: String,
-        sign: HealthEvent,
+        sign: ContainerHealthEvent,
     },
     /// A container has ended; it may start again.
     Stopped {
@@ -97,7 +97,7 @@ pub enum EngineEvent {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HealthEvent {
+pub enum ContainerHealthEvent {
     /// The engine has sent it this signal.
     Signal(i32),
     Paused,
@@ -176,7 +176,7 @@ async fn forward_event_stream(
     let options = event_options_since_now(&["container", "network"], &WATCHED_ACTIONS);
     let mut messages = api.stream_events(options).await?;
     let mut event = Some(EngineEvent::Connected);
-    let mut stops = pin!(engine_status::wait_for_docker_shutdown(socket));
+    let mut stops = pin!(engine_status::wait_until_docker_begins_stopping(socket));
     while event.is_none_or(&mut *tell) {
         event = tokio::select! {
             message = messages.next() => EngineEvent::from_message(message.ok_or(EngineApiError::Silent)??),
@@ -265,14 +265,13 @@ impl EngineEvent {
             "die" | "died" => return Some(Self::Stopped { id, project }),
             "destroy" | "remove" => return Some(Self::Removed { id, project }),
             "rename" => return Some(Self::Changed { id }),
-            "pause" => Some(HealthEvent::Paused),
-            "kill" => {
-                (attributes.get("signal")).and_then(|it| it.parse().ok().map(HealthEvent::Signal))
-            }
-            "health_status" => parse_health_status(result).map(HealthEvent::Checked),
+            "pause" => Some(ContainerHealthEvent::Paused),
+            "kill" => (attributes.get("signal"))
+                .and_then(|it| it.parse().ok().map(ContainerHealthEvent::Signal)),
+            "health_status" => parse_health_status(result).map(ContainerHealthEvent::Checked),
             _ => return None,
         };
-        let sign = sign.unwrap_or(HealthEvent::Unclear);
+        let sign = sign.unwrap_or(ContainerHealthEvent::Unclear);
         Some(Self::Health { id, sign })
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn healthcheck_status(found: &ContainerInspectResponse) -> Option<Bac
 }
 
 /// The number of a signal, which Docker takes as `SIGQUIT`, `quit`, `3` or `RTMIN+3`.
-fn parse_signal(text: &str) -> Option<i32> {
+fn signal_name_to_number(text: &str) -> Option<i32> {
     // The real-time signals as glibc numbers them, and Docker too (moby/sys, signal_linux.go).
     const REALTIME_SIGNAL_NUMBERS: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
     let text = text.to_ascii_uppercase();
@@ -131,7 +131,7 @@ impl ContainerHealthAndSignals {
             Some(Status::RUNNING) => healthcheck_status(found).unwrap_or(BackendHealth::Healthy),
             _ => BackendHealth::Stopped,
         };
-        let given = || parse_signal(found.config.as_ref()?.stop_signal.as_deref()?);
+        let given = || signal_name_to_number(found.config.as_ref()?.stop_signal.as_deref()?);
         // Java prints its threads at SIGQUIT, and goes on.
         let variables = found.config.iter().flat_map(|it| it.env.iter().flatten());
         let is_java = variables
@@ -233,7 +233,7 @@ impl EngineClient {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_signal;
+    use super::signal_name_to_number;
 
     #[test]
     fn a_signal_is_read_as_docker_takes_it() {
@@ -244,8 +244,8 @@ mod tests {
             ("SIGRTMIN+3", 37),
             ("RTMAX-1", 63),
         ] {
-            assert_eq!(parse_signal(text), Some(number), "{text}");
+            assert_eq!(signal_name_to_number(text), Some(number), "{text}");
         }
-        assert_eq!(parse_signal(""), None);
+        assert_eq!(signal_name_to_number(""), None);
     }
 }

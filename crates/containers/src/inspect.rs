@@ -23,7 +23,7 @@ const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 /// The container of that name, id or id prefix, if the engine simply says which it is. None
 /// means nothing but that [`crate::engine`]'s client must be asked, which knows all answers.
 /// While the engine thinks about it, `meanwhile` is called.
-pub(super) fn try_fast_inspect(
+pub(super) fn try_inspect_via_raw_http(
     socket: &Path,
     name: &str,
     patience: Duration,

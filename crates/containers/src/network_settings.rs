@@ -7,13 +7,13 @@ use bollard::models::{EndpointSettings, IpamConfig};
 use serde::{Deserialize, Serialize};
 
 /// Whether the engine gives a container a link for the network of this name.
-fn network_provides_interface(network: &str) -> bool {
+fn is_network_other_than_host_or_none(network: &str) -> bool {
     !["none", "host"].contains(&network)
 }
 
 /// Whether the network of this name is not one that Docker has by itself.
 pub(super) fn is_user_defined_network(network: &str) -> bool {
-    network_provides_interface(network) && !["bridge", "default"].contains(&network)
+    is_network_other_than_host_or_none(network) && !["bridge", "default"].contains(&network)
 }
 
 /// The names of a container's networks, where they are read without bollard.
@@ -41,7 +41,7 @@ impl ContainerNetworkSettings {
         let names = self.networks.iter().flat_map(BTreeMap::keys);
         u32::try_from(
             names
-                .filter(|name| network_provides_interface(name))
+                .filter(|name| is_network_other_than_host_or_none(name))
                 .count(),
         )
         .unwrap_or(u32::MAX)
@@ -78,7 +78,7 @@ pub(super) fn user_specified_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
 }
 
 /// The addresses in the values of `--dns`.
-pub(super) fn parse_dns_servers(all: Option<Vec<String>>) -> Vec<IpAddr> {
+pub(super) fn parse_dns_server_addresses(all: Option<Vec<String>>) -> Vec<IpAddr> {
     let without_zone = |text: String| text.split('%').next()?.parse().ok();
     all.into_iter().flatten().filter_map(without_zone).collect()
 }
@@ -91,7 +91,7 @@ pub(super) fn parse_endpoints_and_addresses(
     for (network, link) in BTreeMap::from_iter(networks.unwrap_or_default()) {
         let aliases = link.aliases.unwrap_or_default();
         endpoints.extend(
-            network_provides_interface(&network).then(|| ContainerEndpoint {
+            is_network_other_than_host_or_none(&network).then(|| ContainerEndpoint {
                 network,
                 id: link.endpoint_id.unwrap_or_default(),
                 aliases,

@@ -44,7 +44,7 @@ pub fn list_starting_container_ids() -> Vec<String> {
     *others = all;
     waiting.dedup_by(|(_, one), (_, other)| one == other);
     waiting.sort_by_cached_key(|(pid, _)| {
-        let since = guess_docker_connect_time(Path::new(&format!("/proc/{pid}/root")));
+        let since = connect_timestamp_from_hosts_mtime(Path::new(&format!("/proc/{pid}/root")));
         (since.is_none(), since)
     });
     waiting.into_iter().map(|(_, id)| id).collect()
@@ -54,7 +54,7 @@ pub fn list_starting_container_ids() -> Vec<String> {
 ///
 /// Docker 28 writes the container's /etc/hosts before runc makes its /dev, and again as the last step
 /// before it queues for an address (`Sandbox.SetKey` in moby's libnetwork).
-fn guess_docker_connect_time(root: &Path) -> Option<SystemTime> {
+fn connect_timestamp_from_hosts_mtime(root: &Path) -> Option<SystemTime> {
     let written = |name| fs::symlink_metadata(root.join(name)).ok()?.modified().ok();
     let (hosts, made) = (written("etc/hosts")?, written("dev")?);
     (hosts >= made).then_some(hosts)

@@ -13,7 +13,7 @@ type IfindexAndIp = (u32, IpAddr);
 
 /// A probe that has not been sent yet.
 #[derive(Debug)]
-pub struct UnsentProbe {
+pub struct QueuedAddressProbe {
     pub ip: IpAddr,
     pub by: Link,
     pub mac: Mac,
@@ -24,9 +24,9 @@ pub struct UnsentProbe {
 pub struct ProbeResultsAndQueue {
     pub answers: RefCell<HashMap<IfindexAndIp, Option<Mac>>>,
     /// The probes that the current plans need.
-    pub open: RefCell<Vec<UnsentProbe>>,
+    pub open: RefCell<Vec<QueuedAddressProbe>>,
     /// The probes to send before planning again.
-    pub due: RefCell<Vec<UnsentProbe>>,
+    pub due: RefCell<Vec<QueuedAddressProbe>>,
     /// By interface index, whether a bridge leads to unrecorded machines.
     pub bridges: RefCell<HashMap<u32, bool>>,
     /// The addresses of the host and of its routers.
@@ -46,7 +46,9 @@ impl ProbeResultsAndQueue {
         let heard = self.answers.borrow().get(&(link.index, ip)).copied();
         if heard.is_none() {
             let by = link.clone();
-            self.open.borrow_mut().push(UnsentProbe { ip, by, mac });
+            self.open
+                .borrow_mut()
+                .push(QueuedAddressProbe { ip, by, mac });
         }
         heard.flatten()
     }

@@ -41,15 +41,15 @@ pub struct AgentStatus {
     pub dns_pid: Option<u32>,
     /// Whether it answers Docker's calls to the drivers `netpipe`.
     pub docker_plugin: bool,
-    pub problems: Vec<AgentProblem>,
+    pub problems: Vec<UnrepairedProblemReport>,
     /// The conditions that it or its DNS server has warned of, and that still hold.
-    pub warnings: Vec<AgentProblem>,
+    pub warnings: Vec<UnrepairedProblemReport>,
     pub paused: Vec<AgentPause>,
 }
 
 /// Something that the agent cannot repair.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct AgentProblem {
+pub struct UnrepairedProblemReport {
     pub kind: String,
     pub name: String,
     pub detail: String,
@@ -58,7 +58,7 @@ pub struct AgentProblem {
     pub hint: Option<String>,
 }
 
-impl AgentProblem {
+impl UnrepairedProblemReport {
     pub fn new(kind: &str, name: impl Display, detail: String, hint: &str) -> Self {
         Self {
             kind: kind.into(),
@@ -71,12 +71,13 @@ impl AgentProblem {
 }
 
 /// The lasting warnings of this process, by the work that has found them.
-static ACTIVE_WARNINGS: Mutex<BTreeMap<String, Vec<AgentProblem>>> = Mutex::new(BTreeMap::new());
+static ACTIVE_WARNINGS: Mutex<BTreeMap<String, Vec<UnrepairedProblemReport>>> =
+    Mutex::new(BTreeMap::new());
 
 /// Replaces the warnings that some work found at its last run. Returns the text to log, if any are new.
 pub fn replace_active_warnings(
     work: &str,
-    found: impl IntoIterator<Item = AgentProblem>,
+    found: impl IntoIterator<Item = UnrepairedProblemReport>,
 ) -> Option<String> {
     let (mut all, mut new) = (lock_ignoring_poison(&ACTIVE_WARNINGS), Vec::new());
     let before = all.remove(work).unwrap_or_default();
@@ -91,13 +92,18 @@ pub fn replace_active_warnings(
 }
 
 /// The same for an operation of the agent itself, which `what` describes as failed.
-pub fn set_failure_warning(what: &str, error: Option<impl Display>, hint: &str) -> Option<String> {
-    let problem = |error| AgentProblem::new("agent", "agent", format!("{what}: {error}"), hint);
+pub fn raise_or_clear_failure_warning(
+    what: &str,
+    error: Option<impl Display>,
+    hint: &str,
+) -> Option<String> {
+    let problem =
+        |error| UnrepairedProblemReport::new("agent", "agent", format!("{what}: {error}"), hint);
     replace_active_warnings(what, error.map(problem))
 }
 
 /// At most 100, because one cause may affect every container.
-pub fn list_active_warnings() -> Vec<AgentProblem> {
+pub fn list_active_warnings() -> Vec<UnrepairedProblemReport> {
     Vec::from_iter(
         lock_ignoring_poison(&ACTIVE_WARNINGS)
             .values()
@@ -271,7 +277,11 @@ pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
 
 /// A directory for notes that last until a reboot, and need no room on the disk.
 pub fn per_boot_state_dir_path(state_dir: &Path, kind: &str) -> PathBuf {
-    let journal = journal::file_path(state_dir, "", netpipe_sys::netns::current_netns_cookie());
+    let journal = journal::committed_writes_file_path(
+        state_dir,
+        "",
+        netpipe_sys::netns::current_netns_cookie(),
+    );
     let host = journal.file_name().unwrap_or_default().display();
     format!("/run/netpipe/{kind}-{host}").into()
 }
@@ -284,7 +294,7 @@ pub fn dns_socket_path(state_dir: &Path) -> PathBuf {
 const DNS_CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a request to the DNS server, and returns the connection; none if no server runs.
-pub fn send_dns_control_request(
+pub fn connect_and_write_dns_request(
     state_dir: &Path,
     request: &DnsControlRequest,
 ) -> Option<UnixStream> {
@@ -296,7 +306,7 @@ pub fn send_dns_control_request(
 
 /// The DNS server's answer; none if no server runs.
 pub fn call_dns_server(state_dir: &Path, request: &DnsControlRequest) -> Option<Vec<u8>> {
-    let mut stream = send_dns_control_request(state_dir, request)?;
+    let mut stream = connect_and_write_dns_request(state_dir, request)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).ok().map(|_| answer)
 }
@@ -318,7 +328,7 @@ pub fn call_dns_server_with_retries<T: DeserializeOwned>(
 }
 
 /// Waits until a running DNS server answers a container's queries by its current lists.
-pub fn sync_dns_for_container(state_dir: &Path, cookie: u64) {
+pub fn make_dns_server_reload_container(state_dir: &Path, cookie: u64) {
     call_dns_server(state_dir, &DnsControlRequest::Follow(cookie));
 }
 

@@ -3,17 +3,17 @@
 use std::borrow::Cow;
 
 /// Finds the attach command of this process, if it is one.
-pub type AttachCommandGetter = fn() -> Option<AttachCommandLine>;
+pub type AttachArgvGetter = fn() -> Option<OriginalAttachArgv>;
 
 /// The words of an attach command, from `attach` on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AttachCommandLine {
+pub struct OriginalAttachArgv {
     pub words: Vec<String>,
     /// The positions of target, link and addresses in `words`.
     pub places: Vec<usize>,
 }
 
-impl AttachCommandLine {
+impl OriginalAttachArgv {
     /// A positional argument: 0 is the target, 1 the link, and addresses follow.
     pub fn positional_arg(&self, place: usize) -> Option<&str> {
         self.places.get(place).map(|at| self.words[*at].as_str())

@@ -18,7 +18,7 @@ pub mod targets;
 pub mod tenant_snat_range;
 pub mod undo;
 
-pub use command_line::AttachCommandLine;
+pub use command_line::OriginalAttachArgv;
 pub use options::{EMBEDDED_STORE_KEYWORD, HostGlobalOptions};
 pub use origin::{NetworkDriverCall, RequestOrigin};
 pub use records::StoreAccessMode;
@@ -252,8 +252,8 @@ impl Context {
             .map(FabricMembership::overlay_config)
     }
 
-    pub fn ovs_connect_options(&self) -> ovs::OvsConnectOptions<'_> {
-        ovs::OvsConnectOptions {
+    pub fn ovs_connect_options(&self) -> ovs::OvsdbAddressAndInterrupt<'_> {
+        ovs::OvsdbAddressAndInterrupt {
             given: self.ovs_db.as_ref(),
             interrupt: &self.interrupt,
         }

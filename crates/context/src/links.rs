@@ -49,7 +49,7 @@ pub fn find_host_ifindexes_in_tenants(
 
 /// Removes the addresses that the host has inside tenants. They mean nothing elsewhere, and other tenants may have
 /// the same ones.
-pub fn filter_out_tenant_addresses(
+pub fn filter_out_host_ips_in_tenants(
     netlink: &mut NetlinkSocket,
     held: &mut Vec<InterfaceAddress>,
 ) -> Result<()> {
@@ -58,10 +58,10 @@ pub fn filter_out_tenant_addresses(
     Ok(())
 }
 
-/// [`list_addresses`] without those [inside tenants](filter_out_tenant_addresses).
+/// [`list_addresses`] without those [inside tenants](filter_out_host_ips_in_tenants).
 pub fn list_non_tenant_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<InterfaceAddress>> {
     let mut held = list_addresses(netlink)?;
-    filter_out_tenant_addresses(netlink, &mut held).map(|()| held)
+    filter_out_host_ips_in_tenants(netlink, &mut held).map(|()| held)
 }
 
 /// The addresses and the main table's routes of one family.

@@ -13,7 +13,7 @@ use netpipe_containers::engine_socket;
 use netpipe_spec::define_options;
 use netpipe_spec::options::parse_option_value;
 use netpipe_spec::{OvsdbRemote, is_valid_name};
-use netpipe_store::KvUrl;
+use netpipe_store::MemberEndpointUrl;
 use netpipe_store::client_config::{ClientTlsFiles, KvClientConfig, UserCredentials};
 
 /// The longest password file that is read, in bytes.
@@ -28,13 +28,13 @@ pub const EMBEDDED_STORE_KEYWORD: &str = "embedded";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KvOptionValue {
     Embedded,
-    Member(KvUrl),
+    Member(MemberEndpointUrl),
 }
 
 fn parse_kv_option(text: &str) -> Result<KvOptionValue> {
     match text {
         EMBEDDED_STORE_KEYWORD => Ok(KvOptionValue::Embedded),
-        url => KvUrl::from_str(url).map(KvOptionValue::Member),
+        url => MemberEndpointUrl::from_str(url).map(KvOptionValue::Member),
     }
 }
 
@@ -259,7 +259,7 @@ impl SharedStoreOptions {
         self.kv == [KvOptionValue::Embedded]
     }
 
-    pub(super) fn member_urls(&self) -> Result<Vec<KvUrl>> {
+    pub(super) fn member_urls(&self) -> Result<Vec<MemberEndpointUrl>> {
         let url = |store: &KvOptionValue| match store {
             KvOptionValue::Member(url) => Ok(url.clone()),
             KvOptionValue::Embedded => {

@@ -15,7 +15,7 @@ pub enum RequestOrigin {
     #[default]
     Netpipe,
     /// The `attach` command, whose words hints can quote and correct.
-    Typed(command_line::AttachCommandGetter),
+    Typed(command_line::AttachArgvGetter),
     /// The `check` command.
     Check,
     /// A named topology. Everything that the request creates is recorded as belonging to it.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::records::managers::ManagerEndpointSource;
+use crate::records::managers::ManagerUrlsFromMembershipFile;
 use crate::records::membership::{FabricFileName, FabricMembership};
 use crate::records::shared_config::SharedStoreConfig;
 use crate::records::{self, RecordStore, StoreAccessMode, StoreConfig};
@@ -79,7 +79,8 @@ impl HostGlobalOptions {
             membership.shared_store_config(&settings.state_dir, FabricFileName::Certificate)?;
         if membership.etcd.is_none() {
             let (state_dir, first) = (settings.state_dir.clone(), membership.clone());
-            its.access.directory = Some(Arc::new(ManagerEndpointSource { state_dir, first }));
+            its.access.directory =
+                Some(Arc::new(ManagerUrlsFromMembershipFile { state_dir, first }));
         }
         match &mut settings.remote {
             // The settings may have newer credentials for the fabric's etcd.

@@ -274,7 +274,7 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
         let why = format!("`{name}` is refused, because everybody can write it");
         return Err(Error::usage(why).with_hint(format!("read it, and then: chmod go-w {name}")));
     }
-    let bytes = file::read_with_byte_limit(file, MAX_FILE_BYTES + 1).or_fail_with(cannot)?;
+    let bytes = file::read_stream_truncated(file, MAX_FILE_BYTES + 1).or_fail_with(cannot)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
         let why = format!("`{name}` is longer than {} KiB", MAX_FILE_BYTES >> 10);
         return Err(Error::usage(why));

@@ -50,7 +50,7 @@ pub fn add_failed_undo_hints(error: Error, leftover: FailedSteps, forgotten: Res
 }
 
 /// Combines errors: the first is the message, the rest are hints.
-pub fn combine_errors(errors: Vec<Error>) -> Error {
+pub fn first_error_with_rest_as_hints(errors: Vec<Error>) -> Error {
     let mut errors = errors.into_iter();
     let Some(mut first) = errors.next() else {
         return Error::failed("nothing failed");

@@ -10,10 +10,10 @@ use ipnetwork::IpNetwork;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
 use crate::multimap::{MapEditKind, MultiMap};
-use crate::netns_upstreams::{ManagedResolvConf, NetnsUpstreamServers};
+use crate::netns_upstreams::{EngineDnsServerLocator, ServersQueriedInsideNetns};
 use crate::segment_id::SegmentId;
 use netpipe_base::lock_ignoring_poison;
-use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::{IfName, NetworkName, OutboundList, Target, TenantName};
 
 /// What DNS needs to know of an attachment of this host.
@@ -72,16 +72,16 @@ impl Eq for ForeignSubnetCache {}
 /// Where the container's other names go.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ForwardingTarget {
-    To(NetnsUpstreamServers),
-    Listed(ManagedResolvConf),
+    To(ServersQueriedInsideNetns),
+    Listed(EngineDnsServerLocator),
 }
 
 impl DnsAttachment {
     pub(super) fn from_record(record: &AttachmentRecord) -> Self {
         let (engines, dns) = (record.engine_network.as_ref(), record.dns.as_ref());
         let name = engines.and_then(|it| it.engine_and_name());
-        let listed = || ManagedResolvConf::from_record(record).map(ForwardingTarget::Listed);
-        let forward = NetnsUpstreamServers::from_record(record)
+        let listed = || EngineDnsServerLocator::from_record(record).map(ForwardingTarget::Listed);
+        let forward = ServersQueriedInsideNetns::from_record(record)
             .map(ForwardingTarget::To)
             .or_else(listed);
         Self {
@@ -119,8 +119,8 @@ impl DnsAttachment {
     /// `dns` is none if the container's settings are not known.
     pub(super) fn from_joined_endpoint(
         record: &AttachmentRecord,
-        sandbox: NetnsUpstreamServers,
-        dns: Option<&ContainerDns>,
+        sandbox: ServersQueriedInsideNetns,
+        dns: Option<&ContainerDnsNamesAndServers>,
     ) -> Self {
         let compose = dns.and_then(|dns| dns.compose.as_ref());
         Self {
@@ -139,7 +139,7 @@ impl DnsAttachment {
         self.tenant.is_none() && (self.has_leases || has_other_router)
     }
 
-    fn netns_upstreams(&self) -> Option<NetnsUpstreamServers> {
+    fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         match self.forward.as_ref()? {
             ForwardingTarget::To(sandbox) => Some(sandbox.clone()),
             ForwardingTarget::Listed(started) => started.find_engine_dns_upstream(),
@@ -226,7 +226,7 @@ impl ContainerDnsAttachments {
     }
 
     /// Where its own servers, or its engine's, are asked.
-    pub fn netns_upstreams(&self) -> Option<NetnsUpstreamServers> {
+    pub fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         let sandbox = self.links.iter().find_map(|link| link.netns_upstreams());
         sandbox.filter(|it| {
             !self.hides_engine || self.has_custom_dns_servers() && !it.uses_docker_dns()
@@ -238,7 +238,7 @@ impl ContainerDnsAttachments {
     pub(super) fn read_foreign_docker_subnets(&self) -> Vec<IpNetwork> {
         self.read_foreign_subnets_in_netns(
             self.netns_upstreams()
-                .filter(NetnsUpstreamServers::uses_docker_dns),
+                .filter(ServersQueriedInsideNetns::uses_docker_dns),
         )
     }
 
@@ -256,7 +256,7 @@ impl ContainerDnsAttachments {
 
     fn read_foreign_subnets_in_netns(
         &self,
-        sandbox: Option<NetnsUpstreamServers>,
+        sandbox: Option<ServersQueriedInsideNetns>,
     ) -> Vec<IpNetwork> {
         let held = |it: InterfaceAddress| {
             let [ip, mask] = [it.address?, it.netmask?].map(|it| Some(it.as_sockaddr_in()?.ip()));
@@ -295,12 +295,12 @@ impl ContainerDnsAttachments {
     }
 
     /// Those servers, to be asked from its namespace without Docker's server in between.
-    pub fn custom_dns_upstreams(&self) -> Option<NetnsUpstreamServers> {
+    pub fn custom_dns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         let (sandbox, servers) = self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::To(sandbox)) => Some((sandbox, &link.servers)),
             _ => None,
         })?;
-        (!servers.is_empty()).then(|| NetnsUpstreamServers {
+        (!servers.is_empty()).then(|| ServersQueriedInsideNetns {
             servers: servers.clone(),
             ..sandbox.clone()
         })
@@ -308,19 +308,19 @@ impl ContainerDnsAttachments {
 
     /// Its sandbox, if netpipe is to answer there in the place of Docker's server. With `is_needed`, which a
     /// list `out` causes, `netpipe.dns=false` does not count.
-    pub fn docker_upstream_to_replace(&self, is_needed: bool) -> Option<NetnsUpstreamServers> {
+    pub fn docker_upstream_to_replace(&self, is_needed: bool) -> Option<ServersQueriedInsideNetns> {
         let wanted = self
             .links
             .iter()
             .filter(|link| link.replaces_docker || is_needed);
         wanted
             .filter_map(|link| link.netns_upstreams())
-            .find(NetnsUpstreamServers::uses_docker_dns)
+            .find(ServersQueriedInsideNetns::uses_docker_dns)
     }
 
     /// Its resolv.conf, if netpipe lists its server there. [`Self::docker_upstream_to_replace`] depends on that file,
     /// which is written after the record.
-    pub fn managed_resolv_conf(&self) -> Option<&ManagedResolvConf> {
+    pub fn managed_resolv_conf(&self) -> Option<&EngineDnsServerLocator> {
         self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::Listed(started)) => Some(started),
             _ => None,

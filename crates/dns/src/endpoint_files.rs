@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_base::create_private_dir;
 use netpipe_context::agent::{self, DnsControlRequest};
-use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::is_valid_name;
 use netpipe_sys::netns::Netns;
 
@@ -17,7 +17,7 @@ pub(crate) struct EndpointStateFile {
     pub path: PathBuf,
     pub cookie: u64,
     /// None until [`DockerEndpointFiles::write_attachment`].
-    pub link: Option<(AttachmentRecord, Option<ContainerDns>)>,
+    pub link: Option<(AttachmentRecord, Option<ContainerDnsNamesAndServers>)>,
 }
 
 /// The sandbox that Docker has named for each endpoint. The notes are files, so that they outlast both processes.
@@ -84,7 +84,7 @@ impl DockerEndpointFiles {
         &self,
         endpoint: &str,
         record: &AttachmentRecord,
-        dns: Option<ContainerDns>,
+        dns: Option<ContainerDnsNamesAndServers>,
     ) {
         if let Some(note) = self.read(endpoint) {
             let link = Some((record.clone(), dns));
@@ -97,7 +97,7 @@ impl DockerEndpointFiles {
             .file_path(endpoint)
             .is_some_and(|it| fs::remove_file(it).is_ok())
         {
-            agent::send_dns_control_request(
+            agent::connect_and_write_dns_request(
                 &self.state_dir,
                 &DnsControlRequest::Endpoint(endpoint.into()),
             );

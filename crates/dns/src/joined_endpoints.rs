@@ -10,7 +10,7 @@ use crate::bounded_map::BoundedMap;
 use crate::container::{AttachmentsByNetns, ContainerDnsAttachments, DnsAttachment};
 use crate::endpoint_files::EndpointStateFile;
 use crate::multimap::MapEditKind;
-use crate::netns_upstreams::NetnsUpstreamServers;
+use crate::netns_upstreams::ServersQueriedInsideNetns;
 use netpipe_base::lock_ignoring_poison;
 use netpipe_registry::record::AttachmentRecord;
 
@@ -64,7 +64,10 @@ impl JoinedDockerEndpoints {
             state.notify_container_changed(cookie, None);
         }
         let EndpointStateFile { path, cookie, link } = note?;
-        let ((record, dns), sandbox) = (link?, NetnsUpstreamServers::with_docker_dns(path, cookie));
+        let ((record, dns), sandbox) = (
+            link?,
+            ServersQueriedInsideNetns::with_docker_dns(path, cookie),
+        );
         let link = Arc::new(DnsAttachment::from_joined_endpoint(
             &record,
             sandbox,

@@ -56,13 +56,13 @@ use netpipe_sys::procfile;
 use outbound_policy::{NamePolicyVerdict, OutboundDnsPolicy};
 use query_history::DnsQueryHistory;
 use response::{
-    AnswerOrForwardDecision, DnsClient, DnsQueryKind, answer_from_local_names,
+    AnswerOrForwardDecision, DnsQueryKind, QueryAddressesAndTransport, answer_from_local_names,
     build_blocked_name_response, build_hosts_file_response, build_servfail_response,
-    classify_query, copy_as_type_a_query, extract_answer_addresses, is_netpipe_probe_query,
-    lowercase_qname,
+    classify_query_by_record_type, copy_as_type_a_query, extract_answer_addresses,
+    is_netpipe_detection_query, lowercase_qname,
 };
 use service_tasks::ExcludedBackendHosts;
-use throttled_cache::ThrottledCache;
+use throttled_cache::CpuCostBasedTtlCache;
 use view::NamesVisibleToClient;
 
 /// Whether a socket of this host has port 53 at one of netpipe's addresses, or at all addresses.
@@ -80,7 +80,7 @@ fn is_port_53_bound_on_host(server: IpAddr) -> bool {
 }
 
 /// The list of sockets grows with the open questions, and is read for each that finds nothing.
-static PORT_53_LISTENER_CACHE: ThrottledCache<Vec<String>> = ThrottledCache::new();
+static PORT_53_LISTENER_CACHE: CpuCostBasedTtlCache<Vec<String>> = CpuCostBasedTtlCache::new();
 
 /// The addresses of this host's UDP sockets with port 53.
 fn read_port_53_listeners() -> Vec<String> {

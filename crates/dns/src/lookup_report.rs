@@ -13,7 +13,7 @@ use netpipe_spec::{DnsAlias, TenantName};
 
 /// The lookups of one link of a container. Each name is in lower case, and is valid in a list `out`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DnsLookupReport {
+pub struct ClientResolvedAndRefusedNames {
     pub tenant: TenantName,
     /// The link's own addresses.
     pub clients: Vec<IpAddr>,
@@ -30,13 +30,13 @@ pub struct DnsLookupReport {
 }
 
 /// The last records of this host's addresses that are free now, as far as the DNS server remembers them.
-pub fn query_removed_attachments(state_dir: &Path) -> Vec<AttachmentRecord> {
+pub fn query_last_owners_of_freed_ips(state_dir: &Path) -> Vec<AttachmentRecord> {
     let answer = agent::call_dns_server(state_dir, &DnsControlRequest::Ended).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()
 }
 
 /// Asks this host's DNS server. The list is empty if none runs.
-pub fn query_lookup_reports(state_dir: &Path) -> Vec<DnsLookupReport> {
+pub fn query_resolved_and_refused_names(state_dir: &Path) -> Vec<ClientResolvedAndRefusedNames> {
     let answer = agent::call_dns_server(state_dir, &DnsControlRequest::Lookups).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()
 }

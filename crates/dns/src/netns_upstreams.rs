@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::throttled_cache::ThrottledCache;
+use crate::throttled_cache::CpuCostBasedTtlCache;
 use netpipe_containers::starting;
 use netpipe_exec::dns::divert::DOCKER_DNS_IP;
 use netpipe_exec::dns::docker;
@@ -46,12 +46,12 @@ fn is_docker_dns_listening(pid: u32) -> bool {
 /// A container that netpipe has connected itself, and that may be on a network with its engine's server
 /// too, now or later.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ManagedResolvConf {
+pub struct EngineDnsServerLocator {
     file: ResolvConfLocation,
     id: String,
     cookie: u64,
     /// The container decides how long its file and its list of sockets are.
-    sandbox: Arc<ThrottledCache<Option<NetnsUpstreamServers>>>,
+    sandbox: Arc<CpuCostBasedTtlCache<Option<ServersQueriedInsideNetns>>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +61,7 @@ enum ResolvConfLocation {
     Recorded(PathBuf),
 }
 
-impl ManagedResolvConf {
+impl EngineDnsServerLocator {
     pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let file = match (&record.at_start, &record.described_in) {
             (Some(_), Some(all)) => ResolvConfLocation::Described(all.clone()),
@@ -71,7 +71,7 @@ impl ManagedResolvConf {
             file,
             id: record.container.clone()?,
             cookie: record.netns_cookie,
-            sandbox: Arc::new(ThrottledCache::new()),
+            sandbox: Arc::new(CpuCostBasedTtlCache::new()),
         })
     }
 
@@ -83,7 +83,7 @@ impl ManagedResolvConf {
     }
 
     /// Its sandbox, if its engine's server answers there.
-    pub(super) fn find_engine_dns_upstream(&self) -> Option<NetnsUpstreamServers> {
+    pub(super) fn find_engine_dns_upstream(&self) -> Option<ServersQueriedInsideNetns> {
         self.sandbox.get_or_compute(|| {
             let conf = ResolvConf::read(&self.find_path()?).ok()?;
             let pid = conf.listed?.process?;
@@ -92,9 +92,9 @@ impl ManagedResolvConf {
                     .then_some(DOCKER_DNS_IP)
             };
             let server = find_podman_dns_server(&conf).or_else(dockers)?;
-            Some(NetnsUpstreamServers {
+            Some(ServersQueriedInsideNetns {
                 servers: vec![server],
-                ..NetnsUpstreamServers::with_docker_dns(netns_path_of_pid(pid), self.cookie)
+                ..ServersQueriedInsideNetns::with_docker_dns(netns_path_of_pid(pid), self.cookie)
             })
         })
     }
@@ -106,15 +106,15 @@ fn netns_path_of_pid(pid: u32) -> PathBuf {
 
 /// The network namespace of a container, with the servers that are asked there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NetnsUpstreamServers {
+pub struct ServersQueriedInsideNetns {
     pub(super) path: PathBuf,
     pub(super) cookie: u64,
     pub servers: Vec<IpAddr>,
     /// The container decides how many sockets there are to search.
-    pub(super) ports: Arc<ThrottledCache<Option<[u16; 2]>>>,
+    pub(super) ports: Arc<CpuCostBasedTtlCache<Option<[u16; 2]>>>,
 }
 
-impl NetnsUpstreamServers {
+impl ServersQueriedInsideNetns {
     /// The sandbox that a record names. Docker's server knows the container's own servers, and asks them itself.
     pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let (dns, cookie) = (record.dns.as_deref(), record.netns_cookie);
@@ -138,7 +138,7 @@ impl NetnsUpstreamServers {
             path,
             cookie,
             servers: vec![DOCKER_DNS_IP],
-            ports: Arc::new(ThrottledCache::new()),
+            ports: Arc::new(CpuCostBasedTtlCache::new()),
         }
     }
 

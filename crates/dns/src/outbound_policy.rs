@@ -8,7 +8,7 @@ use crate::name_table::NameTable;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{DomainPattern, OutboundDestination};
 use netpipe_spec::{OutboundList, TenantName};
-use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrTargetName};
+use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
 
 /// A link with a list `out`, its own or its network's.
 #[derive(Debug, Clone)]
@@ -35,14 +35,14 @@ pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
 pub fn build_resolved_ip_entries<'d>(
     domains: impl IntoIterator<Item = &'d DomainPattern>,
     clients: &[IpAddr],
-    told: &[ResolvedIpOrTargetName],
+    told: &[ResolvedIpOrCnameTarget],
 ) -> Vec<AllowedDnsAnswer> {
     let mut all = Vec::new();
     for domain in domains {
         for told in told {
             let own = clients.iter().filter(|client| match told {
-                ResolvedIpOrTargetName::Address(address) => client.is_ipv4() == address.is_ipv4(),
-                ResolvedIpOrTargetName::Name(_) => clients.first() == Some(client),
+                ResolvedIpOrCnameTarget::Address(address) => client.is_ipv4() == address.is_ipv4(),
+                ResolvedIpOrCnameTarget::Name(_) => clients.first() == Some(client),
             });
             all.extend(own.map(|&client| AllowedDnsAnswer {
                 domain: domain.clone(),
@@ -251,7 +251,7 @@ mod tests {
     fn an_address_is_learnt_for_each_entry_that_covers_the_name() {
         let exit = &policy_from_lists(&["api.test:443, *.test:80, other.test"]).exits[0];
         let (told, domains) = (
-            ResolvedIpOrTargetName::Address([192, 0, 2, 7].into()),
+            ResolvedIpOrCnameTarget::Address([192, 0, 2, 7].into()),
             exit.list.domains(),
         );
         let all = build_resolved_ip_entries(

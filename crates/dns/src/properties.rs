@@ -6,8 +6,8 @@ use simple_dns::rdata::{A, CNAME, OPT, RData, TXT};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
 
 use crate::{
-    AnswerOrForwardDecision, DnsClient, DnsMessage, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES,
-    MapEditKind, NameRecord, NameTable, UpstreamDnsConfig, answer_from_local_names,
+    AnswerOrForwardDecision, DnsMessage, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES, MapEditKind,
+    NameRecord, NameTable, QueryAddressesAndTransport, UpstreamDnsConfig, answer_from_local_names,
 };
 use netpipe_fuzz::ValueGenerator;
 
@@ -29,7 +29,7 @@ fn answer_for_sample_client(
     query: &[u8],
     by_tcp: bool,
 ) -> AnswerOrForwardDecision {
-    let asker = DnsClient {
+    let asker = QueryAddressesAndTransport {
         address: [10, 0, 9, 2].into(),
         server: "10.0.9.1/16".parse().unwrap(),
         by_tcp,

@@ -21,7 +21,7 @@ pub struct NeverForwardedNames {
     answered: PersistentLineSet,
 }
 
-fn format_file_line(names: &NameTable, name: &str) -> String {
+fn format_tenant_and_name_line(names: &NameTable, name: &str) -> String {
     format!("{}/{name}\n", names.tenant().map_or("", |it| it.as_str()))
 }
 
@@ -41,7 +41,7 @@ impl NeverForwardedNames {
             let is_new = self
                 .answered
                 .all
-                .get(&format_file_line(names, name))
+                .get(&format_tenant_and_name_line(names, name))
                 .is_none()
                 && !view.is_dotted_container_name(name);
             for one in is_new
@@ -51,7 +51,7 @@ impl NeverForwardedNames {
             {
                 let full = one.network.as_ref().map(|it| format!("{}.{it}", one.name));
                 for form in [name].into_iter().chain(full.as_deref()) {
-                    self.answered.add(format_file_line(names, form));
+                    self.answered.add(format_tenant_and_name_line(names, form));
                 }
                 self.answered.evict_oldest_unused(|_| false);
             }
@@ -101,7 +101,7 @@ impl NeverForwardedNames {
         };
         self.answered
             .all
-            .get(&format_file_line(names, service.unwrap_or(name)))
+            .get(&format_tenant_and_name_line(names, service.unwrap_or(name)))
             .is_some()
             || service.is_some_and(may_be_service)
     }

@@ -55,7 +55,7 @@ pub enum AnswerOrForwardDecision {
 
 /// A DNS client.
 #[derive(Debug, Clone, Copy)]
-pub struct DnsClient {
+pub struct QueryAddressesAndTransport {
     pub address: IpAddr,
     /// The address that it queried, with that subnet's prefix.
     pub server: IpNetwork,
@@ -65,7 +65,7 @@ pub struct DnsClient {
 pub fn answer_from_local_names(
     view: &NamesVisibleToClient<'_>,
     question: &[u8],
-    asker: DnsClient,
+    asker: QueryAddressesAndTransport,
 ) -> AnswerOrForwardDecision {
     // An answer to a response could be answered in turn, for ever.
     let Some(flags) =
@@ -88,14 +88,14 @@ pub fn answer_from_local_names(
     let unserved = (!is_served).then_some(rcode::REFUSED);
     match other_opcode.or(query.malformed_query_rcode()).or(unserved) {
         Some(code) => AnswerOrForwardDecision::Answer(query.build_response(code, 0, &[], &[])),
-        None => resolve_valid_query(view, &query, asker),
+        None => answer_locally_or_choose_forwarding(view, &query, asker),
     }
 }
 
-fn resolve_valid_query(
+fn answer_locally_or_choose_forwarding(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
-    asker: DnsClient,
+    asker: QueryAddressesAndTransport,
 ) -> AnswerOrForwardDecision {
     let name = query.qname().unwrap_or_default();
     let short = strip_netpipe_domain(&name);
@@ -112,7 +112,7 @@ fn resolve_valid_query(
     {
         return AnswerOrForwardDecision::Forward;
     }
-    let found = find_records(view, short.unwrap_or(&name), asker);
+    let found = find_local_address_or_ptr_records(view, short.unwrap_or(&name), asker);
     let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_engine_or_custom_dns();
     // From netpipe's domain the client goes on to the bare name, for which Docker's server comes first.
     let ttl = found
@@ -153,7 +153,7 @@ fn resolve_valid_query(
 fn build_authoritative_response(
     query: &DnsMessage<'_>,
     all: &[TypeAndRdata],
-    asker: DnsClient,
+    asker: QueryAddressesAndTransport,
     ttl: u32,
 ) -> Option<Vec<u8>> {
     let is_wanted = |(kind, _): &&TypeAndRdata| [*kind, ANY_TYPE_OR_CLASS].contains(&query.qtype());
@@ -177,7 +177,7 @@ fn build_authoritative_response(
 pub fn build_hosts_file_response(
     hosts: &HostsFileCache,
     query: &DnsMessage<'_>,
-    asker: DnsClient,
+    asker: QueryAddressesAndTransport,
 ) -> Option<Vec<u8>> {
     let name = query.qname()?;
     let all: Vec<TypeAndRdata> = match query.qtype() {
@@ -231,11 +231,11 @@ pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
 }
 
 /// The names that a response leads its client to.
-pub fn extract_target_names(response: &[u8]) -> Vec<String> {
+pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
     DnsMessage::parse(response).map_or_else(Vec::new, |it| it.answer_targets_and_rdata(TYPE_A).0)
 }
 
-/// The addresses that a response gives for the question's name, or for one of its [`extract_target_names`].
+/// The addresses that a response gives for the question's name, or for one of its [`extract_cname_srv_mx_targets`].
 pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
     let Some(response) = DnsMessage::parse(response) else {
         return Vec::new();
@@ -263,7 +263,7 @@ pub enum DnsQueryKind {
     Other,
 }
 
-pub fn classify_query(query: &DnsMessage<'_>) -> DnsQueryKind {
+pub fn classify_query_by_record_type(query: &DnsMessage<'_>) -> DnsQueryKind {
     match query.qtype() {
         TYPE_A => DnsQueryKind::Ipv4,
         TYPE_AAAA => DnsQueryKind::Ipv6,
@@ -297,7 +297,7 @@ pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> V
 }
 
 /// Whether a query is the probe for netpipe.
-pub fn is_netpipe_probe_query(question: &[u8]) -> bool {
+pub fn is_netpipe_detection_query(question: &[u8]) -> bool {
     question == build_probe_query()
 }
 
@@ -313,10 +313,10 @@ struct FoundRecords {
     ttl: Option<u32>,
 }
 
-fn find_records(
+fn find_local_address_or_ptr_records(
     view: &NamesVisibleToClient<'_>,
     name: &str,
-    asker: DnsClient,
+    asker: QueryAddressesAndTransport,
 ) -> Option<FoundRecords> {
     let only = |all| {
         Some(FoundRecords {
@@ -408,14 +408,14 @@ mod tests {
     fn answer_from_table(
         names: &NameTable,
         question: &[u8],
-        asker: super::DnsClient,
+        asker: super::QueryAddressesAndTransport,
     ) -> AnswerOrForwardDecision {
         let view = NamesVisibleToClient::for_address(names, asker.address, asker.server);
         super::answer_from_local_names(&view, question, asker)
     }
 
-    fn sample_client(by_tcp: bool) -> super::DnsClient {
-        super::DnsClient {
+    fn sample_client(by_tcp: bool) -> super::QueryAddressesAndTransport {
+        super::QueryAddressesAndTransport {
             address: [10, 0, 0, 2].into(),
             server: "10.0.0.1/24".parse().unwrap(),
             by_tcp,

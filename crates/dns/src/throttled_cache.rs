@@ -12,18 +12,18 @@ const TTL_TO_COMPUTE_TIME_RATIO: u32 = 50;
 
 /// The value and its expiry. A cheap value is at most a few milliseconds old.
 #[derive(Debug)]
-pub(super) struct ThrottledCache<T>(Mutex<Option<(Instant, T)>>);
+pub(super) struct CpuCostBasedTtlCache<T>(Mutex<Option<(Instant, T)>>);
 
 /// A saved value is no part of its owner's identity.
-impl<T> PartialEq for ThrottledCache<T> {
+impl<T> PartialEq for CpuCostBasedTtlCache<T> {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl<T> Eq for ThrottledCache<T> {}
+impl<T> Eq for CpuCostBasedTtlCache<T> {}
 
-impl<T: Clone> ThrottledCache<T> {
+impl<T: Clone> CpuCostBasedTtlCache<T> {
     pub(super) const fn new() -> Self {
         Self(Mutex::new(None))
     }

@@ -28,7 +28,7 @@ const MIN_LEASE_TIME_LEFT: Duration =
 
 /// The result of a question that may stay without an answer.
 #[derive(Debug)]
-pub enum UnansweredRequestOutcome {
+pub enum KeptLeaseOrNoReplyError {
     /// The recorded lease is among what was given.
     Kept(Box<AddressLease>),
     Without(Error),
@@ -71,7 +71,7 @@ impl Executor<'_> {
         self.given.clone()
     }
 
-    pub fn take_unanswered_requests(&mut self) -> Vec<UnansweredRequestOutcome> {
+    pub fn take_unanswered_requests(&mut self) -> Vec<KeptLeaseOrNoReplyError> {
         std::mem::take(&mut self.unanswered)
     }
 
@@ -114,13 +114,13 @@ impl Executor<'_> {
             (Ok(None), Some((lease, given))) => {
                 self.given.push(given);
                 self.unanswered
-                    .push(UnansweredRequestOutcome::Kept(Box::new(lease)));
+                    .push(KeptLeaseOrNoReplyError::Kept(Box::new(lease)));
             }
             (Err(error), _)
                 if question.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
             {
                 self.unanswered
-                    .push(UnansweredRequestOutcome::Without(error));
+                    .push(KeptLeaseOrNoReplyError::Without(error));
             }
             (given, _) => {
                 self.given.extend(given?);
@@ -364,7 +364,8 @@ impl Executor<'_> {
         router: Option<Ipv4Addr>,
     ) -> Result<Ipv4Addr> {
         let cannot = || "cannot read the routes of the target".to_owned();
-        let routes = route::list(self.netlink_for_side(NetnsSide::Target)?).or_fail_with(cannot)?;
+        let routes = route::list_main_table(self.netlink_for_side(NetnsSide::Target)?)
+            .or_fail_with(cannot)?;
         let there = routes
             .iter()
             .filter(|route| route.link == link && route.destination.contains(to.into()));
@@ -408,7 +409,7 @@ impl Executor<'_> {
         for address in made {
             ignore_not_found(addr::delete(netlink, index, address.ip)).or_fail_with(cannot)?;
         }
-        let routes = route::list(netlink).or_fail_with(cannot)?;
+        let routes = route::list_main_table(netlink).or_fail_with(cannot)?;
         // RTPROT_RA in linux/rtnetlink.h.
         let of_routers = |route: &&route::Route| route.link == index && route.protocol == 9;
         for route in routes.iter().filter(of_routers) {

@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
-use crate::dhcp::UnansweredRequestOutcome;
+use crate::dhcp::KeptLeaseOrNoReplyError;
 use crate::{dry_run, fault_injection, vlan_notrack};
 use netpipe_base::{Error, Result, ResultExt};
 use netpipe_lookup::router::RouterNetnsHandle;
@@ -36,7 +36,7 @@ pub struct Executor<'a> {
     /// The router of the last step that was in one, with its name.
     pub(super) router: Option<(String, RouterNetnsHandle)>,
     pub(super) given: Vec<DhcpOrSlaacResult>,
-    pub(super) unanswered: Vec<UnansweredRequestOutcome>,
+    pub(super) unanswered: Vec<KeptLeaseOrNoReplyError>,
     /// Until when servers may take to answer, once one was asked.
     pub(super) patient_until: Option<Instant>,
 }

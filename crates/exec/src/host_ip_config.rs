@@ -168,7 +168,7 @@ fn delete_address(
 ) -> KernelResult<bool> {
     let deleted = raw_ip_config::delete_address(netlink, link, address)?;
     if let Some(route) = address.prefix_route_left_on_delete().filter(|_| deleted) {
-        let held = raw_ip_config::list_addresses(netlink)?;
+        let held = raw_ip_config::list_addresses_of_all_links(netlink)?;
         let mut held = held.iter().filter(|(of, _)| *of == link);
         if !held.any(|(_, other)| other.implies_prefix_route(route.destination)) {
             raw_ip_config::delete_route(netlink, link, &route)?;

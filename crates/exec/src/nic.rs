@@ -41,7 +41,12 @@ impl Executor<'_> {
             }
             NicSubinterfaceStep::SetManner { name, wanted, .. } => {
                 let netlink = self.netlink_for_side(NetnsSide::Target)?;
-                new_link::set_macvlan_or_ipvlan_mode(netlink, name, wanted.mode, &wanted.sources)
+                new_link::change_existing_macvlan_or_ipvlan_mode(
+                    netlink,
+                    name,
+                    wanted.mode,
+                    &wanted.sources,
+                )
             }
             NicSubinterfaceStep::AddHostRoute(route) => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, &route.dev, |host, index| {
@@ -56,16 +61,16 @@ impl Executor<'_> {
                         index.and_then(|index| delete_route_to_container(self.host, index, route))
                     }
                 };
-                return deleted.map_err(|error| nic_step_error(step, error));
+                return deleted.map_err(|error| vlan_or_shim_step_error(step, error));
             }
             NicSubinterfaceStep::AddProxy { dev, ip } => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
-                    neigh::add_proxy(host, index, *ip)
+                    neigh::add_ndp_proxy(host, index, *ip)
                 })?
             }
         };
         done.map(|()| true)
-            .map_err(|error| nic_step_error(step, error))
+            .map_err(|error| vlan_or_shim_step_error(step, error))
     }
 }
 
@@ -92,7 +97,7 @@ fn add_route_to_container(
     if let Some(mac) = wanted.mac {
         neigh::set_permanent(host, index, wanted.ip, mac)?;
     }
-    let added = route::add(host, &build_kernel_route(wanted, index));
+    let added = route::add(host, &build_host_route_to_container(wanted, index));
     if added.is_err() && wanted.mac.is_some() {
         let _ = neigh::delete(host, index, wanted.ip);
     }
@@ -104,14 +109,14 @@ fn delete_route_to_container(
     index: u32,
     wanted: &HostRouteToContainer,
 ) -> KernelResult<bool> {
-    let deleted = route::delete(host, &build_kernel_route(wanted, index));
+    let deleted = route::delete(host, &build_host_route_to_container(wanted, index));
     if wanted.mac.is_some() {
         neigh::delete(host, index, wanted.ip)?;
     }
     deleted
 }
 
-fn build_kernel_route(wanted: &HostRouteToContainer, link: u32) -> Route {
+fn build_host_route_to_container(wanted: &HostRouteToContainer, link: u32) -> Route {
     Route {
         source: wanted.source,
         ..Route::new(wanted.ip.into(), None, link, None)
@@ -119,7 +124,7 @@ fn build_kernel_route(wanted: &HostRouteToContainer, link: u32) -> Route {
 }
 
 /// The operation that failed.
-fn format_step_failure(step: &NicSubinterfaceStep) -> String {
+fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
     match step {
         NicSubinterfaceStep::AddVlan(vlan) => {
             format!("cannot create VLAN {} of `{}`", vlan.id, vlan.parent)
@@ -140,9 +145,9 @@ fn format_step_failure(step: &NicSubinterfaceStep) -> String {
     }
 }
 
-fn nic_step_error(step: &NicSubinterfaceStep, error: KernelError) -> Error {
+fn vlan_or_shim_step_error(step: &NicSubinterfaceStep, error: KernelError) -> Error {
     let errno = error.errno;
-    let what = format_step_failure(step);
+    let what = format_vlan_or_shim_step_failure(step);
     if let (libc::EOPNOTSUPP, NicSubinterfaceStep::AddVlan(vlan)) = (errno, step) {
         return Error::failed(format!("{what}: kernel has no {} support", vlan.protocol))
             .with_hint("modprobe 8021q");

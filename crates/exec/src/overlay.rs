@@ -28,17 +28,18 @@ pub(super) fn create_tunnel_from_host_or_hub(
     };
     let mut hub = wanted.below.as_ref().map(open).transpose()?;
     let below = hub.as_mut().map_or(host, |hub| &mut hub.netlink);
-    create_tunnel_link(below, wanted, netns).map_err(|error| tunnel_creation_error(wanted, error))
+    create_tunnel_or_wireguard_link(below, wanted, netns)
+        .map_err(|error| tunnel_creation_error(wanted, error))
 }
 
-fn create_tunnel_link(
+fn create_tunnel_or_wireguard_link(
     below: &mut NetlinkSocket,
     wanted: &DesiredOverlayLink,
     netns: &Netns,
 ) -> KernelResult<()> {
     let DesiredOverlayLink { name, mac, mtu, .. } = wanted;
     let Some(encap) = &wanted.encap else {
-        return wireguard::add_link(below, name, *mtu, netns.as_fd());
+        return wireguard::add_link_in_other_netns(below, name, *mtu, netns.as_fd());
     };
     // Before Linux 6.15, GRE sends from the namespace that it is made in, so it is moved.
     let moves = encap.kind.is_gre();
@@ -102,8 +103,9 @@ pub fn try_tunnel_in_scratch_netns(
 ) -> Result<Option<HexBytes32>> {
     let new = || Netns::from_fd(netns::create()?, "a trial");
     let (below, above) = (new()?, new()?);
-    let made =
-        below.run_inside(|| create_tunnel_link(&mut NetlinkSocket::open()?, wanted, &above))?;
+    let made = below.run_inside(|| {
+        create_tunnel_or_wireguard_link(&mut NetlinkSocket::open()?, wanted, &above)
+    })?;
     made.map_err(|error| tunnel_creation_error(wanted, error))?;
     if wanted.encap.is_some() {
         return Ok(None);
@@ -119,7 +121,7 @@ pub fn try_tunnel_in_scratch_netns(
 
 /// Gives a router its route to an address on another host, or takes that away. Nothing is read but the
 /// index of a link, and the agent hears no event of it.
-pub fn update_remote_container_route(
+pub fn set_or_delete_remote_container_route(
     netns: &str,
     ip: IpAddr,
     route: Option<&StaticRoute<IfName>>,

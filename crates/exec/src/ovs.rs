@@ -29,7 +29,7 @@ impl Executor<'_> {
                 }
                 self.indices.clear();
                 self.with_ovsdb_client(&uninterrupted, db, |client| {
-                    ovsdb::delete_bridge(client, name, mark, *only_unused)
+                    ovsdb::delete_bridge_if_owned(client, name, mark, *only_unused)
                 })
             }
             OvsStep::MarkBridge { db, name, mark, .. } => self
@@ -57,7 +57,7 @@ impl Executor<'_> {
                 .map(|()| true),
             OvsStep::DelPort { db, name, mark } => {
                 self.with_ovsdb_client(&uninterrupted, db, |client| {
-                    ovsdb::delete_port(client, name, mark)
+                    ovsdb::delete_port_if_owned(client, name, mark)
                 })
             }
             OvsStep::WholeChecksums { dev } => self.disable_tx_checksum_offload(dev).map(|()| true),

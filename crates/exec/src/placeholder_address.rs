@@ -50,7 +50,7 @@ impl Executor<'_> {
 
 /// Whether each link that has the IPv6 address also has its local route.
 fn ipv6_address_has_local_routes(netlink: &mut NetlinkSocket, ip: IpAddr) -> KernelResult<bool> {
-    let mut routes = raw_ip_config::list_routes(netlink)?;
+    let mut routes = raw_ip_config::list_routes_of_all_links(netlink)?;
     routes.retain(|(_, route)| route.kind == libc::RTN_LOCAL && route.destination.ip() == ip);
 
     let addresses = addr::list_by_family(netlink, true)?;

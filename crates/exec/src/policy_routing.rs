@@ -24,13 +24,16 @@ impl Executor<'_> {
                     policy_routing::delete_route(netlink, &route_with_ifindex(route, link))
                 })?,
             ),
-            PolicyRoutingStep::AddRule(rule) => {
-                policy_routing::add_rule(self.netlink_for_side(NetnsSide::Target)?, *rule)
-            }
-            PolicyRoutingStep::DelRule(rule) => ignore_not_found(policy_routing::delete_rule(
+            PolicyRoutingStep::AddRule(rule) => policy_routing::add_source_rule_if_absent(
                 self.netlink_for_side(NetnsSide::Target)?,
                 *rule,
-            )),
+            ),
+            PolicyRoutingStep::DelRule(rule) => {
+                ignore_not_found(policy_routing::delete_source_rule(
+                    self.netlink_for_side(NetnsSide::Target)?,
+                    *rule,
+                ))
+            }
         };
         outcome.map_err(|error| policy_routing_step_error(step, error))
     }

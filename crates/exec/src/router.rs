@@ -124,11 +124,11 @@ fn apply_step_in_current_netns(
             new,
         } => overlay::configure_wireguard(key_file, *port, gone, new)?,
         RouterStep::Add(item) => {
-            return add_netns_object(netlink, item)
+            return apply_link_route_or_sysctl_setting(netlink, item)
                 .map_err(|error| wrap_kernel_error(format!("cannot set {item}"), error));
         }
         RouterStep::Del(item) => {
-            return ignore_not_found(delete_netns_object(netlink, item))
+            return ignore_not_found(delete_address_route_or_l2_entry(netlink, item))
                 .or_fail_with(|| format!("cannot delete {item}"));
         }
         RouterStep::WholeChecksums(port) => ethtool::set_tx_checksum(port, false)
@@ -208,7 +208,10 @@ fn derive_ifindex_from_name(port: &IfName) -> u32 {
 }
 
 /// Whether it changed anything.
-fn add_netns_object(netlink: &mut NetlinkSocket, item: &NetnsConfigObject) -> KernelResult<bool> {
+fn apply_link_route_or_sysctl_setting(
+    netlink: &mut NetlinkSocket,
+    item: &NetnsConfigObject,
+) -> KernelResult<bool> {
     ignore_already_exists(match item {
         NetnsConfigObject::Setting { key, value, .. } => match sysctl::set(key, value) {
             Err(error)
@@ -256,7 +259,7 @@ fn add_netns_object(netlink: &mut NetlinkSocket, item: &NetnsConfigObject) -> Ke
     })
 }
 
-fn delete_netns_object(
+fn delete_address_route_or_l2_entry(
     netlink: &mut NetlinkSocket,
     item: &NetnsConfigObject,
 ) -> KernelResult<bool> {

@@ -20,7 +20,7 @@ impl Executor<'_> {
         };
         let netlink = self.netlink_for_side(NetnsSide::Target)?;
         let all = qdisc::list(netlink).or_fail_with(cannot)?;
-        let now = match qdisc::find_root(&all, index) {
+        let now = match qdisc::classify_root_qdisc_ownership(&all, index) {
             RootQdiscOwnership::Foreign(..) if wanted.is_empty() => return Ok(false),
             root @ RootQdiscOwnership::Foreign(..) => return Err(foreign_qdisc_error(dev, &root)),
             root => root.netpipe_shaping(),
@@ -97,7 +97,7 @@ fn restore_qdiscs(netlink: &mut NetlinkSocket, link: u32, before: &ShapingQdiscs
         netlink,
         link,
         before,
-        &qdisc::find_root(&all, link).netpipe_shaping(),
+        &qdisc::classify_root_qdisc_ownership(&all, link).netpipe_shaping(),
     )
 }
 

@@ -189,7 +189,7 @@ impl FabricAdminClient {
         self.add_user(&user, &[HOSTS_ROLE, &user])?;
         // A removal deletes the node and then the user, so one of the two sides sees the other's work.
         let node: Option<fabric::NodeRecord> =
-            fabric::read_record(&self.kv, &keys::node_key(host))?;
+            fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?;
         if node.is_some_and(|node| node.key == key) {
             return Ok(());
         }

@@ -134,11 +134,12 @@ impl FabricAdminClient {
         key: HexBytes32,
         now: u64,
     ) -> Result<FabricHosts> {
-        let token = fabric::read_record(
+        let token = fabric::get_and_decode_by_key(
             &self.kv,
             &keys::token_key(HexBytes32::sha256(&hello.secret)),
         )?;
-        let node: Option<NodeRecord> = fabric::read_record(&self.kv, &keys::node_key(&hello.name))?;
+        let node: Option<NodeRecord> =
+            fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(&hello.name))?;
         if node.is_none_or(|node| node.key != key) {
             check_token(token.as_ref(), hello.expires, now)?;
         }
@@ -214,7 +215,9 @@ impl FabricAdminClient {
         if vtep.supports_access_lists() {
             return Ok(());
         }
-        let stored = self.kv.get_prefix(&keys::service_data_prefix())?;
+        let stored = self
+            .kv
+            .get_prefix(&keys::services_ports_and_drains_prefix())?;
         let all = stored.iter().map(|pair| &pair.key).chain(own.keys());
         let older = [applicant.name.to_owned()];
         services::find_first_service_name(all).map_or(Ok(()), |service| {
@@ -255,7 +258,7 @@ impl FabricAdminClient {
             };
             let number = number.ok_or_else(full)?;
             let mut txn = Txn::when([prefix_unchanged_since_guard(
-                keys::nodes_prefix(),
+                keys::node_enrolments_prefix(),
                 read.revision,
             )]);
             txn.success
@@ -268,8 +271,10 @@ impl FabricAdminClient {
                     manager: applicant.token.is_none(),
                     member: None,
                 };
-                txn.success
-                    .push(Op::put(keys::node_key(applicant.name), encode(&node)?));
+                txn.success.push(Op::put(
+                    keys::node_enrolment_key(applicant.name),
+                    encode(&node)?,
+                ));
                 if let Some(key) = &applicant.token {
                     self.add_token_use_to_txn(key, &mut txn)?;
                 }

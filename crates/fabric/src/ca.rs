@@ -60,14 +60,17 @@ pub fn read_trusted_digest(state_dir: &Path) -> Result<HexBytes32> {
 }
 
 /// The certificates that follow a host's own in its TLS chain.
-pub fn read_chain(state_dir: &Path) -> Result<CertificateChain> {
+pub fn read_current_and_past_ca_chain(state_dir: &Path) -> Result<CertificateChain> {
     let history: CaRotationHistory = FabricFileName::CaHistory
         .read_json(state_dir)?
         .unwrap_or_default();
-    build_chain(&FabricFileName::Ca.read(state_dir)?, &history)
+    build_current_and_past_ca_chain(&FabricFileName::Ca.read(state_dir)?, &history)
 }
 
-fn build_chain(certificate: &str, history: &CaRotationHistory) -> Result<CertificateChain> {
+fn build_current_and_past_ca_chain(
+    certificate: &str,
+    history: &CaRotationHistory,
+) -> Result<CertificateChain> {
     let earlier = history.earlier.iter();
     let earlier = earlier.flat_map(|one| [one.successor.as_str(), one.certificate.as_str()]);
     [certificate]
@@ -250,7 +253,8 @@ mod tests {
         let own = signer
             .issue_manager_certificate(&key, [192, 0, 2, 1].into())
             .unwrap();
-        let mut chain = build_chain(&shown.certificate, &shown.history).unwrap();
+        let mut chain =
+            build_current_and_past_ca_chain(&shown.certificate, &shown.history).unwrap();
         chain.insert(0, pki::pem_to_der(&own).unwrap());
         verify_manager_chain(&chain, trusting.digest().unwrap(), unix_now_secs()).is_ok()
     }

@@ -78,7 +78,7 @@ pub fn start(state_dir: &Path) -> Result<u32> {
 }
 
 /// Waits for the process to exit, and reaps it if it is a child of this one.
-fn wait_for_exit(pid: u32, ended: &OwnedFd, timeout: Duration) -> bool {
+fn wait_and_reap_with_timeout(pid: u32, ended: &OwnedFd, timeout: Duration) -> bool {
     let has_ended = Interrupt::default()
         .wait_readable(ended, timeout)
         .unwrap_or(false);
@@ -98,7 +98,7 @@ pub fn stop(state_dir: &Path) -> Result<()> {
         if running_pid(state_dir) == Some(pid) {
             let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
         }
-        if wait_for_exit(pid, &ended, STOP_TIMEOUT) {
+        if wait_and_reap_with_timeout(pid, &ended, STOP_TIMEOUT) {
             return Ok(());
         }
     }
@@ -117,7 +117,7 @@ pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
             match start(&state_dir).map(|pid| (pid, watch::open_pidfd(pid))) {
                 Ok((pid, Ok(ended))) => {
                     watchdog::watch_process_and_kill_if_hung(pid, &ended);
-                    wait_for_exit(pid, &ended, Duration::ZERO);
+                    wait_and_reap_with_timeout(pid, &ended, Duration::ZERO);
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!("{error}"),

@@ -244,7 +244,7 @@ impl<'o> LockedLocalHost<'o> {
         controller_process::stop(state_dir)?;
         membership::remove_dir_with_retries(&membership::fabric_dir_path(state_dir))?;
         // A command that was killed may have left the hub.
-        if had_membership || lookup::has_or_needs_hub(&self.alone)? {
+        if had_membership || lookup::is_in_fabric_or_has_leftover_hub(&self.alone)? {
             let ctx = self.alone.to_uninterruptible();
             converge_host_or_warn(&ctx);
             ctx.take_warnings()
@@ -266,7 +266,7 @@ impl<'o> LockedLocalHost<'o> {
 
 /// Checks that the ports are free and the kernel has the transport. Returns the host's VTEP and its private
 /// WireGuard key.
-pub(super) fn check_host_and_build_vtep(
+pub(super) fn probe_ports_and_kernel_and_build_vtep(
     ctx: &Context,
     own: &FabricMembership,
 ) -> Result<(VtepRecord, Option<HexBytes32>)> {
@@ -361,15 +361,17 @@ pub(super) fn converge_host_or_warn(ctx: &Context) {
             "the host did not follow: {error}; see `netpipe check`"
         ));
     }
-    setup::sync_devices_or_warn(ctx);
+    setup::sync_cdi_and_podman_networks_or_warn(ctx);
     ctx.records.refresh_local_copy(&Ok(()));
 }
 
 /// The number of attachments and networks among records.
 pub(super) fn count_attachments_and_networks(records: &[(String, String)]) -> usize {
     let keys = records.iter().map(|(key, _)| key.as_bytes());
-    keys.filter(|key| keys::parse_attachment(key).is_some() || keys::parse_network(key).is_some())
-        .count()
+    keys.filter(|key| {
+        keys::parse_attachment(key).is_some() || keys::parse_network_name(key).is_some()
+    })
+    .count()
 }
 
 impl UnderlayOptions {

@@ -33,7 +33,9 @@ impl FabricAdminClient {
         host: &str,
         free: impl FnOnce(&Registry<'_>) -> Result<()>,
     ) -> Result<bool> {
-        if let Some(node) = fabric::read_record(&self.kv, &keys::node_key(host))? {
+        if let Some(node) =
+            fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?
+        {
             self.kv.txn(&Txn::unconditional(
                 self.save_ca_owner_and_plan_removal(host, &node)?,
             ))?;
@@ -48,13 +50,14 @@ impl FabricAdminClient {
         host: &str,
         free: impl FnOnce(&Registry<'_>) -> Result<()>,
     ) -> Result<bool> {
-        let node: Option<NodeRecord> = fabric::read_record(&self.kv, &keys::node_key(host))?;
+        let node: Option<NodeRecord> =
+            fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?;
         node.iter()
             .try_for_each(|node| self.revoke_host_access(node.key))?;
         fault_injection::inject_if_due("the revocation")?;
         free(&Registry::new(&self.kv, ""))?;
         let ops = [
-            keys::node_key(host),
+            keys::node_enrolment_key(host),
             keys::vtep_key(host),
             keys::drained_host_key(host),
         ]
@@ -71,7 +74,7 @@ impl FabricAdminClient {
         if node.manager {
             self.update_ca_record(|record| _ = record.holders.insert(node.key))?;
         }
-        let vtep = fabric::read_record::<VtepRecord>(&self.kv, &keys::vtep_key(host));
+        let vtep = fabric::get_and_decode_by_key::<VtepRecord>(&self.kv, &keys::vtep_key(host));
         let record = HostRemovalRecord {
             version: RECORD_VERSION,
             name: host.into(),

@@ -95,7 +95,7 @@ pub fn init(
         if fixed.recover {
             crate::recover::recover_as_sole_voter(&host, own)?;
         }
-        return crate::join::resume_enrolment(&host, own, asked);
+        return crate::join::apply_options_and_finish_enrolment(&host, own, asked);
     }
     if fixed.recover {
         return Err(crate::not_in_fabric_error());
@@ -119,7 +119,7 @@ pub fn init(
         ..FabricMembership::new(fabric, &host.alone.host, local, mtu)
     };
     let ((vtep, wireguard), setup) = (
-        enrolment::check_host_and_build_vtep(&host.alone, &own)?,
+        enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &own)?,
         host.plan_setup()?,
     );
     let (brought, key) = (
@@ -253,9 +253,12 @@ fn create_initial_records(
     *admitted = Some(admin.add_joining_host(applicant, application)?);
     if admin.has_members {
         let id = admin.list_members()?.first().map(|member| member.id);
-        admin.update_record(&keys::node_key(&own.name), |node: &mut NodeRecord| {
-            node.member = id;
-        })?;
+        admin.update_record(
+            &keys::node_enrolment_key(&own.name),
+            |node: &mut NodeRecord| {
+                node.member = id;
+            },
+        )?;
     }
     Ok(())
 }

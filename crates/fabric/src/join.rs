@@ -5,8 +5,8 @@ use std::path::Path;
 
 use crate::enrolment::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
 use crate::protocol::{
-    self, CertRenewalResponse, ControlRequest, JoinConfirmation, JoinHello, JoinOffer, JoinRequest,
-    JoinResponse,
+    self, CertRenewalResponse, ControlRequest, JoinCommitOrRollback, JoinHello, JoinOffer,
+    JoinRequest, JoinResponse,
 };
 use crate::tls::HostTlsIdentity;
 use crate::token::JoinToken;
@@ -47,11 +47,11 @@ pub fn join(
     let state_dir = host.state_dir();
     if let Some(own) = &host.membership {
         update_managers_from_token(state_dir, own, token)?;
-        return resume_enrolment(&host, own, asked);
+        return apply_options_and_finish_enrolment(&host, own, asked);
     }
     let (key, records) = (host.load_or_generate_key()?, host.read_local_records()?);
     let identity = HostTlsIdentity {
-        chain: vec![pki::self_signed_certificate(&key)?],
+        chain: vec![pki::self_signed_cert_for_joining_host(&key)?],
         key,
     };
     let hello = ControlRequest::Join(JoinHello {
@@ -72,7 +72,7 @@ pub fn join(
     check_older_manager_can_import(&pairs.collect())?;
     let mut own = build_membership_from_offer(&host, &offer, channel.local, asked)?;
     let ((vtep, wireguard), setup) = (
-        enrolment::check_host_and_build_vtep(&host.alone, &own)?,
+        enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &own)?,
         host.plan_setup()?,
     );
     let (brought, mut is_admitted) = (enrolment::count_attachments_and_networks(&records), false);
@@ -98,17 +98,15 @@ pub fn join(
     match work() {
         Ok(entered) => {
             // The manager also keeps the host if this message is lost.
-            let _ = channel.send(&JoinConfirmation::Done);
+            let _ = channel.send(&JoinCommitOrRollback::Done);
             Ok(entered)
         }
         // The manager may have admitted this key, so keep it for the next attempt.
         Err(error) if !is_admitted && error.kind() == netpipe_base::ErrorKind::Unreachable => {
             Err(error.with_hint("run the same command again"))
         }
-        Err(error) if is_admitted => {
-            Err(host
-                .roll_back_after_error(error, channel.send_and_receive(&JoinConfirmation::Undo)))
-        }
+        Err(error) if is_admitted => Err(host
+            .roll_back_after_error(error, channel.send_and_receive(&JoinCommitOrRollback::Undo))),
         Err(error) => Err(host.roll_back_after_error(error, Ok(()))),
     }
 }
@@ -186,7 +184,7 @@ fn build_membership_from_offer(
     if let Some(remote) = host.alone.records.shared_store_config() {
         let stored = fabric::read_fabric_record(&*remote.connect(&host.alone.host, None)?)?;
         if stored.is_none_or(|fabric| fabric.id != offer.fabric.id) {
-            return Err(store_mismatch_error());
+            return Err(other_store_configured_error());
         }
     }
     let mtu = asked
@@ -200,7 +198,7 @@ fn build_membership_from_offer(
     })
 }
 
-fn store_mismatch_error() -> Error {
+fn other_store_configured_error() -> Error {
     Error::conflict("this host is set to another shared store than the fabric's").with_hint(
         "pass the fabric's own URLs to --kv, or leave that store: netpipe setup --kv embedded",
     )
@@ -210,7 +208,7 @@ fn store_mismatch_error() -> Error {
 pub(super) fn require_same_store(host: &LockedLocalHost<'_>, own: &FabricMembership) -> Result<()> {
     let fabric_store = own.shared_store_config(host.state_dir(), FabricFileName::Certificate)?;
     match host.alone.records.shared_store_config() {
-        Some(given) if !given.is_same_store(&fabric_store) => Err(store_mismatch_error()),
+        Some(given) if !given.is_same_store(&fabric_store) => Err(other_store_configured_error()),
         _ => Ok(()),
     }
 }
@@ -251,7 +249,7 @@ fn reject_new_name_or_taken_address(
 }
 
 /// A repeated `init` or `join` applies the given options, and finishes an interrupted run.
-pub(super) fn resume_enrolment(
+pub(super) fn apply_options_and_finish_enrolment(
     host: &LockedLocalHost<'_>,
     own: &FabricMembership,
     asked: UnderlayOptions,

@@ -26,7 +26,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, LocalKv, Op, Txn};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::drain::{DrainImpact, DrainWaitOptions};
+use netpipe_tenants::drain::{DrainWaitOptions, HostDrainImpactOnServices};
 use netpipe_tenants::{drain, mesh};
 
 /// How long to wait for another host to replace a leaving manager.
@@ -169,7 +169,7 @@ fn drain_and_leave(
     if hosts.0.len() == 1 {
         return switch_store_and_deregister(host, &ctx, own, true).map(|()| true);
     }
-    let impact = DrainImpact::read(&ctx, &own.name)?;
+    let impact = HostDrainImpactOnServices::read(&ctx, &own.name)?;
     let has_drained = !impact.awaited.is_empty() && drain::begin(&ctx, &own.name, None)?;
     let ready = wait_for_connection_drain(host, &ctx, &impact, wait)
         .and_then(|()| hand_over_manager_role(host, &ctx));
@@ -201,7 +201,7 @@ fn drain_and_leave(
 fn wait_for_connection_drain(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
-    impact: &DrainImpact,
+    impact: &HostDrainImpactOnServices,
     wait: DrainWaitOptions<'_>,
 ) -> Result<()> {
     for text in impact.warnings() {

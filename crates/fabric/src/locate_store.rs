@@ -23,13 +23,13 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_HOSTS_PER_ROUND: usize = 8;
 
 #[derive(Default)]
-pub struct StoreLocator {
+pub struct MovedStoreAddressPoller {
     asked: Option<Instant>,
     /// Where the next round begins among the addresses.
     turn: usize,
 }
 
-impl StoreLocator {
+impl MovedStoreAddressPoller {
     /// Asks some of these hosts, and waits at most `wait` for their answers. A later answer counts too: it changes
     /// the membership file, which wakes the controller. `is_refused` says that this host cannot use the store.
     pub fn poll_hosts_and_update_managers(
@@ -82,7 +82,7 @@ pub fn request_readmission_after_restore(
 
 /// Only a manager is believed. The answer of any other host merely says which managers to ask.
 fn adopt_newer_fabric_record(state_dir: &Path, own: &FabricMembership, ip: IpAddr) -> Result<()> {
-    let (fabric, is_manager) = sync_ca_and_fetch_fabric_record(state_dir, own, ip)?;
+    let (fabric, is_manager) = sync_ca_and_ask_peer_for_fabric_record(state_dir, own, ip)?;
     if fabric.id != own.fabric.id || fabric.generation <= own.fabric.generation {
         return Ok(());
     }
@@ -90,8 +90,8 @@ fn adopt_newer_fabric_record(state_dir: &Path, own: &FabricMembership, ip: IpAdd
         Some(fabric)
     } else {
         let managers = fabric.managers.into_iter().take(MAX_HOSTS_PER_ROUND);
-        let mut answers =
-            managers.filter_map(|ip| sync_ca_and_fetch_fabric_record(state_dir, own, ip).ok());
+        let mut answers = managers
+            .filter_map(|ip| sync_ca_and_ask_peer_for_fabric_record(state_dir, own, ip).ok());
         answers.find_map(|(fabric, is_manager)| is_manager.then_some(fabric))
     };
     confirmed.map_or(Ok(()), |fabric| {
@@ -101,7 +101,7 @@ fn adopt_newer_fabric_record(state_dir: &Path, own: &FabricMembership, ip: IpAdd
 }
 
 /// A host's record of the fabric, and whether that host is a manager.
-fn sync_ca_and_fetch_fabric_record(
+fn sync_ca_and_ask_peer_for_fabric_record(
     state_dir: &Path,
     own: &FabricMembership,
     ip: IpAddr,

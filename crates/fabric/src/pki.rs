@@ -109,7 +109,7 @@ fn certificate_params(name: &str, life: u64) -> CertificateParams {
 }
 
 /// A self-signed certificate, with which a joining host presents its key.
-pub fn self_signed_certificate(key: &KeyPair) -> Result<CertificateDer<'static>> {
+pub fn self_signed_cert_for_joining_host(key: &KeyPair) -> Result<CertificateDer<'static>> {
     let certificate = certificate_params("netpipe", SECONDS_PER_DAY)
         .self_signed(key)
         .map_err(certificate_creation_error)?;

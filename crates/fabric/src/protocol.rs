@@ -41,7 +41,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinConfirmation`] follow in turn.
+    /// [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinCommitOrRollback`] follow in turn.
     Join(JoinHello),
     /// The answer is a [`CertRenewalResponse`].
     Renew,
@@ -123,7 +123,7 @@ pub struct JoinResponse {
 }
 
 #[derive(Serialize, Deserialize)]
-pub enum JoinConfirmation {
+pub enum JoinCommitOrRollback {
     Done,
     /// The join has failed on the host, and the manager rolls it back.
     Undo,
@@ -348,7 +348,11 @@ pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
         None => FabricFileName::Certificate.read(state_dir)?,
     };
     Ok(HostTlsIdentity {
-        chain: [vec![pki::pem_to_der(&own)?], ca::read_chain(state_dir)?].concat(),
+        chain: [
+            vec![pki::pem_to_der(&own)?],
+            ca::read_current_and_past_ca_chain(state_dir)?,
+        ]
+        .concat(),
         key: pki::read_key(FabricFileName::Key, state_dir)?,
     })
 }

@@ -122,8 +122,11 @@ impl FabricPreflightConfig {
     }
 
     fn check_host_with_address(&self, ctx: &Context, local: IpAddr) -> Result<()> {
-        enrolment::check_host_and_build_vtep(ctx, &self.build_trial_membership(ctx, local)?)
-            .map(drop)
+        enrolment::probe_ports_and_kernel_and_build_vtep(
+            ctx,
+            &self.build_trial_membership(ctx, local)?,
+        )
+        .map(drop)
     }
 
     /// Compares this host's firewall with the traffic from these hosts. A firewall that cannot be read counts as open.

@@ -169,7 +169,10 @@ pub fn mtu_of_link_with_address(local: IpAddr) -> Result<Option<u32>> {
 
 /// The interface to which the host's unencrypted packets keep: a VPN's, or that of a network beside the default
 /// route, if it leads to all other hosts. It stays the same while the address or its routes are away.
-pub fn choose_private_link(own: &FabricMembership, hosts: &FabricHosts) -> Result<Option<IfName>> {
+pub fn choose_pinned_vpn_or_secondary_link(
+    own: &FabricMembership,
+    hosts: &FabricHosts,
+) -> Result<Option<IfName>> {
     let kept = own.fixed.link.clone();
     let is_new = |link: &Link| kept.as_ref().is_none_or(|name| name.as_str() != link.name);
     if own.fabric.transport == FabricTransport::Wireguard {

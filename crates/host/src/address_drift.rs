@@ -24,7 +24,8 @@ pub(super) fn plan_missing_subnet_routes(
     let held = links::list_addresses(netlink)?.into_iter();
     let held = held.filter(|held| held.prefix_route);
     let own = held.filter(|held| held.link == link.index && recorded.contains(&held.ip));
-    let there = route::list(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
+    let there =
+        route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
     let lost = route::missing_connected_routes(own.map(|held| held.ip), &there);
     let step = |route| {
         Step::Lan(HostIpConfigStep::AddRoute {

@@ -18,7 +18,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{FabricTransport, PortProtocol, TunnelEncapParams};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::{
-    AllowRuleConditions, FilterHook, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol,
+    AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol,
     SimulatedFlow,
 };
 use netpipe_sys::link::Link;
@@ -56,7 +56,7 @@ pub fn warn_of_blocking_rules(
 
 /// Warns about each bridge with NAT if the host has a route to another host's containers. Such a bridge takes
 /// connections only at published ports, and opening it for a route would expose it unasked.
-pub fn warn_nat_blocks_routed_traffic(ctx: &Context) {
+pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
     let look = || -> Result<()> {
         let registry = ctx.registry()?;
         let direct =
@@ -274,7 +274,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         let service = encap.port.map_or(FlowProtocol::Gre, FlowProtocol::Udp);
         for &end in encap.remote.iter().chain(peers) {
             let (mut link, source) = self.look_up_route(end)?;
-            let mut scope = AllowRuleConditions::default();
+            let mut scope = AllowRuleLinksAndSubnets::default();
             // The members of a group are not known, but the interface that they are behind is.
             let (remote, whom) = if end.is_multicast() {
                 let mut all = self.ctx.registry()?.tunnels()?.into_iter();
@@ -340,9 +340,9 @@ impl<'a> FirewallBlockerCollector<'a> {
             flow.is_untracked =
                 service == transport && fabric.transport != FabricTransport::Wireguard;
             // The host's own address may change.
-            flow.scope = AllowRuleConditions {
+            flow.scope = AllowRuleLinksAndSubnets {
                 source: is_fixed.then(|| peer.into()),
-                ..AllowRuleConditions::default()
+                ..AllowRuleLinksAndSubnets::default()
             };
             let mut found = self.find_blocking_rules(&flow)?;
             found.extend(self.find_blocking_rules(&build_reverse_flow(
@@ -373,9 +373,9 @@ impl<'a> FirewallBlockerCollector<'a> {
         for (bridge, address) in near {
             let flow = SimulatedFlow {
                 what: what("from"),
-                scope: AllowRuleConditions {
+                scope: AllowRuleLinksAndSubnets {
                     source: Some(subnet),
-                    ..AllowRuleConditions::default()
+                    ..AllowRuleLinksAndSubnets::default()
                 },
                 gets_rule: true,
                 ..SimulatedFlow::new_routed(
@@ -418,10 +418,10 @@ pub fn build_reverse_flow(flow: SimulatedFlow, what: String, hook: FilterHook) -
         output: flow.input,
         source: flow.destination,
         destination: flow.source,
-        scope: AllowRuleConditions {
+        scope: AllowRuleLinksAndSubnets {
             output: flow.scope.input,
             destination: flow.scope.source,
-            ..AllowRuleConditions::default()
+            ..AllowRuleLinksAndSubnets::default()
         },
         ..flow
     }

@@ -2,7 +2,7 @@
 //! marked active once the object exists. For a removal it is marked as leaving, and deleted
 //! afterwards. After any interruption, the record shows how to continue.
 
-use crate::address::host_link::{self, AddressCheckStage};
+use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::steps_to_shell_commands;
@@ -128,7 +128,7 @@ pub fn new_pending_lifecycle(ctx: &Context) -> Result<RecordLifecycle> {
 }
 
 /// Whether the record is active and from this boot.
-pub fn is_active_in_this_boot(
+pub fn is_record_active_in_this_boot(
     ctx: &Context,
     record: &impl RecordedPortRouteOrTunnel,
 ) -> Result<bool> {
@@ -218,12 +218,16 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     ctx.interrupt.fail_if_interrupted()?;
     // What is made again after a boot has had its addresses before.
     let new = earlier.map_or_else(|| record.host_addresses(), |_| Vec::new());
-    host_link::reclaim_and_check_record_ips(ctx, &new, AddressCheckStage::Planned)?;
+    host_link::free_stale_claims_and_check_link_ips(ctx, &new, HostLinkIpAssignmentStage::Planned)?;
     ctx.registry()?.upsert_record(earlier, record)?;
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
     let outcome = fault_injection::inject_if_due("the reservation")
         .and_then(|()| {
-            host_link::reclaim_and_check_record_ips(ctx, &new, AddressCheckStage::Recorded)
+            host_link::free_stale_claims_and_check_link_ips(
+                ctx,
+                &new,
+                HostLinkIpAssignmentStage::Recorded,
+            )
         })
         .and_then(|()| write_guards(ctx))
         .and_then(|()| executor.run_steps(steps))
@@ -349,7 +353,7 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
 }
 
 /// Recovers or removes one record, and describes what was done.
-pub fn recover_or_prune<T: RecordedPortRouteOrTunnel>(
+pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     seen: &T,
 ) -> Result<Option<&'static str>> {

@@ -23,7 +23,7 @@ pub(super) fn generate_added_member_id<'a>(
     hash_urls_and_token(urls, token, &since_epoch().as_nanos().to_string())
 }
 
-pub(super) fn derive_cluster_id(members: impl IntoIterator<Item = MemberId>) -> u64 {
+pub(super) fn hash_member_ids_to_cluster_id(members: impl IntoIterator<Item = MemberId>) -> u64 {
     let mut ids: Vec<MemberId> = members.into_iter().collect();
     ids.sort_unstable();
     let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_be_bytes()).collect();
@@ -49,14 +49,16 @@ fn sha1_prefix_u64(bytes: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{derive_cluster_id, derive_initial_member_id, generate_added_member_id};
+    use super::{
+        derive_initial_member_id, generate_added_member_id, hash_member_ids_to_cluster_id,
+    };
 
     #[test]
     fn ids_are_those_of_etcd() {
         // The ids of an etcd that was started without flags.
         let id = derive_initial_member_id(["http://localhost:2380"], "etcd-cluster");
         assert_eq!(id, 0x8e9e_05c5_2164_694d);
-        assert_eq!(derive_cluster_id([id]), 0xcdf8_1819_4e3a_8c32);
+        assert_eq!(hash_member_ids_to_cluster_id([id]), 0xcdf8_1819_4e3a_8c32);
     }
 
     #[test]
@@ -66,7 +68,10 @@ mod tests {
             of(["http://a:1", "http://b:2"]),
             of(["http://b:2", "http://a:1"])
         );
-        assert_eq!(derive_cluster_id([1, 2]), derive_cluster_id([2, 1]));
+        assert_eq!(
+            hash_member_ids_to_cluster_id([1, 2]),
+            hash_member_ids_to_cluster_id([2, 1])
+        );
         assert_ne!(
             generate_added_member_id(["http://a:1"], "t"),
             generate_added_member_id(["http://a:1"], "t")

@@ -104,7 +104,7 @@ pub fn resolve_link_spec(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
     known: Option<Option<Link>>,
-    switch: &ovs::OvsConnectOptions<'_>,
+    switch: &ovs::OvsdbAddressAndInterrupt<'_>,
 ) -> Result<AttachPoint> {
     let name = &spec.name;
     match spec.kind {

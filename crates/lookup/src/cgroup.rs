@@ -17,11 +17,11 @@ const LXC_MONITOR_PREFIX: &str = "lxc.monitor";
 /// The network namespace of the processes in the group of that name, and one of them. It is
 /// looked for in version 2's hierarchy and in that of version 1's `devices`.
 pub fn find_process_and_netns(name: &str) -> Result<(PinnedProcDir, Netns)> {
-    let roots =
-        cgroup::hierarchy_mount_points().or_fail_with(|| "cannot read what is mounted".into())?;
+    let roots = cgroup::v2_and_v1_devices_mount_points()
+        .or_fail_with(|| "cannot read what is mounted".into())?;
     let mut groups: Vec<PathBuf> = Vec::new();
     for root in &roots {
-        groups.extend(cgroup::find_topmost_matching(root, |path| {
+        groups.extend(cgroup::list_topmost_matching(root, |path| {
             path_matches_name(path, name)
         }));
     }
@@ -36,7 +36,7 @@ pub fn find_process_and_netns(name: &str) -> Result<(PinnedProcDir, Netns)> {
     // One container has a group in each hierarchy.
     let mut found: Vec<(PinnedProcDir, Netns, PathBuf)> = Vec::new();
     for group in groups {
-        if let Some((process, netns)) = find_container_process(&group)
+        if let Some((process, netns)) = find_first_process_in_subtree(&group)
             && !found.iter().any(|(_, other, _)| other.is_same(&netns))
         {
             found.push((process, netns, group));
@@ -71,13 +71,13 @@ fn path_matches_name(path: &Path, name: &str) -> bool {
 /// The first process in a group, or in one below it, where systemd in a container puts
 /// itself; and its network namespace. One with netpipe's own namespace only if there is no
 /// other: what manages a container may be in its group.
-fn find_container_process(group: &Path) -> Option<(PinnedProcDir, Netns)> {
+fn find_first_process_in_subtree(group: &Path) -> Option<(PinnedProcDir, Netns)> {
     let mut own = None;
     for group in cgroup::list_subtree(group) {
         let mut ids = cgroup::list_pids(&group);
         ids.sort_unstable();
         for id in ids {
-            let Some((process, netns)) = pin_process_if_in_group(&group, id) else {
+            let Some((process, netns)) = open_proc_and_netns_if_in_group(&group, id) else {
                 continue;
             };
             match netns.is_current() {
@@ -90,7 +90,7 @@ fn find_container_process(group: &Path) -> Option<(PinnedProcDir, Netns)> {
 }
 
 /// A process and its namespace, if it is in that group still: its id might be another's.
-fn pin_process_if_in_group(group: &Path, id: u32) -> Option<(PinnedProcDir, Netns)> {
+fn open_proc_and_netns_if_in_group(group: &Path, id: u32) -> Option<(PinnedProcDir, Netns)> {
     let process = PinnedProcDir::open(id).ok()?;
     let netns = process.open_netns().ok()?;
     let stays = cgroup::list_pids(group).contains(&id) && process.is_alive();

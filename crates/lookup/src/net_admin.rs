@@ -9,18 +9,19 @@ use netpipe_sys::netns;
 
 /// Identifies the processes in a container's network namespace, without keeping the namespace alive.
 #[derive(Debug, Clone)]
-pub struct NetnsProcessSelector {
+pub struct NetnsInodeAndMainPid {
     pub netns_inode: u64,
     /// The container's first process, if its engine has reported it.
     pub main_pid: Option<u32>,
 }
 
-impl NetnsProcessSelector {
+impl NetnsInodeAndMainPid {
     /// Whether the container has `NET_ADMIN`, or another container that shares its namespace has, such as a VPN
     /// sidecar. This may read all of /proc.
     pub fn has_net_admin(&self) -> bool {
         self.main_pid.is_some_and(has_net_admin_in_bounding_set)
-            || list_processes().any(|pid| self.contains_pid(pid) && self.was_granted_net_admin(pid))
+            || list_all_host_pids()
+                .any(|pid| self.contains_pid(pid) && self.was_granted_net_admin(pid))
     }
 
     fn contains_pid(&self, pid: u32) -> bool {
@@ -53,7 +54,7 @@ fn has_net_admin_in_bounding_set(pid: u32) -> bool {
     capability::is_in_bounding_set(pid, Capability::NetAdmin)
 }
 
-fn list_processes() -> impl Iterator<Item = u32> {
+fn list_all_host_pids() -> impl Iterator<Item = u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }

@@ -61,7 +61,7 @@ impl NetnsSnapshot {
                 inside.qdiscs = qdisc::list(&mut netlink).or_fail_with(cannot)?;
             }
             for key in settings(&inside) {
-                let told = sysctl::get_rp_filter_by_netlink(&mut netlink, &key);
+                let told = sysctl::get_global_rp_filter_by_netlink(&mut netlink, &key);
                 if let Some(value) = told.or_else(|| sysctl::get(&key)) {
                     inside.sysctls.insert(key, value);
                 }
@@ -148,7 +148,7 @@ impl NetnsSnapshot {
     }
 
     pub fn root_qdisc(&self, index: u32) -> RootQdiscOwnership {
-        qdisc::find_root(&self.qdiscs, index)
+        qdisc::classify_root_qdisc_ownership(&self.qdiscs, index)
     }
 
     pub fn link_name(&self, index: u32) -> Option<&str> {
@@ -206,9 +206,9 @@ impl NetnsSnapshot {
             .find(|route| {
                 // A route through a gateway is less near than a link, and yields to it.
                 let near = route.gateway.is_none() && !route.is_default();
-                let same = is_same_subnet(route.destination, address);
+                let same = is_prefix_route_of_address(route.destination, address);
                 // Every link has those of link scope, each its own.
-                !is_link_local_or_multicast(route)
+                !is_v6_link_local_or_multicast_route(route)
                     && (same || near && subnets_overlap(route.destination, address))
             });
         let Some(route) = clash else { return Ok(()) };
@@ -221,10 +221,10 @@ impl NetnsSnapshot {
     }
 }
 
-fn is_link_local_or_multicast(route: &Route) -> bool {
+fn is_v6_link_local_or_multicast_route(route: &Route) -> bool {
     matches!(route.destination.ip(), std::net::IpAddr::V6(v6) if v6.is_unicast_link_local() || v6.is_multicast())
 }
 
-fn is_same_subnet(route: IpNetwork, address: IpNetwork) -> bool {
+fn is_prefix_route_of_address(route: IpNetwork, address: IpNetwork) -> bool {
     route.prefix() == address.prefix() && route.ip() == address.network()
 }

@@ -161,7 +161,7 @@ impl HostShimKernelState {
         let is_whole = whole.is_some();
         let reached = match whole {
             None => Vec::new(),
-            Some(link) => route::list(netlink)
+            Some(link) => route::list_main_table(netlink)
                 .or_fail_with(|| "cannot read the host's routes".into())?
                 .iter()
                 .filter(|route| route.link == link.index && route.gateway.is_none())

@@ -37,7 +37,7 @@ pub fn is_db_given_or_present(given: Option<&OvsdbRemote>) -> bool {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct OvsConnectOptions<'a> {
+pub struct OvsdbAddressAndInterrupt<'a> {
     pub given: Option<&'a OvsdbRemote>,
     pub interrupt: &'a Interrupt,
 }
@@ -64,7 +64,7 @@ impl OvsBridge {
 fn may_be_ovs_bridge(
     spec: &LinkSpec,
     found: Option<&Link>,
-    access: &OvsConnectOptions<'_>,
+    access: &OvsdbAddressAndInterrupt<'_>,
 ) -> bool {
     match (spec.kind, found) {
         (Some(LinkKind::Ovs), _) => true,
@@ -81,7 +81,7 @@ pub fn resolve_bridge(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
     found: Option<Link>,
-    access: &OvsConnectOptions<'_>,
+    access: &OvsdbAddressAndInterrupt<'_>,
 ) -> Result<Result<OvsBridge, Option<Link>>> {
     let LinkSpec { kind, name } = spec;
     if !may_be_ovs_bridge(spec, found.as_ref(), access) {

@@ -99,7 +99,7 @@ impl RouterNetnsHandle {
             links: links.map(|link| (link.index, link)).collect(),
             addresses: addr::list(&mut self.netlink).or_fail_with(cannot)?,
             routes: BTreeSet::from_iter(
-                static_route::list(&mut self.netlink).or_fail_with(cannot)?,
+                static_route::list_proto_static(&mut self.netlink).or_fail_with(cannot)?,
             ),
             ..RouterNetlinkDump::default()
         };

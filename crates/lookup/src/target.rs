@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::sys::inotify::Inotify;
 
 use crate::cgroup;
-use crate::net_admin::NetnsProcessSelector;
+use crate::net_admin::NetnsInodeAndMainPid;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt};
 use netpipe_containers::EngineLabels;
 use netpipe_containers::{Container, EngineClient};
@@ -78,7 +78,7 @@ pub struct ResolvedTarget {
 /// The same target under the one name that records and locks have for it: a path by way of
 /// other directories, such as /var/run/netns/blue, is the path that these lead to. The file
 /// itself is not followed, for it is what names the namespace.
-pub fn canonicalize_target(target: &Target) -> Target {
+pub fn canonicalize_netns_path(target: &Target) -> Target {
     let resolved = |path: &Path| -> Option<Target> {
         let (directory, name) = (path.parent()?, path.file_name()?);
         let real = directory.canonicalize().ok()?.join(name);
@@ -109,7 +109,7 @@ impl ResolvedTarget {
         wait: &ContainerWaitOptions,
         meanwhile: &dyn Fn(),
     ) -> Result<Self> {
-        let target = &canonicalize_target(target);
+        let target = &canonicalize_netns_path(target);
         let (netns, process) = match target {
             Target::Container(name) => {
                 return Self::resolve_container(name, engine, wait, meanwhile);
@@ -266,9 +266,9 @@ impl ResolvedTarget {
     }
 
     /// The processes in its namespace; none unless the target is a container.
-    pub fn container_processes(&self) -> Option<NetnsProcessSelector> {
+    pub fn container_processes(&self) -> Option<NetnsInodeAndMainPid> {
         let netns_inode = nix::sys::stat::fstat(self.netns.as_fd()).ok()?.st_ino;
-        matches!(self.target, Target::Container(_)).then(|| NetnsProcessSelector {
+        matches!(self.target, Target::Container(_)).then(|| NetnsInodeAndMainPid {
             netns_inode,
             // A sandbox's process may be any process in the namespace.
             main_pid: self.pid().filter(|_| self.sandbox.is_none()),

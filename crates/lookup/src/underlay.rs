@@ -153,7 +153,7 @@ fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> 
 }
 
 /// Whether a link was made for the record.
-fn link_belongs_to_tunnel(record: &TunnelRecord, link: &Link) -> bool {
+fn was_link_created_for_tunnel(record: &TunnelRecord, link: &Link) -> bool {
     match link.alias.as_deref() {
         Some(alias) => alias == record.owner_mark(),
         None => link.group == record.creation_group(),
@@ -161,7 +161,7 @@ fn link_belongs_to_tunnel(record: &TunnelRecord, link: &Link) -> bool {
 }
 
 /// The state of each of [`TunnelRecord::per_link_records`].
-pub fn read_tunnel_link_states(
+pub fn read_kernel_state_per_tunnel_link(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<Vec<TunnelKernelState>> {
@@ -196,7 +196,7 @@ pub fn read_tunnel_state(
     let Some(link) = link::find(netlink, name.as_str()).or_fail_with(cannot)? else {
         return Ok(have);
     };
-    if !link_belongs_to_tunnel(record, &link) {
+    if !was_link_created_for_tunnel(record, &link) {
         return Err(foreign_link_error(&link));
     }
     have.tunnel = tunnel::find(netlink, name.as_str()).or_fail_with(cannot)?;
@@ -204,7 +204,7 @@ pub fn read_tunnel_state(
     let own = addresses.iter().filter(|held| held.link == link.index);
     have.addresses = own.map(|held| held.ip).collect();
     if !record.routes.is_empty() {
-        let routes = route::list(netlink).or_fail_with(cannot)?;
+        let routes = route::list_main_table(netlink).or_fail_with(cannot)?;
         let own = routes.iter().filter(|route| route.link == link.index);
         have.routes = own.map(|route| route.destination).collect();
     }
@@ -252,7 +252,7 @@ pub enum SourceAddressStatus {
     Lost(IpAddr),
 }
 
-pub fn read_source_address_status(
+pub fn detect_moved_or_lost_source_ip(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<SourceAddressStatus> {

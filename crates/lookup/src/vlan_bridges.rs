@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::attach_point::is_bridge_owner_mark;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, VlanSet};
-use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
+use netpipe_sys::bridge_vlan::{self, BridgePortWithVlans};
 use netpipe_sys::firewall::{FirewallSimulator, IpFamily, NftExpr, NftFamily, NftTableSnapshot};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -16,7 +16,7 @@ pub const NOTRACK_TABLE: &str = "netpipe-vlans";
 
 /// Which of a port's untagged frames the host does not track.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConntrackBypassScope {
+pub enum NotrackAllOrFragments {
     All,
     /// The host is in this VLAN, so a bridged packet may be the answer to one that it has translated.
     Fragments,
@@ -24,9 +24,9 @@ pub enum ConntrackBypassScope {
 
 /// A bridge that filters VLANs, and is netpipe's or has one of its ports.
 #[derive(Debug)]
-pub struct VlanBridge {
+pub struct VlanFilteringBridge {
     pub link: Link,
-    pub ports: BTreeMap<String, ConntrackBypassScope>,
+    pub ports: BTreeMap<String, NotrackAllOrFragments>,
     /// Whether the frames of any of these ports may leave with a tag.
     pub has_trunk: bool,
     /// The families in which the host's firewall needs the tracking, so that it stays.
@@ -38,11 +38,11 @@ pub struct VlanBridge {
     pub host_macs: BTreeSet<Mac>,
 }
 
-impl VlanBridge {
+impl VlanFilteringBridge {
     fn from_vlan_memberships(
         bridge: &Link,
         links: &[Link],
-        members: &[PortVlanMembership],
+        members: &[BridgePortWithVlans],
     ) -> Option<Self> {
         let is_marked = |link: &&Link| {
             link.alias
@@ -78,9 +78,9 @@ impl VlanBridge {
             };
             has_trunk |= tagged.contains(vlan);
             if !of_host.contains(vlan) {
-                ports.insert(port.name.clone(), ConntrackBypassScope::All);
+                ports.insert(port.name.clone(), NotrackAllOrFragments::All);
             } else if tagged.contains(vlan) {
-                ports.insert(port.name.clone(), ConntrackBypassScope::Fragments);
+                ports.insert(port.name.clone(), NotrackAllOrFragments::Fragments);
             }
         }
 
@@ -129,7 +129,7 @@ pub fn is_bridge_notrack_supported() -> bool {
 /// The host's bridges with VLANs, and the table as it is.
 pub struct VlanBridgeNotrackSnapshot {
     pub links: Vec<Link>,
-    pub bridges: Vec<VlanBridge>,
+    pub bridges: Vec<VlanFilteringBridge>,
     pub table: Option<NftTableSnapshot>,
 }
 
@@ -138,7 +138,7 @@ impl VlanBridgeNotrackSnapshot {
         let table = NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, true)
             .or_fail_with(|| format!("cannot read the table `{NOTRACK_TABLE}`"))?;
         let links = link::list(host).or_fail_with(|| "cannot list the host's links".into())?;
-        let bridges = read_vlan_bridges(host, &links)?;
+        let bridges = read_bridges_and_notrack_ports(host, &links)?;
         Ok(Self {
             links,
             bridges,
@@ -147,7 +147,10 @@ impl VlanBridgeNotrackSnapshot {
     }
 }
 
-fn read_vlan_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<VlanBridge>> {
+fn read_bridges_and_notrack_ports(
+    host: &mut NetlinkSocket,
+    links: &[Link],
+) -> Result<Vec<VlanFilteringBridge>> {
     let filtering = Vec::from_iter(links.iter().filter(|link| link.vlan_filtering));
     if filtering.is_empty() {
         return Ok(Vec::new());
@@ -157,7 +160,7 @@ fn read_vlan_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<Vla
     let mut bridges = Vec::from_iter(
         filtering
             .into_iter()
-            .filter_map(|link| VlanBridge::from_vlan_memberships(link, links, &members)),
+            .filter_map(|link| VlanFilteringBridge::from_vlan_memberships(link, links, &members)),
     );
 
     let mut probe = FirewallSimulator::open()?;
@@ -175,12 +178,12 @@ fn read_vlan_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<Vla
 
 #[cfg(test)]
 mod tests {
-    use super::ConntrackBypassScope::{All, Fragments};
+    use super::NotrackAllOrFragments::{All, Fragments};
     use super::*;
     use netpipe_spec::{PortVlans, VlanId};
 
     /// A foreign bridge with the host in VLAN 1, access ports in VLANs 1, 10 and 20, and a trunk of netpipe's.
-    fn list_untracked(trunk: &str) -> Vec<(String, ConntrackBypassScope)> {
+    fn list_untracked(trunk: &str) -> Vec<(String, NotrackAllOrFragments)> {
         let bridge = Link {
             index: 1,
             vlan_filtering: true,
@@ -200,14 +203,18 @@ mod tests {
             .into_iter()
             .chain([trunk])
             .zip(1..)
-            .map(|(vlans, index)| PortVlanMembership {
+            .map(|(vlans, index)| BridgePortWithVlans {
                 index,
                 name: format!("p{index}"),
                 bridge: 1,
                 vlans,
             });
 
-        let found = VlanBridge::from_vlan_memberships(&bridge, &[tunnel], &Vec::from_iter(members));
+        let found = VlanFilteringBridge::from_vlan_memberships(
+            &bridge,
+            &[tunnel],
+            &Vec::from_iter(members),
+        );
         found.unwrap().ports.into_iter().collect()
     }
 

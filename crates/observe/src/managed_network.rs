@@ -18,9 +18,9 @@ pub(super) struct TenantOrNatNetwork {
 }
 
 #[derive(Default)]
-pub(super) struct TenantOrNatNetworks(pub Vec<TenantOrNatNetwork>);
+pub(super) struct TenantAndNatNetworkList(pub Vec<TenantOrNatNetwork>);
 
-impl TenantOrNatNetworks {
+impl TenantAndNatNetworkList {
     pub fn read(ctx: &Context) -> Result<Self> {
         let ManagedNetworks {
             networks, tenants, ..

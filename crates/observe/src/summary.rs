@@ -18,11 +18,11 @@ use netpipe_spec::{NetworkName, ServiceName, TenantName};
 pub struct StatusSummary {
     /// Whether there is no problem. Warnings do not count.
     pub ok: bool,
-    pub hosts: Vec<HostSummary>,
+    pub hosts: Vec<PerHostStatusRow>,
     pub store: StoreHealthSummary,
     /// None without a fabric.
     pub backup: Option<fabric::LatestBackupTimes>,
-    pub networks: Vec<NetworkSummary>,
+    pub networks: Vec<NetworkContainerCount>,
     pub services: Vec<ServiceSummary>,
     #[serde(serialize_with = "serialize_as_brief_json")]
     pub problems: Vec<Finding>,
@@ -31,7 +31,7 @@ pub struct StatusSummary {
 }
 
 #[derive(Debug, Serialize)]
-pub struct HostSummary {
+pub struct PerHostStatusRow {
     pub name: String,
     pub address: Option<IpAddr>,
     pub manager: bool,
@@ -52,7 +52,7 @@ pub struct StoreHealthSummary {
 }
 
 #[derive(Debug, Serialize)]
-pub struct NetworkSummary {
+pub struct NetworkContainerCount {
     pub name: NetworkName,
     pub tenant: Option<TenantName>,
     pub containers: usize,
@@ -100,7 +100,7 @@ impl StatusSummary {
         let services = &health.services;
         let host = |name: String| {
             let found = of_fabric().find(|it| it.name == name);
-            HostSummary {
+            PerHostStatusRow {
                 address: found.map(|it| it.address),
                 manager: found.is_some_and(|it| it.role != FabricHostRole::Host),
                 drained: services.drained.contains(&name),
@@ -116,11 +116,12 @@ impl StatusSummary {
         let networks = current
             .and_then(|it| it.readable_networks().ok())
             .unwrap_or_default();
-        let network = |(name, spec): (NetworkName, netpipe_spec::NetworkSpec)| NetworkSummary {
-            containers: count(&|it| it.network.as_ref() == Some(&name)),
-            tenant: spec.tenant,
-            name,
-        };
+        let network =
+            |(name, spec): (NetworkName, netpipe_spec::NetworkSpec)| NetworkContainerCount {
+                containers: count(&|it| it.network.as_ref() == Some(&name)),
+                tenant: spec.tenant,
+                name,
+            };
         let service = |it: &crate::service::ServiceView| ServiceSummary {
             name: it.name.clone(),
             tenant: it.tenant.clone(),

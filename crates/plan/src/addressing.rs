@@ -338,7 +338,7 @@ fn default_routes_to_replace(
 }
 
 /// The settings that planning a recorded attachment must know.
-pub fn sysctl_keys_for_attachment(
+pub fn sysctl_keys_to_read_for_attachment(
     record: &AttachmentRecord,
     inside: &NetnsSnapshot,
 ) -> Vec<String> {

@@ -93,7 +93,7 @@ pub fn add_nic_to_bridge_steps(
     let left = left.map(|moved| config_still_on_nic(moved, facts));
     let moved = left.as_ref().or(record.moved.as_ref());
     if let Some(moved) = moved {
-        steps.extend(copy_nic_config_to_bridge_steps(record, moved, facts));
+        steps.extend(copy_mac_ips_sysctls_to_bridge_steps(record, moved, facts));
     }
     let found = facts.nic.as_ref();
     if !found.is_some_and(|nic| nic.up) {
@@ -154,7 +154,7 @@ fn move_config_to_bridge_steps(
 
 /// Whether an address was leased, and neither link has it any more. Only its DHCP client or router knows whether it
 /// still belongs to this host. Some clients set no lifetime.
-fn is_expired_lease_address(
+fn is_lease_gone_from_nic_and_bridge(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     facts: &BridgeAndNicSnapshot,
@@ -177,7 +177,7 @@ fn is_route_expired_or_replaced(
 ) -> bool {
     let all = moved.addresses.iter();
     let (lapsed, kept): (Vec<_>, Vec<_>) =
-        all.partition(|it| is_expired_lease_address(record, moved, facts, it));
+        all.partition(|it| is_lease_gone_from_nic_and_bridge(record, moved, facts, it));
     let reaches = |address: &&RawAddress| route.gateway.is_some_and(|it| address.ip.contains(it));
     let is_its = |address: &&RawAddress| {
         let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
@@ -212,7 +212,7 @@ fn limit_bridge_mtu_step(bridge: &IfName, facts: &BridgeAndNicSnapshot) -> Optio
 }
 
 /// The steps that prepare the bridge before it takes over.
-fn copy_nic_config_to_bridge_steps(
+fn copy_mac_ips_sysctls_to_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     facts: &BridgeAndNicSnapshot,
@@ -235,7 +235,7 @@ fn copy_nic_config_to_bridge_steps(
     }
     for address in moved.addresses.iter().chain(&moved.copied) {
         if facts.find_address(held, address).is_none()
-            && !is_expired_lease_address(record, moved, facts, address)
+            && !is_lease_gone_from_nic_and_bridge(record, moved, facts, address)
         {
             // A DHCP client on the NIC may have renewed the address with another lifetime.
             let renewed = facts.find_address(facts.nic.as_ref(), address);
@@ -303,7 +303,7 @@ pub fn restore_nic_steps(
         steps.push(Step::new_set_master(nic, None, Some(bridge)));
     }
     if let Some(moved) = &record.moved {
-        steps.extend(remove_moved_config_steps(record, moved, facts));
+        steps.extend(return_routes_and_reset_bridge_steps(record, moved, facts));
     }
     if leave && !record.nic_up && found.is_some_and(|nic| nic.up) {
         let name = nic.clone();
@@ -405,7 +405,7 @@ fn recorded_routes_to_move_back<'a>(
 }
 
 /// The steps that remove the NIC's addresses and routes from the bridge.
-fn remove_moved_config_steps(
+fn return_routes_and_reset_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     facts: &BridgeAndNicSnapshot,
@@ -492,7 +492,7 @@ pub fn port_record_with_new_nic_config(
     next.routes
         .retain(|it| is_there(it) || !is_route_expired_or_replaced(record, moved, facts, it));
     next.addresses
-        .retain(|it| !is_expired_lease_address(record, moved, facts, it));
+        .retain(|it| !is_lease_gone_from_nic_and_bridge(record, moved, facts, it));
     next.addresses.extend(addresses.into_iter().cloned());
     next.routes.extend(routes);
     next.routes.sort_by_key(|route| route.gateway.is_some());

@@ -89,17 +89,17 @@ pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteN
 
 /// Those of its default routes that no other attachment of the same namespace has taken
 /// the place of: such a one saved the route, and brings it back when it is detached.
-pub fn list_not_displaced(
+pub fn list_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> Vec<DefaultRouteNextHop> {
     let all = list_in_attachment_record(record).into_iter();
-    all.filter(|default| is_not_displaced(record, others, *default))
+    all.filter(|default| is_not_displaced_by_other_attachment(record, others, *default))
         .collect()
 }
 
 /// Whether no other attachment of the namespace has displaced a default route of it.
-pub fn is_not_displaced(
+pub fn is_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     default: DefaultRouteNextHop,

@@ -224,9 +224,11 @@ impl OldAndNewLeases<'_> {
     /// The steps that add the routes of the new leases, including routes that already exist.
     fn add_new_route_steps(&self) -> Result<Vec<Step>> {
         let (record, inside) = (self.record, self.inside);
-        let mut wanted = route_steps(record, &routes_from_leases(self.new), &[], inside)?;
+        let mut wanted = route_steps(record, &classless_routes_from_leases(self.new), &[], inside)?;
         let (own_routes, mut own_defaults) =
-            lease_dependent_routes::routes_for_new_leases(record, self.old, self.new, inside);
+            lease_dependent_routes::user_routes_enabled_by_new_leases(
+                record, self.old, self.new, inside,
+            );
         own_defaults.extend(ipv4_default_routes_from_leases(self.new));
         wanted.extend(route_steps(record, &own_routes, &own_defaults, inside)?);
         Ok(wanted)
@@ -235,7 +237,7 @@ impl OldAndNewLeases<'_> {
     /// The steps that delete the routes of the old leases, including routes that the new leases have too.
     fn delete_old_route_steps(&self) -> Result<Vec<Step>> {
         let (routes, defaults) = (
-            routes_from_leases(self.old),
+            classless_routes_from_leases(self.old),
             ipv4_default_routes_from_leases(self.old),
         );
         let given = route_steps(self.record, &routes, &defaults, self.inside)?;
@@ -274,7 +276,7 @@ fn delete_route_step(dev: &IfName, route: Route) -> Step {
     Step::DelRoute(RouteWithIfName { dev, route })
 }
 
-fn routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
+fn classless_routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
     let each = leases.iter().flat_map(|lease| lease.routes.iter().copied());
     each.collect()
 }
@@ -395,7 +397,7 @@ pub fn release_steps(record: &AttachmentRecord, kinds: &[LeaseKind]) -> Vec<Step
 }
 
 /// The steps that roll back a request for further leases that a crash interrupted.
-pub fn roll_back_request_steps(record: &AttachmentRecord) -> Vec<Step> {
+pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
     let adding = &record.leasing.adding;
     let mut steps = release_steps(record, adding);
     let stays_v6 = |kind: &LeaseKind| !kind.is_v4() && !adding.contains(kind);

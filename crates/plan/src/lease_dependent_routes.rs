@@ -111,7 +111,7 @@ pub fn unreachable_gateway_errors(record: &AttachmentRecord, new: &[AddressLease
 }
 
 /// The user's own routes to add with the new leases. A family that keeps a lease has its routes already.
-pub(super) fn routes_for_new_leases(
+pub(super) fn user_routes_enabled_by_new_leases(
     record: &AttachmentRecord,
     old: &[AddressLease],
     new: &[AddressLease],

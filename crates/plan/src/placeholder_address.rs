@@ -88,7 +88,7 @@ impl PlaceholderAddressesAndRoutes {
             let has_copy = present.any(|it| {
                 it.ip.ip() == ip
                     && (ip.is_ipv6() || it.ip == ip.into())
-                    && !is_placeholder_address(it)
+                    && !is_short_lived_copy_of_address(it)
             });
             if !has_copy && (ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, inside)) {
                 adding.extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
@@ -122,7 +122,7 @@ impl PlaceholderAddressesAndRoutes {
         for address in inside
             .addresses
             .iter()
-            .filter(|it| is_placeholder_address(it))
+            .filter(|it| is_short_lived_copy_of_address(it))
         {
             let ip = address.ip.ip();
             if address.link == choose_link(ip) {
@@ -138,7 +138,7 @@ pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, inside: &NetnsSnapshot) ->
     inside.link(dev).is_some_and(|link| link.carrier) && disabled.is_none_or(|it| it == "0")
 }
 
-fn is_placeholder_address(address: &InterfaceAddress) -> bool {
+fn is_short_lived_copy_of_address(address: &InterfaceAddress) -> bool {
     let (valid, _) = address.left;
     address.ip == address.ip.ip().into()
         && !address.prefix_route

@@ -6,7 +6,7 @@ use crate::step::veth_step;
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{ByteSize, IfName, Nanoseconds, Percent, Rate, TrafficShape};
+use netpipe_spec::{ByteSize, BytesPerSecond, IfName, Nanoseconds, Percent, TrafficShape};
 use netpipe_sys::link::Link;
 use netpipe_sys::qdisc::{
     Netem, PSCHED_TICK_NANOS, RootQdiscOwnership, ShapingQdiscs, Tbf, burst_to_ticks,
@@ -69,7 +69,7 @@ fn compute_netem_params(shape: &TrafficShape, mtu: u32) -> Netem {
     }
 }
 
-fn compute_tbf_params(shape: &TrafficShape, rate: Rate, mtu: u32) -> Result<Tbf> {
+fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> Result<Tbf> {
     let least = mtu.saturating_add(FRAME_OVERHEAD_BYTES);
     let burst = match shape.burst {
         Some(ByteSize(burst)) if burst < least => {
@@ -219,7 +219,7 @@ fn format_netem_args(netem: &Netem) -> String {
 }
 
 fn format_tbf_args(tbf: &Tbf) -> String {
-    let rate = Rate(tbf.rate);
+    let rate = BytesPerSecond(tbf.rate);
     let (burst, limit) = (ByteSize(tbf.burst), ByteSize(tbf.limit));
     format!("rate {rate} burst {burst} limit {limit}")
 }

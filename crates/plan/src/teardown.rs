@@ -150,7 +150,7 @@ pub fn is_unused_auto_vlan(
 /// The steps that take back addresses a crash left behind on a link that stays.
 pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
-    let mut steps = lease::roll_back_request_steps(record);
+    let mut steps = lease::undo_interrupted_request_steps(record);
     steps.extend(policy_routing_step::delete_rule_steps(
         record,
         &record.adding,

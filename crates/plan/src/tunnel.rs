@@ -12,7 +12,7 @@ use crate::{HostIpConfigStep, NetnsSide, Step};
 use netpipe_lookup::underlay::TunnelKernelState;
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{BridgeFlag, IPV6_MIN_MTU, PortVlans, TunnelKind, VlanId};
+use netpipe_spec::{BridgeOrPortFlag, IPV6_MIN_MTU, PortVlans, TunnelKind, VlanId};
 use netpipe_sys::link::Link;
 use netpipe_sys::tunnel::KernelTunnel;
 
@@ -65,7 +65,8 @@ pub fn converge_steps(
                 .applied_to(earlier.vlans.reverted_from(now, default), default);
             let port = DesiredBridgePort {
                 is_first: link.name == record.name,
-                is_isolated: record.is_mesh() || !earlier.is_mesh() && is_port_isolated(have),
+                is_isolated: record.is_mesh()
+                    || !earlier.is_mesh() && is_port_currently_isolated(have),
                 vlans: record.vlan.map_or(edited, PortVlans::for_access_port),
             };
             converge_link_steps(&link, have, &port)
@@ -79,10 +80,10 @@ fn bridge_default_pvid(have: &TunnelKernelState) -> Option<VlanId> {
         .map_or(Some(VlanId::DEFAULT), |bridge| bridge.default_pvid)
 }
 
-fn is_port_isolated(have: &TunnelKernelState) -> bool {
+fn is_port_currently_isolated(have: &TunnelKernelState) -> bool {
     have.tunnel
         .iter()
-        .any(|found| found.link.flags.contains(&BridgeFlag::Isolated))
+        .any(|found| found.link.flags.contains(&BridgeOrPortFlag::Isolated))
 }
 
 fn converge_link_steps(
@@ -189,10 +190,10 @@ fn join_bridge_steps(
     if !is_port {
         steps.push(Step::new_set_master(&record.name, Some(name), None));
     }
-    if port.is_isolated != (is_port && is_port_isolated(have)) {
+    if port.is_isolated != (is_port && is_port_currently_isolated(have)) {
         steps.push(Step::SetFlag {
             name: record.name.clone(),
-            flag: BridgeFlag::Isolated,
+            flag: BridgeOrPortFlag::Isolated,
             on: port.is_isolated,
         });
     }

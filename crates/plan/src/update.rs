@@ -10,7 +10,7 @@ use ipnetwork::IpNetwork;
 
 use crate::placeholder_address::{self, PlaceholderAddressesAndRoutes};
 use crate::port_security::{self, SecuredPort};
-use crate::router::{NetnsConfigObject, desired_port_objects};
+use crate::router::{NetnsConfigObject, desired_objects_for_container_port};
 use crate::{
     HostOrRouterNetns, NetnsSide, RouteWithIfName, RouterStep, Step, default_routes, teardown,
 };
@@ -82,8 +82,12 @@ pub fn router_port_update_steps(
     let within = HostOrRouterNetns::Router(router.netns.clone());
     let [old, new] = [before, after].map(|record| {
         let addresses = record.routed_addresses();
-        let mut items =
-            desired_port_objects(port, &addresses, &router.addresses, router.bridge.as_ref());
+        let mut items = desired_objects_for_container_port(
+            port,
+            &addresses,
+            &router.addresses,
+            router.bridge.as_ref(),
+        );
         items.insert(NetnsConfigObject::Mtu(port.clone(), record.mtu));
         items
     });

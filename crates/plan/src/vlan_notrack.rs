@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use netpipe_lookup::vlan_bridges::{ConntrackBypassScope, NOTRACK_TABLE, VlanBridge};
+use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, NotrackAllOrFragments, VlanFilteringBridge};
 use netpipe_sys::firewall::NftExpr::{
     Accept, AnyHeaderBit, Frame, Header, In, Jump, NoTrack, ToMac, ToOwnMac,
 };
@@ -18,17 +18,17 @@ use netpipe_sys::firewall::{
 /// Before br_netfilter (0). Behind the bridge family's own connection tracking (-200), which therefore keeps working.
 const CHAIN_PRIORITY: i32 = -100;
 
-fn bridge_ports_nft_set_name(frames: ConntrackBypassScope, family: IpFamily) -> &'static str {
+fn bridge_ports_nft_set_name(frames: NotrackAllOrFragments, family: IpFamily) -> &'static str {
     match (frames, family) {
-        (ConntrackBypassScope::All, IpFamily::V4) => "ports4",
-        (ConntrackBypassScope::All, IpFamily::V6) => "ports6",
-        (ConntrackBypassScope::Fragments, IpFamily::V4) => "fragments4",
-        (ConntrackBypassScope::Fragments, IpFamily::V6) => "fragments6",
+        (NotrackAllOrFragments::All, IpFamily::V4) => "ports4",
+        (NotrackAllOrFragments::All, IpFamily::V6) => "ports6",
+        (NotrackAllOrFragments::Fragments, IpFamily::V4) => "fragments4",
+        (NotrackAllOrFragments::Fragments, IpFamily::V6) => "fragments6",
     }
 }
 
 /// None if no port needs the table.
-pub fn build_notrack_table(bridges: &[VlanBridge]) -> Option<NftTable> {
+pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> {
     let mut elements = BTreeSet::new();
     let mut host_macs = BTreeSet::new();
     for bridge in bridges {
@@ -42,7 +42,7 @@ pub fn build_notrack_table(bridges: &[VlanBridge]) -> Option<NftTable> {
                     &[NftValue::Link(port.clone())],
                     &[],
                 ));
-                if *frames == ConntrackBypassScope::Fragments {
+                if *frames == NotrackAllOrFragments::Fragments {
                     host_macs.extend(bridge.host_macs.iter().copied());
                 }
             }
@@ -65,8 +65,8 @@ pub fn build_notrack_table(bridges: &[VlanBridge]) -> Option<NftTable> {
         ),
         (IpFamily::V6, "untagged6", [0x86, 0xdd], Header(6, vec![44])),
     ] {
-        let all = bridge_ports_nft_set_name(ConntrackBypassScope::All, family);
-        let fragments = bridge_ports_nft_set_name(ConntrackBypassScope::Fragments, family);
+        let all = bridge_ports_nft_set_name(NotrackAllOrFragments::All, family);
+        let fragments = bridge_ports_nft_set_name(NotrackAllOrFragments::Fragments, family);
         let port_in = |set: &str| In(set.into(), vec![SetKeyField::Link(PacketSide::Source)]);
 
         let mut rules = vec![vec![port_in(all), NoTrack, Accept]];

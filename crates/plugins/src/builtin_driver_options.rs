@@ -197,7 +197,7 @@ pub(super) fn find_host_subnet_overlap(
 }
 
 /// The refusal of a new bridge whose address would take a subnet of the host away from its link.
-pub(super) fn subnet_in_use_error(subnet: IpNetwork, link: &Link) -> Error {
+pub(super) fn subnet_used_by_host_link_error(subnet: IpNetwork, link: &Link) -> Error {
     let name = escape_truncated(&link.name);
     Error::conflict(format!(
         "{subnet} is in use on `{name}` of this host, so a new bridge cannot have it"

@@ -20,7 +20,7 @@ const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Records that the container with this id asks. The agent then opens the port, and later completes the listing.
-pub(crate) fn register_or_warn(ctx: &Context, id: &str, record: &AttachmentRecord) {
+pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &AttachmentRecord) {
     if let Some(Err(error)) = record
         .is_discovery_candidate()
         .then(|| register_and_await_port(ctx, id, record))

@@ -132,7 +132,7 @@ impl ReconciledObject for AttachmentObject {
                 return Ok(Some(PruneOutcome::Released("the target no longer exists")));
             }
         };
-        if veth::is_peer_gone(ctx, record)? {
+        if veth::is_peer_target_gone_for_good(ctx, record)? {
             let presence = place.map_or(TargetPresence::Gone, TargetPresence::Here);
             remove::remove_attachment(ctx, presence, record)?;
             return Ok(Some(PruneOutcome::Released(

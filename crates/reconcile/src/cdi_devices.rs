@@ -13,7 +13,9 @@ use netpipe_host::setup::cdi_devices;
 struct CdiSpecFile(PathBuf);
 
 pub(super) fn list_objects(ctx: &Context) -> ReconciledObjects {
-    box_objects(cdi_devices::find_spec_path(ctx).map(|path| Ok(CdiSpecFile(path))))
+    box_objects(
+        cdi_devices::spec_path_under_saved_setup_root(ctx).map(|path| Ok(CdiSpecFile(path))),
+    )
 }
 
 impl ReconciledObject for CdiSpecFile {
@@ -33,7 +35,8 @@ impl ReconciledObject for CdiSpecFile {
             true => "the file does not have the devices of this host's networks",
             false => "the file is missing",
         });
-        let of_podman = cdi_devices::list_outdated_podman_network_files(checker.ctx)?.into_iter();
+        let of_podman =
+            cdi_devices::list_out_of_sync_podman_network_files(checker.ctx)?.into_iter();
         let of_podman = of_podman.map(|path| match path.exists() {
             true => format!("Podman's network `{}` is outdated", path.display()),
             false => format!("Podman's network `{}` is missing", path.display()),
@@ -43,7 +46,7 @@ impl ReconciledObject for CdiSpecFile {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        cdi_devices::sync_devices(ctx)
+        cdi_devices::sync_cdi_and_podman_networks(ctx)
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
@@ -51,7 +54,7 @@ impl ReconciledObject for CdiSpecFile {
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let of_podman = cdi_devices::find_podman_install(ctx)
+        let of_podman = cdi_devices::find_podman_network_dirs(ctx)
             .and_then(|podman| podman.desired_network_files(ctx).ok());
         let files = of_podman.unwrap_or_default().into_keys();
         files.chain([self.0.clone()]).map(WatchKey::File).collect()

@@ -6,7 +6,7 @@ use crate::object::{DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject};
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plugins::compose::ServiceEditCallbacks;
+use netpipe_plugins::compose::ClapOptionParserAndNetworkUpdater;
 use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_tenants::compose;
 
@@ -26,19 +26,20 @@ impl ReconciledObject for ComposeServiceRecord {
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         if self.edit.is_some() {
-            compose::undo_interrupted_edit(ctx, &ServiceEditCallbacks, self)?;
+            compose::undo_interrupted_edit(ctx, &ClapOptionParserAndNetworkUpdater, self)?;
         }
-        compose::prune_service_objects(ctx, self).map(drop)
+        compose::delete_stopped_service_leftovers(ctx, self).map(drop)
     }
 
     fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
-        if self.edit.is_some() && compose::undo_interrupted_edit(ctx, &ServiceEditCallbacks, &self)?
+        if self.edit.is_some()
+            && compose::undo_interrupted_edit(ctx, &ClapOptionParserAndNetworkUpdater, &self)?
         {
             return Ok(Some(PruneOutcome::Other(
                 "rolled back, its edit did not finish".into(),
             )));
         }
-        Ok(compose::prune_service_objects(ctx, &self)?
+        Ok(compose::delete_stopped_service_leftovers(ctx, &self)?
             .then(|| PruneOutcome::Other("removed, it is down".into())))
     }
 }

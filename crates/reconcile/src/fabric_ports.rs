@@ -36,7 +36,7 @@ impl ReconciledObject for FabricPortsObject {
         let mut diff = ObjectDiff::from_lines(Vec::from_iter(
             lost.map(|it| format!("the store does not have a port of {it}")),
         ));
-        for conflict in fabric_ports::find_conflicts(checker.ctx)? {
+        for conflict in fabric_ports::find_ports_taken_on_this_host(checker.ctx)? {
             diff.lines.push(conflict.to_string());
             diff.remedy.get_or_insert(DriftRemedy::FreePort);
         }
@@ -54,7 +54,7 @@ impl ReconciledObject for FabricPortsObject {
 
 /// Removes the ports without a backend on any host.
 pub(super) fn remove_ports_without_backends(ctx: &Context, pruned: &mut PruneReport) {
-    match fabric_port::remove_unused_ports(ctx) {
+    match fabric_port::release_and_close_unused_ports(ctx) {
         Ok(unused) => pruned
             .done
             .extend(unused.to_record().ports.iter().map(|one| {

@@ -101,8 +101,10 @@ macro_rules! impl_lifecycle_methods {
         }
 
         fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
-            Ok(lifecycle::recover_or_prune(ctx, &*self)?
-                .map(|what| PruneOutcome::Other(what.into())))
+            Ok(
+                lifecycle::recover_or_delete_abandoned_resource(ctx, &*self)?
+                    .map(|what| PruneOutcome::Other(what.into())),
+            )
         }
 
         fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
@@ -129,7 +131,7 @@ impl ReconciledObject for TunnelRecord {
             // Otherwise the tunnel would make a plain bridge in the place of the recorded one.
             bridge::repair::recreate_if_missing(ctx, name)?;
         }
-        netpipe_tenants::tunnel::resume_command_and_write_guard(ctx, self)?;
+        netpipe_tenants::tunnel::finish_killed_change_and_add_rules(ctx, self)?;
         if self.ovs {
             let _lock = self.lock(ctx)?;
             ovs_tunnel::adopt_if_unrecorded(ctx, &self.name)?;

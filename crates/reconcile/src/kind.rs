@@ -88,11 +88,11 @@ impl ObjectKind {
     /// The prefix of the records that define its objects on a host, if it has its own.
     pub fn store_key_prefix(self, host: &str) -> Option<Vec<u8>> {
         Some(match self {
-            Self::Claim => keys::compose_prefix(host),
+            Self::Claim => keys::one_host_compose_prefix(host),
             Self::Devices => keys::networks_prefix(),
             Self::Bridge => keys::bridges_prefix(host),
             Self::Tunnel => keys::tunnels_prefix(host),
-            Self::Attachment => keys::attachments_prefix(host),
+            Self::Attachment => keys::one_host_attachments_prefix(host),
             Self::Port => keys::host_nic_ports_prefix(host),
             Self::Route => keys::direct_routes_prefix(host),
             Self::SwitchTunnel

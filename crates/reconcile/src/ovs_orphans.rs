@@ -71,7 +71,11 @@ fn remove_orphans_in_ovsdb(
         if let (Some(alias), Ok(name)) = (bridge.owner_mark(), bridge.name.parse::<IfName>())
             && alias == auto_bridge_owner_mark(Some(store))
         {
-            let removed = remove_bridge(&OrphanCandidate::new(ctx, &name, alias), &mut netlink, db);
+            let removed = remove_auto_bridge_if_unused(
+                &OrphanCandidate::new(ctx, &name, alias),
+                &mut netlink,
+                db,
+            );
             let what = format!("bridge {name} of Open vSwitch: removed, nothing uses it");
             pruned.add_outcome(what, removed);
         }
@@ -115,7 +119,7 @@ fn remove_port(
 }
 
 /// Deletes an unused bridge that an attachment created. Returns whether it did.
-fn remove_bridge(
+fn remove_auto_bridge_if_unused(
     bridge: &OrphanCandidate<'_>,
     netlink: &mut NetlinkSocket,
     db: &OvsdbRemote,

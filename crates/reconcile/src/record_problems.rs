@@ -38,7 +38,7 @@ pub(super) fn list_objects(ctx: &Context) -> Result<ReconciledObjects> {
 fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     let registry = ctx.registry()?;
     let written = ctx.records.journal_records().into_keys();
-    let written = written.filter(|key| keys::parse_address(key).is_some());
+    let written = written.filter(|key| keys::parse_network_and_ip(key).is_some());
     let mut all = Vec::new();
     for one in
         registry.find_disputed_addresses(&registry.attachments()?.records, written.collect())?
@@ -170,7 +170,7 @@ fn describe_address_conflict(one: &DisputedAddress) -> Option<String> {
 }
 
 /// The attachments of this host that lose the address in a fabric, each with the reason.
-fn find_attachments_to_evict<'d>(
+fn find_local_losers_of_ip_conflict<'d>(
     ctx: &Context,
     one: &'d DisputedAddress,
 ) -> Result<Vec<(&'d AttachmentId, String)>> {
@@ -180,7 +180,7 @@ fn find_attachments_to_evict<'d>(
         .filter_map(|it| it.owner.as_ref())
         .chain(&one.unlisted)
     {
-        all.extend(evict::find_eviction_reason(ctx, owner)?.map(|why| (owner, why)));
+        all.extend(evict::explain_lost_address_or_network(ctx, owner)?.map(|why| (owner, why)));
     }
     Ok(all)
 }
@@ -211,7 +211,7 @@ impl ReconciledObject for DisputedAddress {
                 return Ok(ObjectDiff::default());
             }
         }
-        let lost = find_attachments_to_evict(ctx, self)?.into_iter().map(|(owner, why)| {
+        let lost = find_local_losers_of_ip_conflict(ctx, self)?.into_iter().map(|(owner, why)| {
             let (ip, ifname, target) = (self.ip, &owner.ifname, &owner.target);
             format!(
                 "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because {why}"
@@ -236,7 +236,10 @@ impl ReconciledObject for DisputedAddress {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        let (registry, losers) = (ctx.registry()?, find_attachments_to_evict(ctx, self)?);
+        let (registry, losers) = (
+            ctx.registry()?,
+            find_local_losers_of_ip_conflict(ctx, self)?,
+        );
         if !losers.is_empty() {
             return losers
                 .iter()

@@ -39,13 +39,13 @@ pub(super) fn list_nat_objects(ctx: &Context) -> Result<ReconciledObjects> {
 
 pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects> {
     Ok(box_objects(
-        lookup::has_or_needs_hub(ctx)?.then_some(Ok(ConvergeComponentId::Hub)),
+        lookup::is_in_fabric_or_has_leftover_hub(ctx)?.then_some(Ok(ConvergeComponentId::Hub)),
     ))
 }
 
 /// The routers that networks need, and those that are left without a network.
 pub(super) fn list_router_objects(ctx: &Context) -> Result<ReconciledObjects> {
-    let tenants = lookup::list_tenants(ctx)?.into_iter();
+    let tenants = lookup::tenant_names_with_network_or_router(ctx)?.into_iter();
     Ok(box_objects(
         tenants.map(ConvergeComponentId::Router).map(Ok),
     ))
@@ -95,7 +95,7 @@ impl ReconciledObject for ConvergeComponentId {
         let cookie = self.open_netns(ctx).and_then(|netns| netns.cookie().ok());
         match self {
             Self::Hub => {
-                let name = ctx.store_id().map(names::hub_netns_name).into_iter();
+                let name = ctx.store_id().map(names::fabric_hub_netns_name).into_iter();
                 let file = name.map(|name| WatchKey::File(Path::new(NETNS_DIR).join(name)));
                 let key = FabricFileName::WireguardKey.path(&ctx.state_dir);
                 file.chain(cookie.map(WatchKey::Namespace))
@@ -111,7 +111,7 @@ impl ReconciledObject for ConvergeComponentId {
                 all.extend(WatchKey::for_links(
                     served.exits.values().filter_map(TenantExitSelector::link),
                 ));
-                if nat::engine_isolation::has_unknown_bridge(ctx).unwrap_or(true) {
+                if nat::engine_isolation::has_non_engine_non_netpipe_bridge(ctx).unwrap_or(true) {
                     all.push(WatchKey::BridgePorts);
                 }
                 // Its tunnels have no records.
@@ -136,7 +136,7 @@ impl ReconciledObject for ConvergeComponentId {
 
     fn open_netns(&self, ctx: &Context) -> Option<Netns> {
         match self {
-            Self::Hub => lookup::open_hub_netns(ctx).ok()?,
+            Self::Hub => lookup::open_fabric_hub_netns(ctx).ok()?,
             Self::Nat | Self::Member => None,
             Self::Router(tenant) => lookup::open_router_netns(ctx, tenant).ok()?,
         }

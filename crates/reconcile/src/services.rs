@@ -11,7 +11,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentId;
-use netpipe_registry::service::BackendServiceMembership;
+use netpipe_registry::service::ServiceNameAndVips;
 use netpipe_spec::{TenantName, join_with_commas};
 use netpipe_tenants::services;
 
@@ -19,7 +19,7 @@ use netpipe_tenants::services;
 struct MissingService {
     backend: AttachmentId,
     tenant: TenantName,
-    service: BackendServiceMembership,
+    service: ServiceNameAndVips,
 }
 
 pub(super) fn list_backend_services_not_in_store(ctx: &Context) -> Result<ReconciledObjects> {
@@ -57,7 +57,7 @@ impl ReconciledObject for MissingService {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let BackendServiceMembership { name, addresses } = &self.service;
+        let ServiceNameAndVips { name, addresses } = &self.service;
         let line = match checker.ctx.registry()?.service(&self.tenant, name)? {
             None => "the store does not have the service".to_owned(),
             // The repair of another backend has given it back.

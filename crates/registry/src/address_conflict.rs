@@ -256,7 +256,7 @@ impl Registry<'_> {
         }
         for key in &others {
             if let Some(Some(held)) = found.remove(key)
-                && let Some((network, ip)) = keys::parse_address(key)
+                && let Some((network, ip)) = keys::parse_network_and_ip(key)
                 && held.rival.is_some()
                 && held.has_owner_on_host(self.host)
             {

@@ -38,7 +38,7 @@ pub struct AppliedRevisionsByHost {
 impl AppliedRevisionsByHost {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let read = kv
-            .get_prefix(&keys::host_markers_prefix())?
+            .get_prefix(&keys::all_hosts_marks_and_queries_prefix())?
             .into_iter()
             .filter_map(|pair| {
                 let (host, own) = (keys::parse_applied_key_host(&pair.key)?, pair.mod_revision);

@@ -10,7 +10,7 @@ use crate::discovery_listing::ContainerDiscoveryRecord;
 use crate::inherited_settings::InheritedAndOwnSettings;
 use crate::lease::DhcpConfigAndLeases;
 use crate::lifecycle::LifecyclePhase;
-use crate::link_ends::{OriginalNicState, VethPeerRecord, format_moved_nic_alias};
+use crate::link_ends::{OriginalNicState, VethPeerRecord, format_alias_with_owner_and_old_name};
 use crate::nic_link::MacvlanOrIpvlanRecord;
 use crate::record::{
     AttachmentId, EngineNetworkMembership, NetnsSide, RECORD_VERSION, RecordState,
@@ -21,10 +21,10 @@ use crate::stored_format;
 use netpipe_base::{Error, Result};
 use netpipe_spec::access::record_serde;
 use netpipe_spec::{
-    AttachLinkOptions, AttachRequest, BridgeFlag, ComposeIdentity, ComposeName, DnsAlias, IfName,
-    InboundList, IpoibOptions, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu, NetworkName,
-    OutboundList, OvsdbRemote, PortMapping, PortVlanMode, RouteSpec, StaticAddress, StoreId,
-    Sysctl, Target, TenantName, TopologyName, TrafficShape, VlanId,
+    AttachLinkOptions, AttachRequest, BridgeOrPortFlag, ComposeIdentity, ComposeName, DnsAlias,
+    IfName, InboundList, IpoibOptions, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu,
+    NetworkName, OutboundList, OvsdbRemote, PortMapping, PortVlanMode, RouteSpec, StaticAddress,
+    StoreId, Sysctl, Target, TenantName, TopologyName, TrafficShape, VlanId,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::raw_ip_config::RawRoute;
@@ -43,7 +43,7 @@ pub struct SavedRoutesAndSysctls {
 /// What a container's engine says about its DNS.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ContainerDns {
+pub struct ContainerDnsNamesAndServers {
     /// The names that the engine gives it automatically: its short id and its hostname.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<DnsAlias>,
@@ -96,7 +96,7 @@ pub struct AttachmentRecord {
     pub resolv_conf: Option<PathBuf>,
     /// Set on Docker's networks once the container runs, and elsewhere if it has DNS servers of its own.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub dns: Option<Box<ContainerDns>>,
+    pub dns: Option<Box<ContainerDnsNamesAndServers>>,
     pub netns_cookie: u64,
     /// The cookie of the host's own namespace, where its links are; zero if not known.
     #[serde(default)]
@@ -118,7 +118,7 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub filters: bool,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub bridge_flags: Vec<BridgeFlag>,
+    pub bridge_flags: Vec<BridgeOrPortFlag>,
     /// False if it has declined its network's default.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub port_security: Option<bool>,
@@ -462,7 +462,7 @@ impl AttachmentRecord {
     pub fn owner_mark(&self) -> String {
         let mark = format_owner_mark(self.store, &self.owner.to_string());
         match self.kind {
-            LinkKind::Phys => format_moved_nic_alias(&mark, &self.link),
+            LinkKind::Phys => format_alias_with_owner_and_old_name(&mark, &self.link),
             _ => mark,
         }
     }

@@ -83,13 +83,15 @@ pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
 
 impl Registry<'_> {
     pub fn attachments(&self) -> Result<AttachmentList> {
-        let pairs = self.kv.get_prefix(&keys::attachments_prefix(self.host))?;
+        let pairs = self
+            .kv
+            .get_prefix(&keys::one_host_attachments_prefix(self.host))?;
         Ok(AttachmentList::from_key_values(&pairs))
     }
 
     /// The attachments of all other hosts.
     pub fn remote_attachments(&self) -> Result<AttachmentList> {
-        let own = keys::attachments_prefix(self.host);
+        let own = keys::one_host_attachments_prefix(self.host);
         let mut pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
         pairs.retain(|pair| !pair.key.starts_with(&own));
         Ok(AttachmentList::from_key_values(&pairs))
@@ -111,7 +113,7 @@ impl Registry<'_> {
 }
 
 #[derive(Debug, Default)]
-pub struct AllHostsLinkRecords {
+pub struct AllHostsAttachmentsTunnelsPorts {
     pub attachments: AttachmentList,
     pub tunnels: Vec<TunnelRecord>,
     pub ports: Vec<NicPortRecord>,
@@ -124,14 +126,14 @@ fn keep_readable_records<T>(all: Vec<Result<T>>, broken: &mut Vec<String>) -> Ve
 }
 
 impl Registry<'_> {
-    pub fn read_all_hosts_records(&self) -> Result<AllHostsLinkRecords> {
+    pub fn read_all_hosts_records(&self) -> Result<AllHostsAttachmentsTunnelsPorts> {
         let mut broken = Vec::new();
-        Ok(AllHostsLinkRecords {
+        Ok(AllHostsAttachmentsTunnelsPorts {
             attachments: AttachmentList::from_key_values(
                 &self.kv.get_prefix(&keys::all_attachments_prefix())?,
             ),
             tunnels: keep_readable_records(
-                self.list_records(&keys::all_tunnels_prefix())?,
+                self.list_records(&keys::every_host_tunnels_prefix())?,
                 &mut broken,
             ),
             ports: keep_readable_records(

@@ -66,13 +66,13 @@ pub struct RecordedBridgeConfig {
     pub compose: bool,
     /// Set while the bridge is being changed, so that a repair can finish that.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub replaces: Option<ReplacedBridgeSettings>,
+    pub replaces: Option<BridgeSettingsPendingRemoval>,
 }
 
 /// What a change takes from a bridge.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReplacedBridgeSettings {
+pub struct BridgeSettingsPendingRemoval {
     pub addresses: Vec<IpNetwork>,
     pub ports: Vec<IfName>,
     /// The MTU that attachments got from the bridge, if that may change.

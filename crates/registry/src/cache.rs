@@ -18,7 +18,7 @@ use netpipe_store::{CacheContents, KeyRange, KvCache, KvCacheEvent, StoreLocatio
 #[derive(Clone)]
 pub struct RecordCache {
     cache: KvCache,
-    addresses: Arc<Mutex<AddressIndex>>,
+    addresses: Arc<Mutex<UsedIpsByNetwork>>,
     is_silent: Arc<AtomicBool>,
     subscribers: Arc<Mutex<Vec<Subscriber>>>,
 }
@@ -29,14 +29,14 @@ impl RecordCache {
     pub fn start(location: StoreLocation, host: &str) -> Result<Self> {
         let cache = KvCache::start(
             location,
-            keys::cached_prefixes(host).map(KeyRange::from_prefix),
+            keys::agent_memory_cache_prefixes(host).map(KeyRange::from_prefix),
         )?;
         let (own, subscribers) = (host.to_owned(), Arc::<Mutex<Vec<Subscriber>>>::default());
         let all = Arc::clone(&subscribers);
         cache.subscribe(move |change, contents| {
             notify_subscribers(&own, change, contents, &mut lock_ignoring_poison(&all));
         });
-        let addresses = Arc::new(Mutex::new(AddressIndex::new(host)));
+        let addresses = Arc::new(Mutex::new(UsedIpsByNetwork::new(host)));
         let cache = Self {
             cache,
             addresses: Arc::clone(&addresses),
@@ -83,11 +83,12 @@ impl RecordCache {
     pub fn with_address_index<T>(
         &self,
         host: &str,
-        read: impl FnOnce(&AddressIndex) -> T,
+        read: impl FnOnce(&UsedIpsByNetwork) -> T,
     ) -> Option<T> {
         let is_listed = self.has_initial_list();
         let index = lock_ignoring_poison(&self.addresses);
-        (is_listed && index.note_start == host_reservation_note_prefix(host)).then(|| read(&index))
+        (is_listed && index.note_start == reservation_comment_prefix_for_host(host))
+            .then(|| read(&index))
     }
 }
 
@@ -128,7 +129,7 @@ impl std::fmt::Debug for RecordCache {
 
 /// The taken addresses of all address spaces, as one host needs them.
 #[derive(Debug)]
-pub struct AddressIndex {
+pub struct UsedIpsByNetwork {
     /// The start of the notes that this host writes for Docker's containers.
     note_start: String,
     spaces: BTreeMap<NetworkName, AddressSpaceIndex>,
@@ -141,14 +142,14 @@ struct AddressSpaceIndex {
     noted: BTreeMap<IpAddr, String>,
 }
 
-pub(super) fn host_reservation_note_prefix(host: &str) -> String {
+pub(super) fn reservation_comment_prefix_for_host(host: &str) -> String {
     format!("{OWNER_MARK_PREFIX}{host}/")
 }
 
-impl AddressIndex {
+impl UsedIpsByNetwork {
     fn new(host: &str) -> Self {
         Self {
-            note_start: host_reservation_note_prefix(host),
+            note_start: reservation_comment_prefix_for_host(host),
             spaces: BTreeMap::new(),
         }
     }
@@ -221,8 +222,8 @@ impl AddressIndex {
 
 impl Registry<'_> {
     /// Builds the index from all address records, for a process without a cache.
-    pub fn build_address_index(&self) -> Result<AddressIndex> {
-        let mut index = AddressIndex::new(self.host);
+    pub fn build_address_index(&self) -> Result<UsedIpsByNetwork> {
+        let mut index = UsedIpsByNetwork::new(self.host);
         for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
             index.apply_change(&RecordChange::new("", &pair.key, None, Some(&pair.value)));
         }

@@ -153,7 +153,7 @@ impl Registry<'_> {
     /// The services of projects on this host; each unreadable record is an error of its own.
     pub fn list_compose_records(&self) -> Result<Vec<Result<ComposeServiceRecord>>> {
         let mut services =
-            self.list_records::<ComposeServiceRecord>(&keys::compose_prefix(self.host))?;
+            self.list_records::<ComposeServiceRecord>(&keys::one_host_compose_prefix(self.host))?;
         services.retain(|record| {
             !record
                 .as_ref()

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::keyed_record::{KeyedRecord, decode_keyed_record};
+use crate::keyed_record::{KeyedRecord, decode_and_verify_key};
 use crate::record::{AttachmentId, RECORD_VERSION, RecordState};
 use crate::{Registry, keys};
 use netpipe_base::Result;
@@ -198,8 +198,10 @@ impl Registry<'_> {
 
     /// The records of all projects on this host; each unreadable one is an error of its own.
     pub fn list_hooks(&self) -> Result<Vec<Result<ProjectHooksRecord>>> {
-        let mut pairs = self.kv.get_prefix(&keys::compose_prefix(self.host))?;
+        let mut pairs = self
+            .kv
+            .get_prefix(&keys::one_host_compose_prefix(self.host))?;
         pairs.retain(|pair| keys::parse_compose_hooks(self.host, &pair.key).is_some());
-        Ok(pairs.iter().map(decode_keyed_record).collect())
+        Ok(pairs.iter().map(decode_and_verify_key).collect())
     }
 }

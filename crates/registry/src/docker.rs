@@ -185,7 +185,7 @@ impl AttachmentRecord {
 impl Registry<'_> {
     /// Those of this host that can be read.
     pub fn docker_networks(&self) -> Result<Vec<DockerNetworkRecord>> {
-        let all = self.list_records(&keys::docker_networks_prefix(self.host))?;
+        let all = self.list_records(&keys::one_host_docker_networks_prefix(self.host))?;
         Ok(all.into_iter().flatten().collect())
     }
 }

@@ -60,11 +60,11 @@ impl Registry<'_> {
         let mut all = ComposeAndDockerRecords::default();
         all.services = all.read_prefix(
             self,
-            host.map_or_else(keys::all_compose_prefix, keys::compose_prefix),
+            host.map_or_else(keys::all_compose_prefix, keys::one_host_compose_prefix),
         )?;
         let prefix = host.map_or_else(
             keys::all_docker_networks_prefix,
-            keys::docker_networks_prefix,
+            keys::one_host_docker_networks_prefix,
         );
         all.docker_networks = all.read_prefix(self, prefix)?;
         Ok(all)

@@ -104,7 +104,7 @@ pub struct VtepRecord {
 }
 
 impl VtepRecord {
-    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca_record_key`].
+    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca_key`].
     pub fn supports_access_lists(&self) -> bool {
         self.ca.is_some()
     }
@@ -131,10 +131,10 @@ pub struct LastBackupRecord {
 }
 
 pub fn read_fabric_record(kv: &dyn Kv) -> Result<Option<FabricRecord>> {
-    read_record(kv, &keys::fabric_settings_key())
+    get_and_decode_by_key(kv, &keys::fabric_settings_key())
 }
 
-pub fn read_record<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
+pub fn get_and_decode_by_key<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
     kv.get(key)?
         .map(|pair| decode(key, &pair.value))
         .transpose()

@@ -5,7 +5,7 @@
 use crate::bridge::BridgeRecord;
 use crate::compose::ComposeServiceRecord;
 use crate::compose_hooks::ProjectHooksRecord;
-use crate::host::HostRecord;
+use crate::host::HostMachineIdRecord;
 use crate::port::{DirectRouteRecord, NicPortRecord};
 use crate::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, encode};
 use crate::service::{BackendRecord, FabricPortsRecord, HostDrainRecord, ServiceRecord};
@@ -188,7 +188,7 @@ fn a_bridge_of_a_topology_and_a_machine() {
         "compose":true,"replaces":{"addresses":["10.0.0.2/24"],"ports":["eth1"],"mtu":1500,
         "mac":true,"vlan_filtering":true}},"port_vlans":[{"port":"eth0","tagged":"10","topology":"shop"}]}"#,
     );
-    assert_json_round_trip::<HostRecord>(r#"{"version":1,"machine":"m"}"#);
+    assert_json_round_trip::<HostMachineIdRecord>(r#"{"version":1,"machine":"m"}"#);
 }
 
 #[test]

@@ -23,13 +23,13 @@ const MAX_OWNER_NAMES: usize = 64;
 /// The holders that an address has had since all hosts knew of it. Without a host and names, they are not known or
 /// were on several hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FreedAddressRecord {
+pub struct FreedIpPreviousOwners {
     version: u32,
     pub host: String,
     names: BTreeSet<String>,
 }
 
-impl FreedAddressRecord {
+impl FreedIpPreviousOwners {
     pub fn from_attachment(record: &AttachmentRecord) -> Self {
         let mut names = record.access_list_names();
         names.retain(|name| {
@@ -65,7 +65,7 @@ impl Registry<'_> {
         &self,
         tenant: &TenantName,
         ip: IpAddr,
-    ) -> Result<Option<(FreedAddressRecord, Revision)>> {
+    ) -> Result<Option<(FreedIpPreviousOwners, Revision)>> {
         let pair = self.kv.get(&keys::freed_address_key(tenant, ip))?;
         Ok(pair.map(|it| {
             (
@@ -79,7 +79,7 @@ impl Registry<'_> {
         &self,
         tenant: &TenantName,
         ip: IpAddr,
-        holder: Option<FreedAddressRecord>,
+        holder: Option<FreedIpPreviousOwners>,
     ) -> Result<Op> {
         let earlier = self.freed_address_record(tenant, ip)?;
         let holder = holder.and_then(|mut now| {
@@ -87,9 +87,9 @@ impl Registry<'_> {
             now.names.extend(earlier.names);
             (earlier.host == now.host && now.names.len() <= MAX_OWNER_NAMES).then_some(now)
         });
-        let unknown = FreedAddressRecord {
+        let unknown = FreedIpPreviousOwners {
             version: RECORD_VERSION,
-            ..FreedAddressRecord::default()
+            ..FreedIpPreviousOwners::default()
         };
         Ok(Op::put(
             keys::freed_address_key(tenant, ip),
@@ -106,13 +106,15 @@ impl Registry<'_> {
         let Some(tenant) = record.tenant.as_ref().filter(|_| self.notes_freed) else {
             return Ok(Vec::new());
         };
-        let all = keys.into_iter().filter_map(|key| keys::parse_address(key));
+        let all = keys
+            .into_iter()
+            .filter_map(|key| keys::parse_network_and_ip(key));
         let own = all.filter(|(network, _)| record.network.as_ref() == Some(network));
         own.map(|(_, ip)| {
             self.freed_address_put_op(
                 tenant,
                 ip,
-                Some(FreedAddressRecord::from_attachment(record)),
+                Some(FreedIpPreviousOwners::from_attachment(record)),
             )
         })
         .collect()
@@ -120,7 +122,7 @@ impl Registry<'_> {
 
     /// Notes an address whose holder is not known.
     pub(super) fn record_freed_without_owner(&self, key: &[u8]) -> Result<()> {
-        if let Some((network, ip)) = keys::parse_address(key).filter(|_| self.notes_freed)
+        if let Some((network, ip)) = keys::parse_network_and_ip(key).filter(|_| self.notes_freed)
             && let Ok(Some(spec)) = self.network(&network)
             && let Some(tenant) = &spec.tenant
         {

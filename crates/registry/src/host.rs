@@ -13,7 +13,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv, RangeRequest, prefix_range_end};
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct HostRecord {
+pub(super) struct HostMachineIdRecord {
     pub version: u32,
     /// The identity of the machine; see `sys::boot::hashed_machine_id`.
     pub machine: String,
@@ -132,10 +132,10 @@ impl Registry<'_> {
         let Some(own) = self.machine_id_of_host(self.host)? else {
             return Ok(BTreeMap::new());
         };
-        let prefix = keys::hosts_prefix();
+        let prefix = keys::host_machine_ids_prefix();
         let hosts = self.kv.get_prefix(&prefix)?.into_iter().filter_map(|pair| {
             let (host, _) = keys::parse_host(&prefix, &pair.key)?;
-            let record: HostRecord = decode(&pair.key, &pair.value).ok()?;
+            let record: HostMachineIdRecord = decode(&pair.key, &pair.value).ok()?;
             Some((
                 keys::host_link_users_prefix(&host),
                 (record.machine == own).then_some(host),
@@ -150,8 +150,9 @@ impl Registry<'_> {
 
     /// The machine that has a host's name.
     pub fn machine_id_of_host(&self, host: &str) -> Result<Option<String>> {
-        let found = self.kv.get(&keys::host_key(host))?;
-        let record = found.and_then(|pair| decode::<HostRecord>(&pair.key, &pair.value).ok());
+        let found = self.kv.get(&keys::host_machine_id_key(host))?;
+        let record =
+            found.and_then(|pair| decode::<HostMachineIdRecord>(&pair.key, &pair.value).ok());
         Ok(record.map(|record| record.machine))
     }
 }

@@ -12,7 +12,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BridgeRecord;
-use crate::keyed_record::{KeyedRecord, decode_keyed_record};
+use crate::keyed_record::{KeyedRecord, decode_and_verify_key};
 use crate::port::NicPortRecord;
 use crate::record::{AddressRecord, encode};
 use crate::segment::Segment;
@@ -127,7 +127,7 @@ impl HostAddress {
     pub fn key(&self) -> Vec<u8> {
         let HostLinkId { host, name, .. } = &self.holder;
         let space = NetworkName::for_host_addresses(&self.holder.link);
-        keys::host_link_address_key(&space, self.ip, host, name)
+        keys::host_own_interface_ip_key(&space, self.ip, host, name)
     }
 
     pub fn to_address_record(&self) -> AddressRecord {
@@ -144,9 +144,10 @@ impl HostAddress {
 }
 
 /// The addresses that a record lists; none if it is of another kind, or cannot be read.
-pub(super) fn decode_host_addresses(pair: &KeyValue) -> Vec<HostAddress> {
+pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAddress> {
     fn decode_addresses_as<T: KeyedRecord>(pair: &KeyValue) -> Vec<HostAddress> {
-        decode_keyed_record::<T>(pair).map_or_else(|_| Vec::new(), |record| record.host_addresses())
+        decode_and_verify_key::<T>(pair)
+            .map_or_else(|_| Vec::new(), |record| record.host_addresses())
     }
     match &pair.key {
         key if key.starts_with(&keys::all_bridges_prefix()) => {
@@ -155,7 +156,7 @@ pub(super) fn decode_host_addresses(pair: &KeyValue) -> Vec<HostAddress> {
         key if key.starts_with(&keys::all_nic_ports_prefix()) => {
             decode_addresses_as::<NicPortRecord>(pair)
         }
-        key if key.starts_with(&keys::all_tunnels_prefix()) => {
+        key if key.starts_with(&keys::every_host_tunnels_prefix()) => {
             decode_addresses_as::<TunnelRecord>(pair)
         }
         _ => Vec::new(),
@@ -191,7 +192,7 @@ impl Registry<'_> {
         Ok(self
             .read_host_link_records()?
             .iter()
-            .flat_map(decode_host_addresses)
+            .flat_map(ips_in_bridge_port_or_tunnel_record)
             .collect())
     }
 
@@ -202,17 +203,17 @@ impl Registry<'_> {
         let all = [
             keys::all_bridges_prefix(),
             keys::all_nic_ports_prefix(),
-            keys::all_tunnels_prefix(),
+            keys::every_host_tunnels_prefix(),
         ];
         let records = match of_all_hosts {
             true => self.read_ranges(all.map(RangeRequest::for_prefix))?,
             false => self.read_host_link_records()?,
         };
-        let listed = records.iter().flat_map(decode_host_addresses);
+        let listed = records.iter().flat_map(ips_in_bridge_port_or_tunnel_record);
         let there = self.read_ranges(listed.map(|one| RangeRequest::for_key(one.key())))?;
         let there: HashSet<_> = there.into_iter().map(|entry| entry.key).collect();
         for pair in records {
-            let mut missing = decode_host_addresses(&pair);
+            let mut missing = ips_in_bridge_port_or_tunnel_record(&pair);
             missing.retain(|one| !there.contains(&one.key()));
             for one in missing {
                 // Whoever changes the record meanwhile changes its entries too.
@@ -230,8 +231,8 @@ impl Registry<'_> {
         let same = match self.kv.get(&key)? {
             None => Compare::key_missing(key),
             Some(pair)
-                if is_readable_link_record(&pair)
-                    && !decode_host_addresses(&pair).contains(entry) =>
+                if decodes_as_bridge_port_or_tunnel(&pair)
+                    && !ips_in_bridge_port_or_tunnel_record(&pair).contains(entry) =>
             {
                 Compare::mod_revision_equals(key, pair.mod_revision)
             }
@@ -264,8 +265,8 @@ impl Registry<'_> {
 }
 
 /// A record that a later release wrote may list any address.
-fn is_readable_link_record(pair: &KeyValue) -> bool {
-    decode_keyed_record::<BridgeRecord>(pair).is_ok()
-        || decode_keyed_record::<NicPortRecord>(pair).is_ok()
-        || decode_keyed_record::<TunnelRecord>(pair).is_ok()
+fn decodes_as_bridge_port_or_tunnel(pair: &KeyValue) -> bool {
+    decode_and_verify_key::<BridgeRecord>(pair).is_ok()
+        || decode_and_verify_key::<NicPortRecord>(pair).is_ok()
+        || decode_and_verify_key::<TunnelRecord>(pair).is_ok()
 }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::host::{AgentRecord, HostRecord};
+use crate::host::{AgentRecord, HostMachineIdRecord};
 use crate::record::{RECORD_VERSION, decode, encode};
 use crate::restore_record::RestoreRecord;
 use crate::{host_records, keys};
@@ -40,7 +40,7 @@ pub struct StoredHostRegistration {
 impl StoredHostRegistration {
     pub fn read(kv: &dyn Kv, host: &str) -> Result<Self> {
         let keys = [
-            keys::host_key(host),
+            keys::host_machine_id_key(host),
             keys::agent_key(host),
             keys::host_last_write_key(host),
             keys::last_restore_key(),
@@ -87,7 +87,7 @@ impl StoredHostRegistration {
         let (Some(own), Some(found)) = (&claimant.machine, &self.machine) else {
             return Ok(claimant.machine.is_none());
         };
-        if decode::<HostRecord>(&found.key, &found.value)?.machine == *own {
+        if decode::<HostMachineIdRecord>(&found.key, &found.value)?.machine == *own {
             return Ok(true);
         }
         let HostNameClaimant { host, prefix, .. } = claimant;
@@ -131,8 +131,8 @@ impl StoredHostRegistration {
         let Some(machine) = claimant.machine.clone().filter(|_| !has_name) else {
             return Ok(());
         };
-        let (key, version) = (keys::host_key(claimant.host), RECORD_VERSION);
-        let own = encode(&HostRecord { version, machine })?;
+        let (key, version) = (keys::host_machine_id_key(claimant.host), RECORD_VERSION);
+        let own = encode(&HostMachineIdRecord { version, machine })?;
         let free = Txn::when([Compare::key_missing(key.clone())]);
         if !kv.txn(&free.then([Op::put(key, own)]))?.succeeded {
             Self::read(kv, claimant.host)?.check_name_ownership(claimant)?;

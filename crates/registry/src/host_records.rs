@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cache::host_reservation_note_prefix;
+use crate::cache::reservation_comment_prefix_for_host;
 use crate::record::{AddressRecord, AttachmentRecord, decode};
 use crate::release::attachment_address_keys;
 use crate::{host_address, keys};
@@ -21,10 +21,14 @@ pub trait LocalCopyReader {
 
 /// The ranges of a host's records, of all networks and services, of the host's own entry, and of the last restore.
 fn host_key_ranges(host: &str) -> Vec<RangeRequest> {
-    let shared = [keys::networks_prefix(), keys::service_data_prefix()];
+    let shared = [
+        keys::networks_prefix(),
+        keys::services_ports_and_drains_prefix(),
+    ];
     let prefixes = keys::host_record_prefixes(host).into_iter().chain(shared);
     let ranges = prefixes.map(RangeRequest::for_prefix);
-    let single = [keys::host_key(host), keys::last_restore_key()].map(RangeRequest::for_key);
+    let single =
+        [keys::host_machine_id_key(host), keys::last_restore_key()].map(RangeRequest::for_key);
     ranges.chain(single).collect()
 }
 
@@ -53,7 +57,7 @@ pub(super) fn read_ranges_atomically(
 }
 
 /// Those of the keys that exist.
-pub fn read_keys(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
+pub fn get_given_keys_in_batches(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
     let mut pairs = Vec::new();
     for keys in keys.chunks(MAX_TXN_OPS) {
         let (_, found) =
@@ -75,7 +79,7 @@ pub fn read_host_records(
     // An address space has the addresses of all hosts, which may be very many.
     let held = collect_address_keys(&pairs);
     let reserved = read_address_records_held_on_host(kv, host, &(others - &held))?;
-    pairs.extend(read_keys(kv, &Vec::from_iter(held))?);
+    pairs.extend(get_given_keys_in_batches(kv, &Vec::from_iter(held))?);
     let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
     Ok((revision, pairs.chain(reserved).collect()))
 }
@@ -91,7 +95,7 @@ pub fn read_address_records_held_on_host(
         .filter(|key| is_address_key(key))
         .cloned()
         .collect();
-    let found = read_keys(kv, &addresses)?.into_iter();
+    let found = get_given_keys_in_batches(kv, &addresses)?.into_iter();
     let own = found.filter(|pair| is_address_held_on_host(host, &pair.key, &pair.value));
     Ok(own.map(|pair| (pair.key, pair.value)).collect())
 }
@@ -109,7 +113,7 @@ pub fn belongs_in_local_copy(host: &str, key: &[u8], value: &[u8]) -> bool {
 }
 
 fn is_address_key(key: &[u8]) -> bool {
-    keys::parse_address(key).is_some()
+    keys::parse_network_and_ip(key).is_some()
 }
 
 /// Whether an attachment or a link of this host has an address, or one of its engines has reserved it.
@@ -121,7 +125,7 @@ fn is_address_held_on_host(host: &str, key: &[u8], value: &[u8]) -> bool {
 pub fn is_reserved_by_host(host: &str, held: &AddressRecord) -> bool {
     held.note
         .as_ref()
-        .is_some_and(|note| note.starts_with(&host_reservation_note_prefix(host)))
+        .is_some_and(|note| note.starts_with(&reservation_comment_prefix_for_host(host)))
 }
 
 /// What [`read_host_records`] would give differently from a copy, as far as that can be found cheaply.
@@ -172,7 +176,10 @@ impl LocalCopyDelta {
         let is_own = |pair: &KeyValue| {
             held_now.contains(&pair.key) || is_address_held_on_host(host, &pair.key, &pair.value)
         };
-        let mut now: Vec<_> = now.into_iter().chain(read_keys(shared, &held)?).collect();
+        let mut now: Vec<_> = now
+            .into_iter()
+            .chain(get_given_keys_in_batches(shared, &held)?)
+            .collect();
         now.retain(|pair| !is_address_key(&pair.key) || is_own(pair));
 
         let old = before.into_iter().map(|pair| pair.key).chain(held);
@@ -230,7 +237,9 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
         .iter()
         .filter(|pair| keys::parse_attachment(&pair.key).is_some());
     let records = attachments.map(|pair| decode::<AttachmentRecord>(&pair.key, &pair.value));
-    let of_links = pairs.iter().flat_map(host_address::decode_host_addresses);
+    let of_links = pairs
+        .iter()
+        .flat_map(host_address::ips_in_bridge_port_or_tunnel_record);
     let of_attachments = records
         .flatten()
         .flat_map(|record| attachment_address_keys(&record));

@@ -63,7 +63,7 @@ impl Registry<'_> {
                 .with_hint("run this on another host once this one is off; `netpipe detach` frees one link"));
         }
         let mut estate = HostRecordsToRemove {
-            has_name: self.kv.get(&keys::host_key(host))?.is_some(),
+            has_name: self.kv.get(&keys::host_machine_id_key(host))?.is_some(),
             ..HostRecordsToRemove::default()
         };
         for prefix in keys::host_record_prefixes(host) {
@@ -77,7 +77,7 @@ impl Registry<'_> {
                 estate.records.push(("drains".into(), host.into()));
             }
             if let Ok(held) = decode::<AddressRecord>(&pair.key, &pair.value)
-                && let Some((space, ip)) = keys::parse_address(&pair.key)
+                && let Some((space, ip)) = keys::parse_network_and_ip(&pair.key)
                 && held.has_owner_on_host(host)
             {
                 estate.addresses.insert((held.of.unwrap_or(space), ip));
@@ -92,7 +92,7 @@ impl Registry<'_> {
     pub fn delete_host_records(&self, host: &str, estate: &HostRecordsToRemove) -> Result<()> {
         let records = keys::host_record_prefixes(host).map(Op::delete_prefix);
         let own = [
-            keys::host_key,
+            keys::host_machine_id_key,
             keys::host_last_write_key,
             keys::agent_last_write_key,
             keys::applied_revisions_key,

@@ -70,7 +70,7 @@ pub fn republish_host_records(kv: &dyn Kv, known: &LocalRecordSnapshot<'_>) -> R
 /// and another host may have added them.
 pub fn add_host_address_entries(pairs: &mut KeyValueMap) -> Result<()> {
     let listed = pairs.iter().flat_map(|(key, value)| {
-        host_address::decode_host_addresses(&KeyValue {
+        host_address::ips_in_bridge_port_or_tunnel_record(&KeyValue {
             key: key.clone(),
             value: value.clone(),
             ..KeyValue::default()
@@ -91,7 +91,7 @@ pub fn read_records_to_republish(
 ) -> Result<KeyValueMap> {
     let (_, mut pairs) = host_records::read_host_records(kv, host, &BTreeSet::new())?;
     let more = match addresses {
-        Some(keys) => host_records::read_keys(kv, &keys)?,
+        Some(keys) => host_records::get_given_keys_in_batches(kv, &keys)?,
         None => kv.get_prefix(&keys::all_addresses_prefix())?,
     };
     pairs.extend(more.into_iter().map(|pair| (pair.key, pair.value)));
@@ -123,7 +123,7 @@ impl LocalRecordSnapshot<'_> {
                 continue;
             }
             let put = || known.map(|value| Op::put(key.clone(), value.clone()));
-            if keys::parse_address(key).is_some() {
+            if keys::parse_network_and_ip(key).is_some() {
                 first.extend(
                     self.plan_address_change(key, there)?
                         .map(|op| (key.clone(), op)),

@@ -35,7 +35,7 @@ pub(super) fn host_address_diff_ops<T: KeyedRecord>(
     new.map(HostAddress::put_op).chain(gone).collect()
 }
 
-pub(super) fn decode_keyed_record<T: KeyedRecord>(pair: &KeyValue) -> Result<T> {
+pub(super) fn decode_and_verify_key<T: KeyedRecord>(pair: &KeyValue) -> Result<T> {
     let record: T = decode(&pair.key, &pair.value)?;
     match record.key() == pair.key {
         true => Ok(record),
@@ -51,7 +51,7 @@ impl Registry<'_> {
     pub fn get_record<T: KeyedRecord>(&self, key: &[u8]) -> Result<Option<T>> {
         self.kv
             .get(key)?
-            .map(|pair| decode_keyed_record(&pair))
+            .map(|pair| decode_and_verify_key(&pair))
             .transpose()
     }
 
@@ -61,7 +61,7 @@ impl Registry<'_> {
             .kv
             .get_prefix(prefix)?
             .iter()
-            .map(decode_keyed_record)
+            .map(decode_and_verify_key)
             .collect())
     }
 

@@ -38,7 +38,7 @@ fn parts_to_attachment_id([host, target, ifname]: [String; 3]) -> Option<Attachm
     })
 }
 
-pub fn host_markers_prefix() -> Vec<u8> {
+pub fn all_hosts_marks_and_queries_prefix() -> Vec<u8> {
     build_key(["marks", ""])
 }
 
@@ -140,18 +140,18 @@ pub fn host_record_prefixes(host: &str) -> [Vec<u8>; 9] {
 }
 
 /// Says that a host has taken its records to another store, so that those written before are outdated.
-pub fn host_left_store_marker_key(host: &str) -> Vec<u8> {
+pub fn host_moved_to_other_store_key(host: &str) -> Vec<u8> {
     build_key(["moved", host])
 }
 
 /// The prefixes that the agent of a host keeps in memory.
-pub fn cached_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
+pub fn agent_memory_cache_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
     let shared = [
         all_addresses_prefix(),
         agents_prefix(),
         networks_prefix(),
         fabric_prefix(),
-        host_markers_prefix(),
+        all_hosts_marks_and_queries_prefix(),
     ];
     let indices = ["peers", "users"].map(|kind| build_key([kind, host, ""]));
     shared
@@ -175,11 +175,11 @@ pub fn parse_host(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
     Some((host, [prefix, part, b"/"].concat()))
 }
 
-pub fn hosts_prefix() -> Vec<u8> {
+pub fn host_machine_ids_prefix() -> Vec<u8> {
     build_key(["hosts", ""])
 }
 
-pub fn host_key(host: &str) -> Vec<u8> {
+pub fn host_machine_id_key(host: &str) -> Vec<u8> {
     build_key(["hosts", host])
 }
 
@@ -205,12 +205,12 @@ pub fn root_prefix() -> Vec<u8> {
 pub const NODES_KEY_PART: &str = "nodes";
 pub const VTEPS_KEY_PART: &str = "vteps";
 
-/// The prefix of [`fabric_settings_key`], and of each [`node_key`] and [`vtep_key`].
+/// The prefix of [`fabric_settings_key`], and of each [`node_enrolment_key`] and [`vtep_key`].
 pub fn fabric_prefix() -> Vec<u8> {
     build_key(["fabric", ""])
 }
 
-/// The kind and the host of a [`node_key`] or a [`vtep_key`].
+/// The kind and the host of a [`node_enrolment_key`] or a [`vtep_key`].
 pub fn parse_node_or_vtep(key: &[u8]) -> Option<(String, String)> {
     split_key::<2>(key, "fabric").map(Into::into)
 }
@@ -228,11 +228,11 @@ pub fn last_backup_key() -> Vec<u8> {
     build_key(["fabric", "backup"])
 }
 
-pub fn nodes_prefix() -> Vec<u8> {
+pub fn node_enrolments_prefix() -> Vec<u8> {
     build_key(["fabric", NODES_KEY_PART, ""])
 }
 
-pub fn node_key(host: &str) -> Vec<u8> {
+pub fn node_enrolment_key(host: &str) -> Vec<u8> {
     build_key(["fabric", NODES_KEY_PART, host])
 }
 
@@ -278,7 +278,13 @@ pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
         .into_iter()
         .chain([build_key(["marks", name, ""])]);
     (
-        [host_key, agent_key, host_last_write_key, vtep_key].map(|key| key(name)),
+        [
+            host_machine_id_key,
+            agent_key,
+            host_last_write_key,
+            vtep_key,
+        ]
+        .map(|key| key(name)),
         prefixes.collect(),
     )
 }
@@ -297,7 +303,7 @@ pub fn tenant_numbers_key() -> Vec<u8> {
     build_key(["networks", "tenants", "numbers"])
 }
 
-pub fn parse_network(key: &[u8]) -> Option<NetworkName> {
+pub fn parse_network_name(key: &[u8]) -> Option<NetworkName> {
     let name = key.strip_prefix(networks_prefix().as_slice())?;
     std::str::from_utf8(name).ok()?.parse().ok()
 }
@@ -306,7 +312,7 @@ pub fn all_addresses_prefix() -> Vec<u8> {
     build_key(["addresses", ""])
 }
 
-pub fn addresses_prefix(network: &NetworkName) -> Vec<u8> {
+pub fn network_addresses_prefix(network: &NetworkName) -> Vec<u8> {
     build_key(["addresses", network.as_str(), ""])
 }
 
@@ -333,7 +339,7 @@ pub fn address_key(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
 }
 
 /// The key of an address that a host has on its link `name`. Earlier releases pass over it.
-pub fn host_link_address_key(
+pub fn host_own_interface_ip_key(
     space: &NetworkName,
     ip: IpAddr,
     host: &str,
@@ -343,26 +349,26 @@ pub fn host_link_address_key(
     build_key(["addresses", space.as_str(), &ip, host, name.as_str()])
 }
 
-/// The range of [`address_key`] and of each [`host_link_address_key`] below it: `0` is the byte after `/`.
-pub fn address_owners_range(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
+/// The range of [`address_key`] and of each [`host_own_interface_ip_key`] below it: `0` is the byte after `/`.
+pub fn owners_of_one_ip_range(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
     let first = address_key(network, ip);
     let end = [first.as_slice(), b"0"].concat();
     (first, end)
 }
 
-pub fn is_host_link_address_key(key: &[u8]) -> bool {
+pub fn is_host_own_interface_ip_key(key: &[u8]) -> bool {
     split_key::<4>(key, "addresses").is_some()
 }
 
-/// The address space and the address in an [`address_key`] or a [`host_link_address_key`].
-pub fn parse_address(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
+/// The address space and the address in an [`address_key`] or a [`host_own_interface_ip_key`].
+pub fn parse_network_and_ip(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
     let of_host = || split_key(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
     let [network, ip] = split_key(key, "addresses").or_else(of_host)?;
     Some((network.parse().ok()?, ip.parse().ok()?))
 }
 
 /// The prefix of each [`freed_address_key`]. It lies among the addresses for the same reasons as
-/// [`service_data_prefix`].
+/// [`services_ports_and_drains_prefix`].
 pub fn freed_addresses_prefix() -> Vec<u8> {
     build_key(["addresses", "~freed", ""])
 }
@@ -373,17 +379,17 @@ pub fn freed_address_key(tenant: &TenantName, ip: IpAddr) -> Vec<u8> {
 
 /// The prefix of the shared keys about services. They lie among the addresses, which every host of a fabric may write
 /// and every agent follows. Each has three parts, so no release takes it for an address.
-pub fn service_data_prefix() -> Vec<u8> {
+pub fn services_ports_and_drains_prefix() -> Vec<u8> {
     let mut prefix = all_addresses_prefix();
     prefix.push(b':');
     prefix
 }
 
 /// No name of a network has a colon, so no network can have these keys.
-fn build_key_under_service_data(kind: &str, rest: [&str; 2]) -> Vec<u8> {
+fn build_service_port_or_drain_key(kind: &str, rest: [&str; 2]) -> Vec<u8> {
     let rest = build_key(rest);
     [
-        &service_data_prefix(),
+        &services_ports_and_drains_prefix(),
         kind.as_bytes(),
         &rest[ROOT_PREFIX.len()..],
     ]
@@ -391,11 +397,11 @@ fn build_key_under_service_data(kind: &str, rest: [&str; 2]) -> Vec<u8> {
 }
 
 pub fn service_key(tenant: &TenantName, name: &ServiceName) -> Vec<u8> {
-    build_key_under_service_data("services", [tenant.as_str(), name.as_str()])
+    build_service_port_or_drain_key("services", [tenant.as_str(), name.as_str()])
 }
 
 pub fn tenant_services_prefix(tenant: &TenantName) -> Vec<u8> {
-    build_key_under_service_data("services", [tenant.as_str(), ""])
+    build_service_port_or_drain_key("services", [tenant.as_str(), ""])
 }
 
 pub fn parse_service(key: &[u8]) -> Option<(TenantName, ServiceName)> {
@@ -406,15 +412,15 @@ pub fn parse_service(key: &[u8]) -> Option<(TenantName, ServiceName)> {
 
 /// The ports that every host opens.
 pub fn fabric_ports_key() -> Vec<u8> {
-    build_key_under_service_data("fabric", ["ports", "all"])
+    build_service_port_or_drain_key("fabric", ["ports", "all"])
 }
 
 pub fn drained_hosts_prefix() -> Vec<u8> {
-    build_key_under_service_data("hosts", ["drained", ""])
+    build_service_port_or_drain_key("hosts", ["drained", ""])
 }
 
 pub fn drained_host_key(host: &str) -> Vec<u8> {
-    build_key_under_service_data("hosts", ["drained", host])
+    build_service_port_or_drain_key("hosts", ["drained", host])
 }
 
 pub fn parse_drained_host(key: &[u8]) -> Option<String> {
@@ -427,7 +433,7 @@ pub fn all_attachments_prefix() -> Vec<u8> {
     build_key(["attachments", ""])
 }
 
-pub fn attachments_prefix(host: &str) -> Vec<u8> {
+pub fn one_host_attachments_prefix(host: &str) -> Vec<u8> {
     build_key(["attachments", host, ""])
 }
 
@@ -517,7 +523,7 @@ pub fn bridge_key(host: &str, name: &IfName) -> Vec<u8> {
     build_key(["bridges", host, name.as_str()])
 }
 
-pub fn all_tunnels_prefix() -> Vec<u8> {
+pub fn every_host_tunnels_prefix() -> Vec<u8> {
     build_key(["tunnels", ""])
 }
 
@@ -537,7 +543,7 @@ pub fn all_compose_prefix() -> Vec<u8> {
     build_key(["compose", ""])
 }
 
-pub fn compose_prefix(host: &str) -> Vec<u8> {
+pub fn one_host_compose_prefix(host: &str) -> Vec<u8> {
     build_key(["compose", host, ""])
 }
 
@@ -566,7 +572,7 @@ pub fn all_docker_networks_prefix() -> Vec<u8> {
     build_key(["docker", ""])
 }
 
-pub fn docker_networks_prefix(host: &str) -> Vec<u8> {
+pub fn one_host_docker_networks_prefix(host: &str) -> Vec<u8> {
     build_key(["docker", host, ""])
 }
 
@@ -590,8 +596,8 @@ pub fn veth_peer_key(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::{
-        address_key, attachment_key, attachments_prefix, link_user_key, parse_address,
-        parse_attachment, parse_host, parse_link_user, per_host_kind_prefixes,
+        address_key, attachment_key, link_user_key, one_host_attachments_prefix, parse_attachment,
+        parse_host, parse_link_user, parse_network_and_ip, per_host_kind_prefixes,
         target_attachments_prefix,
     };
     use crate::record::AttachmentId;
@@ -620,14 +626,14 @@ mod tests {
         let key = target_attachments_prefix("a/b", &"web".parse().unwrap());
         let (host, own) = parse_host(&attachments, &key).unwrap();
         assert_eq!(host, "a/b");
-        assert_eq!(own, attachments_prefix(&host));
+        assert_eq!(own, one_host_attachments_prefix(&host));
         assert_eq!(parse_host(&attachments, b"/other/key"), None);
     }
 
     #[test]
     fn an_address_key_reads_back() {
         let key = address_key(&"br0".parse().unwrap(), "fd00::5".parse().unwrap());
-        let (network, ip) = parse_address(&key).unwrap();
+        let (network, ip) = parse_network_and_ip(&key).unwrap();
         assert_eq!(
             (network.as_str(), ip.to_string().as_str()),
             ("br0", "fd00::5")

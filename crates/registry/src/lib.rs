@@ -79,7 +79,7 @@ pub struct Registry<'a> {
     host: &'a str,
     names: Option<&'a segment::LinkAltnameCache>,
     copy: Option<&'a dyn host_records::LocalCopyReader>,
-    /// Whether a tenant's address leaves a [`freed_address::FreedAddressRecord`] behind.
+    /// Whether a tenant's address leaves a [`freed_address::FreedIpPreviousOwners`] behind.
     notes_freed: bool,
 }
 
@@ -267,7 +267,7 @@ impl<'a> Registry<'a> {
     }
 
     fn get_decoded<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>> {
-        fabric::read_record(self.kv, key)
+        fabric::get_and_decode_by_key(self.kv, key)
     }
 
     /// The readable records below a prefix, each with the name that `parse` finds in its key.

@@ -173,7 +173,7 @@ pub const OLD_NAME_SEPARATOR: &str = " was ";
 
 /// The alias of a NIC of the host that is in a target: whose it is, and what it was. Where
 /// both do not fit, the owner is shortened.
-pub fn format_moved_nic_alias(mark: &str, name: &IfName) -> String {
+pub fn format_alias_with_owner_and_old_name(mark: &str, name: &IfName) -> String {
     let rest = format!("{OLD_NAME_SEPARATOR}{name}");
     let owner = truncate_with_digest(mark.to_owned(), MAX_OWNER_MARK_BYTES - rest.len());
     format!("{owner}{rest}")
@@ -189,15 +189,16 @@ pub fn parse_original_nic_name(alias: &str) -> Option<IfName> {
 
 #[cfg(test)]
 mod tests {
-    use super::{format_moved_nic_alias, parse_original_nic_name};
+    use super::{format_alias_with_owner_and_old_name, parse_original_nic_name};
 
     #[test]
     fn a_moved_nic_tells_its_name() {
         let name = "eth1".parse().unwrap();
-        let alias = format_moved_nic_alias("netpipe:abc/h1/netns:blue/eth0", &name);
+        let alias = format_alias_with_owner_and_old_name("netpipe:abc/h1/netns:blue/eth0", &name);
         assert_eq!(alias, "netpipe:abc/h1/netns:blue/eth0 was eth1");
         assert_eq!(parse_original_nic_name(&alias), Some(name.clone()));
-        let long = format_moved_nic_alias(&format!("netpipe:{}", "é".repeat(200)), &name);
+        let long =
+            format_alias_with_owner_and_old_name(&format!("netpipe:{}", "é".repeat(200)), &name);
         assert!(long.len() <= 254);
         assert_eq!(parse_original_nic_name(&long), Some(name));
         for other in ["", "eth0 was eth1", "netpipe:abc", "netpipe:a was b/c"] {

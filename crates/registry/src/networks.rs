@@ -11,7 +11,7 @@ use crate::record::{AddressRecord, AttachmentId, NetworkRecord, decode, encode};
 use crate::release::attachment_address_keys;
 use crate::reservation::VersionedAddressRecord;
 use crate::reservation_note::ReservationNote;
-use crate::tenant_numbers::UsedTenantNumbers;
+use crate::tenant_numbers::UsedOrRetiredTenantNumbers;
 use crate::{
     AddressConflict, Registry, concurrent_change_error, keys, prefix_unchanged_since_guard,
 };
@@ -53,7 +53,7 @@ impl NetworkDecodeCache {
 /// Removes networks if no address is taken in any of them.
 pub(super) fn build_network_delete_txn(names: &[&NetworkName]) -> Txn {
     let none_taken = |name: &&NetworkName| {
-        let addresses = keys::addresses_prefix(name);
+        let addresses = keys::network_addresses_prefix(name);
         Compare::key_missing(addresses.clone())
             .with_range_end(netpipe_store::prefix_range_end(&addresses))
     };
@@ -75,11 +75,12 @@ impl Registry<'_> {
         &self,
         network: Option<&NetworkName>,
     ) -> Result<Vec<Result<(NetworkName, IpAddr, AddressRecord)>>> {
-        let prefix = network.map_or_else(keys::all_addresses_prefix, keys::addresses_prefix);
+        let prefix =
+            network.map_or_else(keys::all_addresses_prefix, keys::network_addresses_prefix);
         let pairs = self.kv.get_prefix(&prefix)?;
         let named = pairs
             .iter()
-            .filter_map(|pair| Some((pair, keys::parse_address(&pair.key)?)));
+            .filter_map(|pair| Some((pair, keys::parse_network_and_ip(&pair.key)?)));
         Ok(named
             .map(|(pair, (network, ip))| Ok((network, ip, decode(&pair.key, &pair.value)?)))
             .collect())
@@ -224,8 +225,12 @@ impl Registry<'_> {
     }
 
     fn decode_networks(&self, pairs: &[KeyValue]) -> Vec<(NetworkName, Result<NetworkRecord>)> {
-        let named =
-            |pair: &KeyValue| Some((keys::parse_network(&pair.key)?, self.decode_network(pair)));
+        let named = |pair: &KeyValue| {
+            Some((
+                keys::parse_network_name(&pair.key)?,
+                self.decode_network(pair),
+            ))
+        };
         pairs.iter().filter_map(named).collect()
     }
 
@@ -262,7 +267,7 @@ impl Registry<'_> {
     pub fn put_networks(
         &self,
         all: &[(NetworkName, NetworkRecord)],
-        numbers: Option<&UsedTenantNumbers>,
+        numbers: Option<&UsedOrRetiredTenantNumbers>,
         since: Revision,
     ) -> Result<bool> {
         let put = |(name, record): &(_, _)| Ok(Op::put(keys::network_key(name), encode(record)?));
@@ -283,7 +288,7 @@ impl Registry<'_> {
             record.is_ok_and(|record| record.spec.subnets.contains(&subnet))
         };
         let first = pairs.iter().find(has);
-        Ok(first.and_then(|pair| keys::parse_network(&pair.key)))
+        Ok(first.and_then(|pair| keys::parse_network_name(&pair.key)))
     }
 
     /// Refuses a network whose subnets would lack an address that is taken in it, and not about to be `released`.

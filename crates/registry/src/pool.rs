@@ -90,7 +90,12 @@ impl<'a> AddressPool<'a> {
             .taken
             .extend(self.used.iter().chain(&network.gateways));
         for space in self.beside.iter().chain([self.name]) {
-            self.read_used_addresses(registry, space, &keys::addresses_prefix(space), &mut known)?;
+            self.read_used_addresses(
+                registry,
+                space,
+                &keys::network_addresses_prefix(space),
+                &mut known,
+            )?;
         }
         let free = |subnet: &IpNetwork| {
             let free = self.find_free_in_subnet(registry, *subnet, known.clone(), lost)?;
@@ -179,7 +184,7 @@ impl<'a> AddressPool<'a> {
         let others = pairs
             .iter()
             .filter(|pair| self.own.is_none() || !is_own(pair));
-        let ips = others.filter_map(|pair| keys::parse_address(&pair.key));
+        let ips = others.filter_map(|pair| keys::parse_network_and_ip(&pair.key));
         ips.map(|(_, ip)| ip).collect()
     }
 
@@ -352,7 +357,7 @@ mod tests {
             let prefix = keys::subnet_addresses_prefix(&lab, subnet.parse().unwrap());
             assert_eq!(
                 prefix,
-                [keys::addresses_prefix(&lab), start.into()].concat()
+                [keys::network_addresses_prefix(&lab), start.into()].concat()
             );
         }
     }

@@ -252,7 +252,7 @@ impl Registry<'_> {
             let records = pairs.filter_map(|pair| decode_attachment(&pair.key, &pair.value).ok());
             Vec::from_iter(records.filter(accepts).take(most))
         };
-        let all = RangeRequest::for_prefix(keys::attachments_prefix(self.host));
+        let all = RangeRequest::for_prefix(keys::one_host_attachments_prefix(self.host));
         let Some((since, copied)) = self.copy.and_then(|copy| copy.attachments()) else {
             return Ok(pick(&self.kv.range(&all)?.kvs));
         };
@@ -271,7 +271,9 @@ impl Registry<'_> {
             if found.len() >= most {
                 break;
             }
-            found.extend(pick(&host_records::read_keys(self.kv, keys)?));
+            found.extend(pick(&host_records::get_given_keys_in_batches(
+                self.kv, keys,
+            )?));
         }
         found.sort_by_cached_key(|record| keys::attachment_key(&record.owner));
         Ok(found)
@@ -288,12 +290,14 @@ impl Registry<'_> {
         let mut pairs = match asked {
             Some(ip) => Vec::from_iter(self.kv.get(&keys::address_key(network, ip))?),
             None if name.is_empty() => Vec::new(),
-            None => self.kv.get_prefix(&keys::addresses_prefix(network))?,
+            None => self
+                .kv
+                .get_prefix(&keys::network_addresses_prefix(network))?,
         };
         let word = escape_json(name);
         pairs.retain(|pair| asked.is_some() || contains_text(&pair.value, &word));
         Ok(pairs.into_iter().filter_map(move |pair| {
-            let (_, ip) = keys::parse_address(&pair.key)?;
+            let (_, ip) = keys::parse_network_and_ip(&pair.key)?;
             let note = decode::<AddressRecord>(&pair.key, &pair.value).ok()?.note?;
             let is_kept = matches!(ReservationNote::from(note.as_str()), ReservationNote::Docker(host, holder)
                 if host != self.host && !holder.uses && (asked.is_some() || holder.name == name));

@@ -6,7 +6,7 @@ use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize, Serializer};
 
 pub use crate::attachment::{
-    AttachmentRecord, ContainerDns, LO_DISABLE_IPV6_SYSCTL, SavedRoutesAndSysctls,
+    AttachmentRecord, ContainerDnsNamesAndServers, LO_DISABLE_IPV6_SYSCTL, SavedRoutesAndSysctls,
 };
 pub use crate::engine_network::{EngineNetworkMembership, EngineNetworkName};
 use crate::host_address::HostLinkId;
@@ -153,7 +153,7 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
         },
         false => serde_json::from_slice(value).map_err(unreadable)?,
     };
-    let is_network = || crate::keys::parse_network(key).is_some();
+    let is_network = || crate::keys::parse_network_name(key).is_some();
     let newest = match version > RECORD_VERSION && is_network() {
         true => VERSION_WITH_PORT_SECURITY,
         false => RECORD_VERSION,
@@ -170,7 +170,7 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
 
 /// An address that no container gets while an engine's network is there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineExcludedAddress {
+pub struct IpExcludedForEngineNetwork {
     pub ip: IpAddr,
     /// That network.
     pub user: String,
@@ -199,7 +199,7 @@ pub struct NetworkRecord {
     pub users: Vec<String>,
     /// Those of its gateways and excluded addresses that are there for networks of engines.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub kept_off: Vec<EngineExcludedAddress>,
+    pub kept_off: Vec<IpExcludedForEngineNetwork>,
     /// What earlier releases read and write instead of [`SharedObjectOwnership::inherited`].
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
@@ -237,7 +237,10 @@ impl NetworkRecord {
 
     /// The network in a key and its value; none for another key, or an unreadable value.
     pub fn from_key_value(key: &[u8], value: &[u8]) -> Option<(NetworkName, Self)> {
-        Some((crate::keys::parse_network(key)?, decode(key, value).ok()?))
+        Some((
+            crate::keys::parse_network_name(key)?,
+            decode(key, value).ok()?,
+        ))
     }
 
     /// A network of Docker's that takes addresses from it is a user too.

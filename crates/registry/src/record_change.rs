@@ -58,13 +58,13 @@ impl<'a> RecordChange<'a> {
     /// The change of a key between two values, as the host `own` sees it.
     pub fn new(own: &str, key: &'a [u8], before: Option<&'a [u8]>, now: Option<&'a [u8]>) -> Self {
         let plain = RecordBeforeAndAfter::new(key, before, now, |_, _| Ok(()));
-        if key.starts_with(&keys::attachments_prefix(own)) {
+        if key.starts_with(&keys::one_host_attachments_prefix(own)) {
             Self::OwnAttachment(RecordBeforeAndAfter::for_attachment(key, before, now))
         } else if key.starts_with(&keys::all_attachments_prefix()) {
             Self::OtherAttachment(RecordBeforeAndAfter::for_attachment(key, before, now))
-        } else if let Some((network, ip)) = keys::parse_address(key) {
+        } else if let Some((network, ip)) = keys::parse_network_and_ip(key) {
             Self::Address(network, ip, plain.with_record_type())
-        } else if let Some(name) = keys::parse_network(key) {
+        } else if let Some(name) = keys::parse_network_name(key) {
             Self::Network(name, plain.with_record_type())
         } else if let Some(id) = keys::parse_service(key) {
             Self::Service(id, plain.with_record_type())

@@ -112,7 +112,7 @@ impl Registry<'_> {
         let mut keys = attachment_address_keys(record);
         if record.replaces.is_none() && !self.is_network_on_other_segment(record)? {
             keys.retain(|key| {
-                let of = keys::parse_address(key).map(|(network, _)| network);
+                let of = keys::parse_network_and_ip(key).map(|(network, _)| network);
                 of == record.network
             });
         }

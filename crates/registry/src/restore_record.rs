@@ -70,7 +70,10 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
         Ok(())
     })?;
     // The client may add a mark of its own, which must not be in a transaction that deletes it.
-    for prefix in [keys::host_markers_prefix(), keys::agents_prefix()] {
+    for prefix in [
+        keys::all_hosts_marks_and_queries_prefix(),
+        keys::agents_prefix(),
+    ] {
         for pair in kv.get_prefix(&prefix)? {
             if !pair.key.starts_with(&keys::host_last_write_key("@")) {
                 kv.txn_unsynced(&Txn::unconditional([Op::delete(pair.key)]))?;

@@ -87,7 +87,7 @@ impl AddressUniquenessCheck<'_> {
     }
 
     fn absence_guard(&self) -> Compare {
-        let (first, end) = keys::address_owners_range(&self.space, self.ip);
+        let (first, end) = keys::owners_of_one_ip_range(&self.space, self.ip);
         Compare::key_missing(first).with_range_end(end)
     }
 
@@ -212,16 +212,17 @@ impl<'a> Registry<'a> {
         if self.copy.is_some() || places.len() <= MAX_SINGLE_LOOKUPS {
             let ranges = places
                 .iter()
-                .map(|(space, ip)| keys::address_owners_range(space, *ip));
+                .map(|(space, ip)| keys::owners_of_one_ip_range(space, *ip));
             return self
                 .read_ranges(ranges.map(|(first, end)| RangeRequest::for_range(first, end)));
         }
         // The records are at hand, in a file or in memory.
         let spaces: BTreeSet<_> = places.iter().map(|(space, _)| *space).collect();
-        let whole = |space: &NetworkName| RangeRequest::for_prefix(keys::addresses_prefix(space));
+        let whole =
+            |space: &NetworkName| RangeRequest::for_prefix(keys::network_addresses_prefix(space));
         let mut pairs = self.read_ranges(spaces.into_iter().map(whole))?;
         pairs.retain(|pair| {
-            let place = keys::parse_address(&pair.key);
+            let place = keys::parse_network_and_ip(&pair.key);
             place.is_some_and(|(space, ip)| places.contains(&(&space, ip)))
         });
         Ok(pairs)
@@ -234,7 +235,7 @@ impl<'a> Registry<'a> {
         places: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<AddressConflict>> {
         let taken = |pair: &KeyValue| {
-            let (space, ip) = keys::parse_address(&pair.key)?;
+            let (space, ip) = keys::parse_network_and_ip(&pair.key)?;
             let held = decode(&pair.key, &pair.value);
             let held = held.unwrap_or_else(|_| AddressRecord::new_reservation(None));
             let all = held.into_owners().into_iter();
@@ -399,12 +400,12 @@ impl<'a> Registry<'a> {
         spaces.sort_unstable();
         spaces.dedup();
         for space in spaces {
-            let prefix = keys::addresses_prefix(space);
+            let prefix = keys::network_addresses_prefix(space);
             let read = self.kv.range(&RangeRequest::for_prefix(prefix.clone()))?;
             let taken = read
                 .kvs
                 .iter()
-                .filter_map(|pair| keys::parse_address(&pair.key));
+                .filter_map(|pair| keys::parse_network_and_ip(&pair.key));
             let taken: HashSet<_> = taken.map(|(_, ip)| ip).collect();
             let here = all.iter().filter(|one| one.space == *space);
             for one in here {

@@ -5,11 +5,11 @@ use netpipe_store::LeaseId;
 
 pub const SERVICES_KEY_PREFIX: &str = "services/";
 
-pub fn announced_address_key(service: &str, address: &str, lease: LeaseId) -> Vec<u8> {
+pub fn etcd_naming_endpoint_key(service: &str, address: &str, lease: LeaseId) -> Vec<u8> {
     format!("{SERVICES_KEY_PREFIX}{service}/{address}/{lease:016x}").into()
 }
 
-pub fn announced_address_json(address: &str) -> Vec<u8> {
+pub fn etcd_naming_endpoint_json(address: &str) -> Vec<u8> {
     let value = serde_json::json!({"Op": 0, "Addr": address, "Metadata": null});
     value.to_string().into()
 }

@@ -115,7 +115,7 @@ enum StoredBackend {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "firewall::IptablesTableName", rename_all = "lowercase")]
+#[serde(remote = "firewall::IptablesFilterTable", rename_all = "lowercase")]
 enum StoredTable {
     Filter,
 }
@@ -144,14 +144,14 @@ struct StoredBridgeRule {
     #[serde(with = "StoredBackend")]
     backend: firewall::FirewallBackend,
     #[serde(with = "StoredTable")]
-    table: firewall::IptablesTableName,
+    table: firewall::IptablesFilterTable,
     #[serde(with = "StoredChain")]
     chain: firewall::IptablesChainName,
     #[serde(
         serialize_with = "serialize_bridge_name",
         deserialize_with = "deserialize_bridge_name"
     )]
-    bridge: firewall::RuleBridgeName,
+    bridge: firewall::IptablesSafeBridgeName,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -162,7 +162,7 @@ struct StoredRouteRule {
     #[serde(with = "StoredBackend")]
     backend: firewall::FirewallBackend,
     #[serde(with = "StoredTable")]
-    table: firewall::IptablesTableName,
+    table: firewall::IptablesFilterTable,
     #[serde(with = "StoredChain")]
     chain: firewall::IptablesChainName,
     #[serde(
@@ -175,7 +175,7 @@ struct StoredRouteRule {
 }
 
 fn serialize_bridge_name<S: Serializer>(
-    bridge: &firewall::RuleBridgeName,
+    bridge: &firewall::IptablesSafeBridgeName,
     out: S,
 ) -> Result<S::Ok, S::Error> {
     out.serialize_str(bridge.as_str())
@@ -183,8 +183,8 @@ fn serialize_bridge_name<S: Serializer>(
 
 fn deserialize_bridge_name<'de, D: Deserializer<'de>>(
     input: D,
-) -> Result<firewall::RuleBridgeName, D::Error> {
-    firewall::RuleBridgeName::new(&String::deserialize(input)?).map_err(D::Error::custom)
+) -> Result<firewall::IptablesSafeBridgeName, D::Error> {
+    firewall::IptablesSafeBridgeName::new(&String::deserialize(input)?).map_err(D::Error::custom)
 }
 
 fn serialize_subnet<S: Serializer>(subnet: &RuleSubnet, out: S) -> Result<S::Ok, S::Error> {

@@ -50,7 +50,7 @@ impl From<NumberSet> for Vec<(u16, u16)> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsedTenantNumbers {
+pub struct UsedOrRetiredTenantNumbers {
     version: u32,
     /// The numbers that no new tenant gets.
     spent: NumberSet,
@@ -59,7 +59,7 @@ pub struct UsedTenantNumbers {
     since: u64,
 }
 
-impl Default for UsedTenantNumbers {
+impl Default for UsedOrRetiredTenantNumbers {
     fn default() -> Self {
         Self {
             version: RECORD_VERSION,
@@ -70,7 +70,7 @@ impl Default for UsedTenantNumbers {
     }
 }
 
-impl UsedTenantNumbers {
+impl UsedOrRetiredTenantNumbers {
     pub fn is_used(&self, number: u16) -> bool {
         self.spent.0.contains(&number)
     }
@@ -119,7 +119,7 @@ impl UsedTenantNumbers {
 }
 
 impl Registry<'_> {
-    pub fn used_tenant_numbers(&self) -> Result<UsedTenantNumbers> {
+    pub fn used_tenant_numbers(&self) -> Result<UsedOrRetiredTenantNumbers> {
         Ok(self
             .get_decoded(&keys::tenant_numbers_key())?
             .unwrap_or_default())
@@ -128,14 +128,14 @@ impl Registry<'_> {
     /// Changes the record by compare-and-swap.
     pub fn update_tenant_numbers(
         &self,
-        change: impl Fn(&mut UsedTenantNumbers) -> Result<()>,
+        change: impl Fn(&mut UsedOrRetiredTenantNumbers) -> Result<()>,
     ) -> Result<()> {
         let key = keys::tenant_numbers_key();
         for _ in 0..MAX_CAS_ATTEMPTS {
             let pair = self.kv.get(&key)?;
-            let before: UsedTenantNumbers = match &pair {
+            let before: UsedOrRetiredTenantNumbers = match &pair {
                 Some(pair) => crate::record::decode(&key, &pair.value)?,
-                None => UsedTenantNumbers::default(),
+                None => UsedOrRetiredTenantNumbers::default(),
             };
             let mut after = before.clone();
             change(&mut after)?;
@@ -156,8 +156,8 @@ mod tests {
 
     #[test]
     fn a_number_is_free_again_only_when_every_host_has_heard_of_its_removal() {
-        let mut numbers = UsedTenantNumbers::default();
-        let recycle = |numbers: &mut UsedTenantNumbers, used: &[u16], now, follow| {
+        let mut numbers = UsedOrRetiredTenantNumbers::default();
+        let recycle = |numbers: &mut UsedOrRetiredTenantNumbers, used: &[u16], now, follow| {
             let used = used.iter().copied().collect();
             numbers
                 .free_removed_tenant_numbers(&used, now, || Ok(follow))
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_skip_leaves_numbers() {
-        let mut numbers = UsedTenantNumbers::default();
+        let mut numbers = UsedOrRetiredTenantNumbers::default();
         numbers.mark_used(1..=MAX_TENANT_NUMBER - 4);
         numbers.skip_next_free(1000);
         assert!(numbers.is_used(MAX_TENANT_NUMBER - 2) && !numbers.is_used(MAX_TENANT_NUMBER - 1));

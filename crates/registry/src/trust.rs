@@ -89,7 +89,7 @@ impl CaRecord {
     }
 
     pub fn read(kv: &dyn Kv, fabric: &FabricRecord) -> Result<Self> {
-        Ok(fabric::read_record(kv, &keys::ca_record_key())?
+        Ok(fabric::get_and_decode_by_key(kv, &keys::ca_record_key())?
             .unwrap_or_else(|| Self::initial(fabric)))
     }
 }

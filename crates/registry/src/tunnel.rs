@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
-use crate::keyed_record::{KeyedRecord, decode_keyed_record, host_address_diff_ops};
+use crate::keyed_record::{KeyedRecord, decode_and_verify_key, host_address_diff_ops};
 use crate::lifecycle::{RecordLifecycle, RecordState};
 use crate::record::{encode, format_owner_mark};
 use crate::sharing::SharedObjectOwnership;
@@ -227,7 +227,8 @@ impl Registry<'_> {
         };
         let pairs = self.kv.get_prefix(&prefix)?;
         let each = pairs.iter();
-        let each = each.map(|pair| decode_keyed_record(pair).map_err(|error| (named(pair), error)));
+        let each =
+            each.map(|pair| decode_and_verify_key(pair).map_err(|error| (named(pair), error)));
         Ok(each.collect())
     }
 
@@ -244,7 +245,7 @@ impl Registry<'_> {
         let pairs = self.kv.get_prefix(&keys::all_hosts_tunnels_prefix())?;
         Ok(pairs
             .iter()
-            .filter_map(|pair| decode_keyed_record(pair).ok())
+            .filter_map(|pair| decode_and_verify_key(pair).ok())
             .collect())
     }
 

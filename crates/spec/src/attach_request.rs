@@ -7,9 +7,9 @@ use ipnetwork::IpNetwork;
 
 use crate::address::{check_gateway_usable, needs_onlink_gateway_route};
 use crate::{
-    AddressRange, AddressSpec, AttachLinkOptions, BridgeFlag, IPV6_MIN_MTU, LinkKind, LinkSpec,
-    Mtu, PortMapping, RouteSpec, ServiceName, StaticAddress, Sysctl, Target, TrafficShape,
-    first_duplicate,
+    AddressRange, AddressSpec, AttachLinkOptions, BridgeOrPortFlag, IPV6_MIN_MTU, LinkKind,
+    LinkSpec, Mtu, PortMapping, RouteSpec, ServiceName, StaticAddress, Sysctl, Target,
+    TrafficShape, first_duplicate,
 };
 use netpipe_base::{Error, Result};
 
@@ -34,7 +34,7 @@ pub struct AttachRequest {
     /// Whether the command is `pipework`.
     pub is_from_pipework: bool,
     /// The switches that it needs on its Linux bridge.
-    pub bridge_flags: Vec<BridgeFlag>,
+    pub bridge_flags: Vec<BridgeOrPortFlag>,
     /// The far end, if the link is a veth pair to another target.
     pub peer: Option<VethPeerSpec>,
     /// Whether its engine names all routes, so that a served network adds no default route.

@@ -49,7 +49,7 @@ pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
 ///
 /// # Errors
 /// A usage error that shows how it is written.
-pub fn parse_route_destination(text: &str) -> Result<IpNetwork> {
+pub fn parse_subnet_or_host_destination(text: &str) -> Result<IpNetwork> {
     match text.parse::<IpAddr>() {
         Ok(ip) if ip != guess_subnet(ip).network() => Ok(ip.into()),
         _ => parse_subnet(text),

@@ -148,7 +148,7 @@ serde_as_text!(LinkSpec);
 
 keyword_enum! {
     /// A switch of a bridge's port, or of the bridge itself, in the words of iproute2.
-    BridgeFlag, "a flag of a bridge", format!("the flags are: {}", join_with_commas(Self::ALL)),
+    BridgeOrPortFlag, "a flag of a bridge", format!("the flags are: {}", join_with_commas(Self::ALL)),
     {
         /// The port sends frames back out that came in by it.
         Hairpin = "hairpin",
@@ -159,7 +159,7 @@ keyword_enum! {
     }
 }
 
-impl BridgeFlag {
+impl BridgeOrPortFlag {
     /// Whether the port has it, and not the bridge.
     pub fn is_port_flag(self) -> bool {
         self != Self::Promiscuous

@@ -14,10 +14,10 @@ use netpipe_base::{Error, Result};
 validated_string_type! {
     /// An attachment's interface, link, network, tenant, address, published port, alias or service.
     /// Only the records can tell which of these it is.
-    AttachmentLookupName
+    AttachmentSearchTerm
 }
 
-impl AttachmentLookupName {
+impl AttachmentSearchTerm {
     /// The address, if the name is one, with or without a prefix length.
     pub fn to_ip(&self) -> Option<IpAddr> {
         self.0.split('/').next()?.parse().ok()
@@ -36,7 +36,7 @@ impl AttachmentLookupName {
     }
 }
 
-impl FromStr for AttachmentLookupName {
+impl FromStr for AttachmentSearchTerm {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -62,14 +62,14 @@ impl FromStr for AttachmentLookupName {
 
 /// The first argument of `show` and `detach`.
 #[derive(Debug, Clone)]
-pub enum TargetOrName {
+pub enum TargetOrSearchTerm {
     /// A target, or a bare word such as `br0`, which is a container if one has that name.
     Target(TargetArg),
     /// A name that no target can have, such as `net:shop` or `fd00::5`.
-    Name(AttachmentLookupName),
+    Name(AttachmentSearchTerm),
 }
 
-impl FromStr for TargetOrName {
+impl FromStr for TargetOrSearchTerm {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {

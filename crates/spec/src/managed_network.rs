@@ -11,13 +11,13 @@ const MAX_SUBNETS: usize = 8;
 /// A VLAN's number, or `auto` for a free one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum VlanChoice {
+pub enum VlanIdOrAuto {
     Auto,
     #[serde(untagged)]
     Id(VlanId),
 }
 
-impl VlanChoice {
+impl VlanIdOrAuto {
     pub fn id(self) -> Option<VlanId> {
         match self {
             Self::Id(id) => Some(id),
@@ -26,7 +26,7 @@ impl VlanChoice {
     }
 }
 
-impl FromStr for VlanChoice {
+impl FromStr for VlanIdOrAuto {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {

@@ -227,7 +227,7 @@ impl NetworkSpec {
         }
         let subnet = self.require_containing_subnet(gateway, "gateway")?;
         match before.iter().any(|other| subnet.contains(*other)) {
-            true => Err(two_gateways_error(subnet)),
+            true => Err(two_gateways_in_subnet_error(subnet)),
             false => check_gateway_is_assignable(gateway, subnet.prefix()),
         }
     }
@@ -243,7 +243,7 @@ impl NetworkSpec {
         };
         let has_own = |subnet: &&IpNetwork| self.gateways.iter().any(|one| subnet.contains(*one));
         match subnets.iter().all(has_own) || before.iter().any(|one| is_ipv6_link_local(*one)) {
-            true => Err(two_gateways_error(**first)),
+            true => Err(two_gateways_in_subnet_error(**first)),
             false => Ok(()),
         }
     }
@@ -278,7 +278,7 @@ impl NetworkSpec {
     }
 }
 
-fn two_gateways_error(subnet: IpNetwork) -> Error {
+fn two_gateways_in_subnet_error(subnet: IpNetwork) -> Error {
     Error::usage(format!("subnet {subnet} has two gateways"))
 }
 

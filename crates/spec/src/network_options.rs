@@ -6,8 +6,8 @@ use ipnetwork::IpNetwork;
 
 use crate::{
     AccessLists, AddressRange, IfName, InboundList, NetworkName, NetworkRequest, NetworkSpec,
-    OptionWithValues, OutboundList, TenantExitSelector, TenantName, VlanChoice, define_options,
-    format_as_shell_options, list_options, parse_ip, parse_subnet,
+    OptionWithGivenValues, OutboundList, TenantExitSelector, TenantName, VlanIdOrAuto,
+    collect_given_option_values, define_options, format_as_shell_options, parse_ip, parse_subnet,
 };
 use netpipe_base::Result;
 
@@ -32,7 +32,7 @@ define_options! {
         bridge: Option<IfName>,
         /// The VLAN of attachments to `net:NAME`, untagged in the container; `auto` chooses a free VLAN
         #[arg(long, value_name = "N")]
-        vlan: Option<VlanChoice>,
+        vlan: Option<VlanIdOrAuto>,
         /// A subnet in CIDR notation; repeatable, for example for IPv4 and IPv6 [default with --tenant
         /// or --nat: a free subnet]
         #[arg(long = "subnet", value_name = "SUBNET", value_delimiter = ',')]
@@ -82,7 +82,7 @@ impl NetworkAddOptions {
             default_route: self.default_route,
             port_security: self.port_security,
             bridge: self.bridge,
-            vlan: self.vlan.and_then(VlanChoice::id),
+            vlan: self.vlan.and_then(VlanIdOrAuto::id),
             subnets: self.subnets,
             gateways: self.gateways,
             ranges: self.ranges,
@@ -96,7 +96,7 @@ impl NetworkAddOptions {
         };
         Ok(NetworkRequest {
             spec,
-            auto_vlan: self.vlan == Some(VlanChoice::Auto),
+            auto_vlan: self.vlan == Some(VlanIdOrAuto::Auto),
             ipv6: self.ipv6,
             ipv4: false,
         })
@@ -120,7 +120,7 @@ impl From<NetworkSpec> for NetworkAddOptions {
             inbound: spec.inbound,
             outbound: spec.outbound,
 
-            vlan: spec.vlan.map(VlanChoice::Id),
+            vlan: spec.vlan.map(VlanIdOrAuto::Id),
             exit: Vec::from_iter(spec.exit),
             // The subnet that was chosen is among the others.
             ipv6: false,
@@ -160,9 +160,9 @@ impl NetworkSpec {
     fn zip_options_with(
         &self,
         other: &Self,
-    ) -> impl Iterator<Item = (OptionWithValues, OptionWithValues)> {
+    ) -> impl Iterator<Item = (OptionWithGivenValues, OptionWithGivenValues)> {
         let list = |spec: &Self| {
-            list_options(&NetworkAddOptions::from(
+            collect_given_option_values(&NetworkAddOptions::from(
                 spec.with_access_lists(AccessLists::default()),
             ))
         };

@@ -8,7 +8,7 @@ use crate::join_with_commas;
 
 /// One option, with the values that it was given.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OptionWithValues {
+pub struct OptionWithGivenValues {
     /// The option's name without the dashes.
     pub key: String,
     /// Empty if the option has its default. A switch that is on has the value `true`.
@@ -17,7 +17,7 @@ pub struct OptionWithValues {
 }
 
 /// Lists all options in the order of their declaration.
-pub fn list_options<T: Args + Serialize>(options: &T) -> Vec<OptionWithValues> {
+pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<OptionWithGivenValues> {
     let fields = json!(options);
     let command = T::augment_args(Command::new("netpipe"));
 
@@ -25,7 +25,7 @@ pub fn list_options<T: Args + Serialize>(options: &T) -> Vec<OptionWithValues> {
         let mut values = json_to_strings(&fields[arg.get_id().as_str()]);
         let defaults = arg.get_default_values();
         values.retain(|value| defaults.iter().all(|default| *default != value.as_str()));
-        OptionWithValues {
+        OptionWithGivenValues {
             key: arg.get_long().unwrap_or_default().to_owned(),
             values,
             is_switch: !arg.get_action().takes_values(),
@@ -48,7 +48,7 @@ pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
 
     let mut line = String::new();
-    for option in list_options(options) {
+    for option in collect_given_option_values(options) {
         let key = &option.key;
         for value in &option.values {
             line += &if option.is_switch {
@@ -64,7 +64,7 @@ pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
     line
 }
 
-impl OptionWithValues {
+impl OptionWithGivenValues {
     /// The values for a sentence.
     pub fn describe_values(&self) -> String {
         match self.values[..] {

@@ -1,5 +1,5 @@
 //! Options that the command line, engines and topology files share. `define_options!` defines each one
-//! once: clap reads it from words, and [`SettableOptions::set_option`] from any other [`OptionValueSource`], by the
+//! once: clap reads it from words, and [`SettableOptions::set_option`] from any other [`OptionValueReader`], by the
 //! same grammar.
 
 use std::collections::BTreeMap;
@@ -61,10 +61,10 @@ macro_rules! impl_clap_value_parsers {
 
 impl_clap_value_parsers! {
     AddressRange AddressSpec ComposeName OvsDatapath DhcpClientId DhcpHostname DhcpTimeout IfName
-    LinkArg LinkMode LinkSpec Mac LiteralOrHashedMac Mtu NetworkName OvsdbRemote Percent Pkey Rate IpReservationSpec
+    LinkArg LinkMode LinkSpec Mac LiteralOrHashedMac Mtu NetworkName OvsdbRemote Percent Pkey BytesPerSecond IpReservationSpec
     RouteSpec ByteSize StaticAddress Sysctl Target Nanoseconds TopologyName TunnelTos Trunk TunnelTtl TunnelKey TunnelKind
-    DnsAlias InboundList OutboundList PortMapping TenantName UdpPort VlanChoice VlanId VlanProtocol VlanSet Vni
-    TargetArg AttachmentLookupName TargetOrName
+    DnsAlias InboundList OutboundList PortMapping TenantName UdpPort VlanIdOrAuto VlanId VlanProtocol VlanSet Vni
+    TargetArg AttachmentSearchTerm TargetOrSearchTerm
 }
 
 /// Defines a struct of options as `#[derive(Args)]` does, and implements [`SettableOptions`] for it.
@@ -90,7 +90,7 @@ macro_rules! define_options {
         }
 
         impl $crate::options::SettableOptions for $name {
-            fn set_option<S: $crate::options::OptionValueSource>(
+            fn set_option<S: $crate::options::OptionValueReader>(
                 &mut self,
                 arg: &clap::Arg,
                 source: &mut S,
@@ -114,7 +114,7 @@ macro_rules! define_options {
 
 pub trait SettableOptions: Args {
     /// Sets the field of `arg` to the value that `source` has for it.
-    fn set_option<S: OptionValueSource>(
+    fn set_option<S: OptionValueReader>(
         &mut self,
         arg: &Arg,
         source: &mut S,
@@ -122,7 +122,7 @@ pub trait SettableOptions: Args {
 }
 
 /// The value of one option, which is read as a switch, a list or a single value.
-pub trait OptionValueSource {
+pub trait OptionValueReader {
     type Error;
 
     fn read_flag(&mut self) -> Result<bool, Self::Error>;
@@ -156,7 +156,7 @@ pub struct JsonOptionValue<'a> {
     pub value: &'a Value,
 }
 
-impl OptionValueSource for JsonOptionValue<'_> {
+impl OptionValueReader for JsonOptionValue<'_> {
     type Error = Error;
 
     fn read_flag(&mut self) -> Result<bool> {

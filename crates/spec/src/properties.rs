@@ -10,7 +10,7 @@ use crate::pipework::{self, ExistingLinkKind, PipeworkAction};
 use crate::*;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_fuzz::{assert_error_printable, assert_printable};
-use netpipe_store::KvUrl;
+use netpipe_store::MemberEndpointUrl;
 
 /// Each grammar reads some of these. All grammars get every text, since users mix them up too.
 const SAMPLES: &str = "
@@ -172,12 +172,12 @@ fn addresses_are_valid_and_round_trip() {
             OvsdbRemote::Unix(path) => path.is_absolute() && path.as_os_str().len() < 108,
             OvsdbRemote::Tcp(address) => address.ip().is_loopback(),
         });
-        assert_text_round_trip::<KvUrl>(text, |url| url.to_string().len() < 600);
+        assert_text_round_trip::<MemberEndpointUrl>(text, |url| url.to_string().len() < 600);
         assert_eq!(
             parse_or_assert_usage_error(text, parse_ip),
             text.parse().ok()
         );
-        for grammar in [parse_subnet, parse_route_destination] {
+        for grammar in [parse_subnet, parse_subnet_or_host_destination] {
             if let Some(network) = parse_or_assert_usage_error(text, grammar) {
                 assert_eq!(grammar(&network.to_string()).unwrap(), network);
             }
@@ -195,9 +195,9 @@ fn numbers_and_keywords_round_trip() {
         assert_json_round_trip::<DhcpTimeout>(text, |time| (1..=3600).contains(&time.0));
         assert_json_round_trip::<Pkey>(text, |key| key.number() > 0x8000);
         assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
-        match parse_or_assert_usage_error(text, VlanChoice::from_str) {
-            Some(VlanChoice::Auto) => assert_eq!(text, "auto"),
-            choice => assert_eq!(choice.and_then(VlanChoice::id), text.parse().ok()),
+        match parse_or_assert_usage_error(text, VlanIdOrAuto::from_str) {
+            Some(VlanIdOrAuto::Auto) => assert_eq!(text, "auto"),
+            choice => assert_eq!(choice.and_then(VlanIdOrAuto::id), text.parse().ok()),
         }
         assert_json_round_trip::<VlanSet>(text, |set| !set.is_empty());
         assert_json_round_trip::<Trunk>(text, |trunk| {
@@ -205,7 +205,9 @@ fn numbers_and_keywords_round_trip() {
             !trunk.tagged().is_empty() && !trunk.native().is_some_and(is_tagged)
         });
         assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
-        assert_json_round_trip::<Rate>(text, |rate| (125..=125_000_000_000).contains(&rate.0));
+        assert_json_round_trip::<BytesPerSecond>(text, |rate| {
+            (125..=125_000_000_000).contains(&rate.0)
+        });
         assert_json_round_trip::<ByteSize>(text, |size| size.0 > 0);
         assert_json_round_trip::<Nanoseconds>(text, |time| {
             (1..=3_600_000_000_000).contains(&time.0)
@@ -231,7 +233,7 @@ fn numbers_and_keywords_round_trip() {
         assert_json_round_trip::<NicSubinterfaceMode>(text, |_| true);
         assert_json_round_trip::<IpoibMode>(text, |_| true);
         assert_json_round_trip::<OvsDatapath>(text, |_| true);
-        assert_json_round_trip::<BridgeFlag>(text, |_| true);
+        assert_json_round_trip::<BridgeOrPortFlag>(text, |_| true);
         assert_json_round_trip::<TunnelKind>(text, |_| true);
     });
 }

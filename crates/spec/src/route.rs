@@ -113,11 +113,12 @@ fn parse_destination(text: &str, of_table: bool) -> Result<IpNetwork> {
             "pass --gateway or --default-route for a default route",
         ));
     }
-    let network =
-        crate::parse_route_destination(text).map_err(|error| match text.parse::<IpAddr>() {
+    let network = crate::parse_subnet_or_host_destination(text).map_err(|error| {
+        match text.parse::<IpAddr>() {
             Ok(_) => error,
             Err(_) => refuse("it is not an address with a prefix length"),
-        })?;
+        }
+    })?;
     if network.ip() != network.network() {
         return Err(refuse(&format!(
             "host bits are set; did you mean {}/{}?",

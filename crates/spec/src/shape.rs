@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::define_options;
 use crate::join_with_commas;
-use crate::shape_value::{ByteSize, Nanoseconds, Percent, Rate};
+use crate::shape_value::{ByteSize, BytesPerSecond, Nanoseconds, Percent};
 use netpipe_base::{Error, Result};
 
 // The traffic control of a link. The comments of the fields are the help of `netpipe shape`.
@@ -20,7 +20,7 @@ define_options! {
         /// The bandwidth limit
         #[arg(long, value_name = "RATE")]
         #[serde(skip_serializing_if = "Option::is_none")]
-        rate: Option<Rate>,
+        rate: Option<BytesPerSecond>,
         /// The number of bytes sent at full speed after a pause [default: 1/100 second at --rate]
         #[arg(long, value_name = "SIZE")]
         #[serde(skip_serializing_if = "Option::is_none")]

@@ -10,7 +10,7 @@ use netpipe_base::{Error, Result};
 
 /// Bytes in a second. It is written in bits, of which a byte that is begun is not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Rate(pub u64);
+pub struct BytesPerSecond(pub u64);
 
 /// A number of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -101,15 +101,15 @@ fn parse_bounded_quantity<T: TryFrom<u64>>(
 }
 
 /// Both meanings of a rate whose unit is bits to most people and bytes to tc(8), such as `10Mbps`.
-fn parse_rate_as_bits_and_bytes(text: &str) -> Option<(Rate, Rate)> {
+fn parse_rate_as_bits_and_bytes(text: &str) -> Option<(BytesPerSecond, BytesPerSecond)> {
     let text = text.to_ascii_lowercase();
     let mut endings = ["bps", "b/s", "b"].into_iter();
     let number = endings.find_map(|ending| text.strip_suffix(ending))?;
     let bits = parse_quantity(&format!("{number}bit"), &RATE_UNITS)?;
-    Some((Rate(bits / 8), Rate(bits)))
+    Some((BytesPerSecond(bits / 8), BytesPerSecond(bits)))
 }
 
-impl FromStr for Rate {
+impl FromStr for BytesPerSecond {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -134,7 +134,7 @@ impl FromStr for Rate {
     }
 }
 
-impl fmt::Display for Rate {
+impl fmt::Display for BytesPerSecond {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [
             ("gbit", 1_000_000_000),
@@ -219,18 +219,18 @@ impl fmt::Display for Percent {
     }
 }
 
-serde_as_text!(Rate);
+serde_as_text!(BytesPerSecond);
 serde_as_text!(ByteSize);
 serde_as_text!(Nanoseconds);
 serde_as_text!(Percent);
 
 #[cfg(test)]
 mod tests {
-    use super::{ByteSize, Nanoseconds, Percent, Rate};
+    use super::{ByteSize, BytesPerSecond, Nanoseconds, Percent};
 
     #[test]
     fn units_are_those_of_tc() {
-        let rate = |text: &str| text.parse::<Rate>().unwrap().0;
+        let rate = |text: &str| text.parse::<BytesPerSecond>().unwrap().0;
         assert_eq!(rate("10mbit"), 1_250_000);
         assert_eq!(rate("1gbit"), 125_000_000);
         assert_eq!(rate("500kbit"), 62_500);
@@ -255,14 +255,18 @@ mod tests {
     #[test]
     fn a_rate_is_read_as_people_write_it() {
         for text in ["10M", "10Mbit", "10mbits", "10Mbit/s", "10mbit/s", "10000k"] {
-            assert_eq!(text.parse::<Rate>().unwrap(), Rate(1_250_000), "{text}");
+            assert_eq!(
+                text.parse::<BytesPerSecond>().unwrap(),
+                BytesPerSecond(1_250_000),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn a_unit_of_two_meanings_is_answered_with_both() {
         for text in ["10Mbps", "10mbps", "10MB/s", "10mb", "10000kbps"] {
-            let error = text.parse::<Rate>().unwrap_err();
+            let error = text.parse::<BytesPerSecond>().unwrap_err();
             let hint = "write 10mbit for bits, or 80mbit for bytes";
             assert_eq!(error.hints(), [hint], "{text}");
         }

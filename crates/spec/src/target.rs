@@ -135,7 +135,7 @@ fn is_valid_file_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_graphic() && c != '/')
 }
 
-fn parse_netns_target(text: &str) -> Result<Target> {
+fn parse_named_netns_target(text: &str) -> Result<Target> {
     match is_valid_file_name(text) && !text.starts_with('-') {
         true => Ok(Target::Netns(text.to_owned())),
         false => Err(invalid_value_error(
@@ -165,7 +165,7 @@ fn parse_path_target(text: &str) -> Result<Target> {
     }
     let below = Path::new(text).strip_prefix(NETNS_DIR).ok();
     match below.and_then(Path::to_str) {
-        Some(name) if !name.is_empty() && !name.contains('/') => parse_netns_target(name),
+        Some(name) if !name.is_empty() && !name.contains('/') => parse_named_netns_target(name),
         _ => Ok(Target::Path(text.into())),
     }
 }
@@ -181,7 +181,7 @@ impl FromStr for Target {
             None => parse_container_target(text),
             Some(("docker", rest)) => parse_container_target(rest),
             Some(("pid", rest)) => parse_pid_target(rest),
-            Some(("netns", rest)) => parse_netns_target(rest),
+            Some(("netns", rest)) => parse_named_netns_target(rest),
             Some(("cgroup", rest)) => parse_cgroup_target(rest),
             Some(("path", rest)) if rest.starts_with('/') => parse_path_target(rest),
             Some((kind, _)) => Err(invalid_value_error(

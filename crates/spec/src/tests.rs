@@ -153,7 +153,10 @@ fn subnets() {
         ("FD00::/64", "fd00::/64"),
     ] {
         assert_eq!(parse_subnet(text).unwrap().to_string(), network);
-        assert_eq!(parse_route_destination(text).unwrap().to_string(), network);
+        assert_eq!(
+            parse_subnet_or_host_destination(text).unwrap().to_string(),
+            network
+        );
     }
     // No length is guessed: zeros at the end say which was meant, most likely.
     for (text, hint) in [
@@ -163,14 +166,19 @@ fn subnets() {
         ("2001:db8:5::", "write 2001:db8:5::/64"),
     ] {
         assert_eq!(parse_subnet(text).unwrap_err().hints(), [hint]);
-        assert_eq!(parse_route_destination(text).unwrap_err().hints(), [hint]);
+        assert_eq!(
+            parse_subnet_or_host_destination(text).unwrap_err().hints(),
+            [hint]
+        );
     }
     assert_eq!(
         parse_subnet("10.1.2.3").unwrap_err().hints(),
         ["write 10.1.2.0/24"]
     );
     assert_eq!(
-        parse_route_destination("10.1.2.3").unwrap().to_string(),
+        parse_subnet_or_host_destination("10.1.2.3")
+            .unwrap()
+            .to_string(),
         "10.1.2.3/32"
     );
     assert_eq!(parse_ip("10.0.0.5/24").unwrap_err().hints().len(), 1);
@@ -305,8 +313,8 @@ fn ports_in_vlans() {
 
 #[test]
 fn measures_of_a_shape() {
-    assert_round_trips::<Rate>("10mbit 1500kbit 8008bit 1gbit 1000gbit");
-    assert_rejects::<Rate>(
+    assert_round_trips::<BytesPerSecond>("10mbit 1500kbit 8008bit 1gbit 1000gbit");
+    assert_rejects::<BytesPerSecond>(
         "mbit 10 -1mbit 1e6bit 10mbitt 1..5mbit 1.mbit .5mbit 999bit 1001gbit
          99999999999999999999tbit ١mbit",
         &["10 mbit", "10mbit\n"],

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use crate::{
     IfName, Mtu, StaticAddress, Trunk, TunnelKey, TunnelKind, TunnelSpec, TunnelTos, TunnelTtl,
-    UdpPort, VlanEdits, VlanId, Vni, define_options, parse_ip, parse_route_destination,
+    UdpPort, VlanEdits, VlanId, Vni, define_options, parse_ip, parse_subnet_or_host_destination,
 };
 
 // The ends and the encapsulation. Docker's networks have these options too.
@@ -95,7 +95,7 @@ define_options! {
         addresses: Vec<StaticAddress>,
         /// gre: a subnet behind the other host; repeatable
         #[arg(long = "route", value_name = "SUBNET", value_delimiter = ',')]
-        routes: Vec<IpNetwork> = parse_route_destination,
+        routes: Vec<IpNetwork> = parse_subnet_or_host_destination,
     }
 }
 

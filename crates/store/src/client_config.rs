@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::certificate::CertNamesAndExpiry;
 use crate::watch::WatchableKv;
-use crate::{Kv, KvUrl};
+use crate::{Kv, MemberEndpointUrl};
 use netpipe_base::Result;
 
 /// How long one member has to take a connection (etcdctl's `--dial-timeout`).
@@ -49,8 +49,8 @@ impl fmt::Debug for UserCredentials {
 }
 
 /// Knows the current members of a store that moves between hosts.
-pub trait MemberUrlSource: fmt::Debug + Send + Sync {
-    fn list_member_urls(&self) -> Vec<KvUrl>;
+pub trait CurrentMemberUrlProvider: fmt::Debug + Send + Sync {
+    fn list_member_urls(&self) -> Vec<MemberEndpointUrl>;
 }
 
 /// A member's data and its limit, in bytes.
@@ -74,9 +74,9 @@ pub struct MemberCertsAndQuota {
 #[derive(Debug, Clone)]
 pub struct KvClientConfig {
     /// The members; any of them answers.
-    pub endpoints: Vec<KvUrl>,
+    pub endpoints: Vec<MemberEndpointUrl>,
     /// Names further members at each dial, so that an open store follows a move.
-    pub directory: Option<Arc<dyn MemberUrlSource>>,
+    pub directory: Option<Arc<dyn CurrentMemberUrlProvider>>,
     pub tls: ClientTlsFiles,
     /// The user; none where there is no authentication, or where the certificate says it.
     pub user: Option<UserCredentials>,
@@ -88,7 +88,7 @@ pub struct KvClientConfig {
 }
 
 impl KvClientConfig {
-    pub fn new(endpoints: impl IntoIterator<Item = KvUrl>) -> Self {
+    pub fn new(endpoints: impl IntoIterator<Item = MemberEndpointUrl>) -> Self {
         Self {
             endpoints: endpoints.into_iter().collect(),
             directory: None,

@@ -45,7 +45,7 @@ pub use types::{
     KeyValue, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision, SortOrder,
     SortTarget, prefix_range_end,
 };
-pub use url::KvUrl;
+pub use url::MemberEndpointUrl;
 
 pub type KvResult<T, E = KvError> = std::result::Result<T, E>;
 

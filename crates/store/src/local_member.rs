@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf, absolute};
 
 use crate::client_config::ClientTlsFiles;
-use crate::{KvClientConfig, KvUrl};
+use crate::{KvClientConfig, MemberEndpointUrl};
 use netpipe_base::file::{AtomicFile, Durability, FileMode};
 
 /// The socket of a member that has taken over the store of a state directory.
@@ -15,7 +15,7 @@ pub fn host_store_socket_path(state_dir: &Path) -> PathBuf {
 }
 
 /// The socket of a member that has its data elsewhere. The host's records need not be in it.
-pub fn separate_store_socket_path(state_dir: &Path) -> PathBuf {
+pub fn custom_data_dir_member_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("member.sock")
 }
 
@@ -24,7 +24,7 @@ fn members_file_path(socket: &Path) -> PathBuf {
 }
 
 /// Notes the other members beside a socket, and the files of TLS that they accept.
-pub fn write_members_file(
+pub fn save_member_urls_and_tls_paths(
     socket: &Path,
     others: &[String],
     tls: &ClientTlsFiles,
@@ -50,7 +50,9 @@ pub fn write_members_file(
 /// The way to the store of the member at this socket: the socket first, then the other members.
 /// None if the path cannot be written as a URL.
 pub fn load_client_config(socket: &Path) -> Option<KvClientConfig> {
-    let own = KvClientConfig::new([KvUrl::from_socket_path(&absolute(socket).ok()?)?]);
+    let own = KvClientConfig::new([MemberEndpointUrl::from_socket_path(
+        &absolute(socket).ok()?,
+    )?]);
     let note = fs::read_to_string(members_file_path(socket)).unwrap_or_default();
     let all = parse_members_file(own.clone(), &note);
     // The socket needs none of these files, so it must work without them.
@@ -82,7 +84,9 @@ pub fn revoked_key_marker_role_name(digest: &str) -> String {
 }
 #[cfg(test)]
 mod tests {
-    use super::{ClientTlsFiles, host_store_socket_path, load_client_config, write_members_file};
+    use super::{
+        ClientTlsFiles, host_store_socket_path, load_client_config, save_member_urls_and_tls_paths,
+    };
 
     #[test]
     fn the_others_count_only_while_their_files_are_there() {
@@ -97,7 +101,7 @@ mod tests {
             ca: Some(ca.clone()),
             ..ClientTlsFiles::default()
         };
-        write_members_file(&socket, &["https://b:2379".into()], &tls).unwrap();
+        save_member_urls_and_tls_paths(&socket, &["https://b:2379".into()], &tls).unwrap();
         assert_eq!(members(), 1);
         std::fs::write(ca, "").unwrap();
         assert_eq!(

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::local::{STORE_FILE_NAME, takeover};
 use crate::watch::WatchableKv;
-use crate::{KvClientConfig, KvError, KvResult, KvUrl, LocalKv, local_member};
+use crate::{KvClientConfig, KvError, KvResult, LocalKv, MemberEndpointUrl, local_member};
 use netpipe_base::{Error, lock_ignoring_poison};
 
 /// Where a store is. `mark` is the key that each change of a shared store writes: see
@@ -30,7 +30,7 @@ pub(crate) struct LazyStoreHandle {
 }
 
 /// The members that stand in place of the embedded store, if one has taken it over.
-type TakeoverMemberUrls = Option<Vec<KvUrl>>;
+type TakeoverMemberUrls = Option<Vec<MemberEndpointUrl>>;
 
 impl LazyStoreHandle {
     pub(crate) fn new(location: StoreLocation) -> Self {

@@ -15,7 +15,7 @@ const MAX_HOSTNAME_LEN: usize = 253;
 /// `https://HOST:PORT`, or `HOST:PORT` alone, which is https if anything of TLS is given. `srv:DOMAIN` and
 /// `srv:DOMAIN/NAME` stand for all that the DNS has.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct KvUrl {
+pub struct MemberEndpointUrl {
     tls: Option<bool>,
     /// As a URL has it: an IPv6 address is in brackets. All of it, if it is for the DNS.
     host: String,
@@ -31,7 +31,7 @@ const SRV_SCHEME_PREFIX: &str = "srv:";
 const URL_SYNTAX_HINT: &str =
     "write http://HOST:PORT or https://HOST:PORT, such as http://127.0.0.1:2379";
 
-impl KvUrl {
+impl MemberEndpointUrl {
     /// The socket at which a member on this host answers; none if its path cannot be written as a
     /// URL.
     pub fn from_socket_path(path: &std::path::Path) -> Option<Self> {
@@ -62,7 +62,7 @@ impl KvUrl {
     }
 }
 
-impl FromStr for KvUrl {
+impl FromStr for MemberEndpointUrl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -141,7 +141,7 @@ fn is_valid_host(text: &str) -> bool {
     }
 }
 
-impl fmt::Display for KvUrl {
+impl fmt::Display for MemberEndpointUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.tls {
             Some(tls) => f.write_str(&self.format_url(tls)),
@@ -153,7 +153,7 @@ impl fmt::Display for KvUrl {
 
 #[cfg(test)]
 mod tests {
-    use super::KvUrl;
+    use super::MemberEndpointUrl;
 
     #[test]
     fn addresses_are_read_as_etcdctl_does() {
@@ -169,13 +169,16 @@ mod tests {
             ("srv:2379", "https://srv:2379"),
         ] {
             assert_eq!(
-                text.parse::<KvUrl>().unwrap().format_url(true),
+                text.parse::<MemberEndpointUrl>().unwrap().format_url(true),
                 url,
                 "{text}"
             );
         }
         assert_eq!(
-            "a:1".parse::<KvUrl>().unwrap().format_url(false),
+            "a:1"
+                .parse::<MemberEndpointUrl>()
+                .unwrap()
+                .format_url(false),
             "http://a:1"
         );
     }
@@ -199,7 +202,7 @@ mod tests {
             "http://a\n:1",
             "http://root:secret@a:1",
         ] {
-            let error = text.parse::<KvUrl>().unwrap_err();
+            let error = text.parse::<MemberEndpointUrl>().unwrap_err();
             assert_eq!(error.exit_code(), 2, "{text}");
             assert!(!error.to_string().contains("secret"));
         }

@@ -65,12 +65,12 @@ impl WatchWaker {
     /// Sleeps for `time`, or until woken.
     pub(crate) fn sleep_unless_woken(&self, time: Duration) {
         let _ = wait_until_readable(&[self.receiver.as_fd()], Some(time));
-        drain_wakeups(&self.receiver);
+        drain_waker_socket(&self.receiver);
     }
 }
 
 /// Empties a waker's queue; returns whether it held anything.
-pub(crate) fn drain_wakeups(receiver: &UnixDatagram) -> bool {
+pub(crate) fn drain_waker_socket(receiver: &UnixDatagram) -> bool {
     std::iter::from_fn(|| receiver.recv(&mut [0]).ok()).count() > 0
 }
 

@@ -8,7 +8,7 @@ use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{Icmpv6Type, PacketBuilder};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-use crate::arp_probe::{build_arp_request, send_frame};
+use crate::arp_probe::{build_arp_request, send_raw_ethernet_frame};
 use crate::netlink::KernelResult;
 use netpipe_spec::Mac;
 
@@ -38,7 +38,7 @@ pub fn send_garp_and_na(
                 IpAddr::V4(v4) => build_gratuitous_arp(mac, *v4),
                 IpAddr::V6(v6) => build_unsolicited_na(mac, *v6),
             };
-            send_frame(&socket, link, &frame)?;
+            send_raw_ethernet_frame(&socket, link, &frame)?;
         }
     }
     Ok(socket)

@@ -110,23 +110,27 @@ pub fn probe_macs_using_ip(
     let end = Instant::now() + PROBE_TIMEOUT;
     let mut macs = Vec::new();
     for socket in &sockets {
-        send_frame_best_effort(socket, by.index, &question.build_frame(by.mac))
+        send_frame_ignoring_transient_errors(socket, by.index, &question.build_frame(by.mac))
             .or_fail_with(cannot)?;
         while Instant::now() < end {
             interrupt
                 .wait_any_readable(&[socket.as_fd()], Some(end))
                 .or_fail_with(cannot)?;
             interrupt.fail_if_interrupted()?;
-            collect_pending_macs(socket, ip, &mut macs).or_fail_with(cannot)?;
+            read_macs_from_queued_replies(socket, ip, &mut macs).or_fail_with(cannot)?;
         }
     }
     Ok(macs)
 }
 
 /// Reads a bounded number of frames, so that a flood cannot keep the caller from its deadline or a signal.
-fn collect_pending_macs(socket: &OwnedFd, ip: IpAddr, macs: &mut Vec<Mac>) -> KernelResult<()> {
+fn read_macs_from_queued_replies(
+    socket: &OwnedFd,
+    ip: IpAddr,
+    macs: &mut Vec<Mac>,
+) -> KernelResult<()> {
     for _ in 0..MAX_FRAMES_PER_READ {
-        match receive_reply(socket)? {
+        match read_reply_nonblocking(socket)? {
             None => break,
             Some(Some((sender, mac))) if sender == ip && !macs.contains(&mac) => macs.push(mac),
             Some(_) => {}
@@ -158,7 +162,8 @@ fn query_with_retransmits(
             for question in left {
                 let frame = question.build_frame(by.mac);
                 // Any of the sockets can send any frame.
-                send_frame_best_effort(&answers.spent[0], by.index, &frame).or_fail_with(cannot)?;
+                send_frame_ignoring_transient_errors(&answers.spent[0], by.index, &frame)
+                    .or_fail_with(cannot)?;
             }
             again = now + pace;
         }
@@ -195,7 +200,7 @@ fn collect_pending_replies(
     macs: &mut Vec<Mac>,
 ) -> KernelResult<()> {
     for _ in 0..MAX_FRAMES_PER_READ {
-        let Some(heard) = receive_reply(socket)? else {
+        let Some(heard) = read_reply_nonblocking(socket)? else {
             break;
         };
         let Some((ip, mac)) = heard else { continue };
@@ -265,15 +270,23 @@ fn neighbour_advert_bpf_filter() -> [libc::sock_filter; 6] {
     ]
 }
 
-fn send_frame_best_effort(socket: &OwnedFd, link: u32, frame: &[u8]) -> KernelResult<()> {
-    match send_frame(socket, link, frame) {
+fn send_frame_ignoring_transient_errors(
+    socket: &OwnedFd,
+    link: u32,
+    frame: &[u8],
+) -> KernelResult<()> {
+    match send_raw_ethernet_frame(socket, link, frame) {
         // A link that is down or full now may not be when the question is asked again.
         Err(Errno::ENETDOWN | Errno::ENOBUFS | Errno::EAGAIN) => Ok(()),
         sent => Ok(sent?),
     }
 }
 
-pub(super) fn send_frame(socket: &OwnedFd, link: u32, frame: &[u8]) -> nix::Result<()> {
+pub(super) fn send_raw_ethernet_frame(
+    socket: &OwnedFd,
+    link: u32,
+    frame: &[u8],
+) -> nix::Result<()> {
     let address = build_sockaddr_ll(link, 0);
     // SAFETY: the frame and the address are live for the call, with their true lengths.
     #[allow(unsafe_code)]
@@ -290,7 +303,7 @@ pub(super) fn send_frame(socket: &OwnedFd, link: u32, frame: &[u8]) -> nix::Resu
     Errno::result(sent).map(drop)
 }
 
-fn receive_reply(socket: &OwnedFd) -> KernelResult<Option<Option<(IpAddr, Mac)>>> {
+fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<Option<Option<(IpAddr, Mac)>>> {
     let mut frame = [0; 128];
     match nix::unistd::read(socket, &mut frame) {
         Ok(length) => Ok(Some(frame.get(..length).and_then(parse_reply_sender))),
@@ -437,7 +450,8 @@ mod tests {
     fn endless_frames_do_not_hold_the_search_for_macs() {
         let flood = std::fs::File::open("/dev/zero").unwrap().into();
         let mut macs = Vec::new();
-        super::collect_pending_macs(&flood, "10.0.0.1".parse().unwrap(), &mut macs).unwrap();
+        super::read_macs_from_queued_replies(&flood, "10.0.0.1".parse().unwrap(), &mut macs)
+            .unwrap();
         assert_eq!(macs, []);
     }
 }

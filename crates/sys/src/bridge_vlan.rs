@@ -12,7 +12,7 @@ use crate::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_spec::{IfName, PortVlans, VlanId, VlanProtocol, VlanSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PortVlanMembership {
+pub struct BridgePortWithVlans {
     pub index: u32,
     pub name: String,
     /// The bridge's index, which is the port's own if this is the bridge itself.
@@ -20,7 +20,7 @@ pub struct PortVlanMembership {
     pub vlans: PortVlans,
 }
 
-impl PortVlanMembership {
+impl BridgePortWithVlans {
     pub fn is_bridge_itself(&self) -> bool {
         self.index == self.bridge
     }
@@ -28,7 +28,7 @@ impl PortVlanMembership {
 
 /// The VLANs of all bridges and ports of the namespace. A kernel without VLAN filtering
 /// tells of none.
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<PortVlanMembership>> {
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans>> {
     let mask = LinkAttribute::ExtMask(vec![LinkExtentMask::BrvlanCompressed]);
     let mut message: LinkMessage = LinkMessageBuilder::<LinkUnspec>::new()
         .append_extra_attribute(mask)
@@ -36,7 +36,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<PortVlanMembership>
     message.header.interface_family = AddressFamily::Bridge;
     netlink.dump_with_parser(
         &RouteNetlinkMessage::GetLink(message),
-        parse_vlan_membership,
+        parse_port_with_vlans,
     )
 }
 
@@ -159,10 +159,10 @@ fn vlan_message_builder(
 
 /// Reads a message of the dump. A NIC that switches by itself has a second one, with the
 /// NIC's own flags, which is ignored.
-pub(super) fn parse_vlan_membership(body: &[u8]) -> Option<PortVlanMembership> {
+pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> {
     const IFLA_BRIDGE_FLAGS: u16 = 0;
     const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
-    let mut found = PortVlanMembership {
+    let mut found = BridgePortWithVlans {
         index: parse_u32(body.get(4..8)?)?,
         name: String::new(),
         bridge: 0,
@@ -214,7 +214,7 @@ fn parse_vlan_info_into(vlans: &mut PortVlans, first: &mut u16, value: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_vlan_membership;
+    use super::parse_port_with_vlans;
     use crate::netlink::attribute::encode_attribute;
 
     fn encode_vlan_info(flags: u16, id: u16) -> Vec<u8> {
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn ranges_and_flags_are_read() {
-        let read = parse_vlan_membership(&build_port_message(&[
+        let read = parse_port_with_vlans(&build_port_message(&[
             encode_vlan_info(2 | 4, 1),
             encode_vlan_info(8, 10),
             encode_vlan_info(16, 20),
@@ -253,12 +253,12 @@ mod tests {
     #[test]
     fn a_nics_own_words_are_left_out_and_what_is_cut_off_never_panics() {
         assert_eq!(
-            parse_vlan_membership(&build_port_message(&[encode_attribute(0, &[2, 0])])),
+            parse_port_with_vlans(&build_port_message(&[encode_attribute(0, &[2, 0])])),
             None
         );
         let whole = build_port_message(&[encode_vlan_info(8, 10), encode_vlan_info(16, 20)]);
         for end in 0..whole.len() {
-            let _ = parse_vlan_membership(&whole[..end]);
+            let _ = parse_port_with_vlans(&whole[..end]);
         }
     }
 }

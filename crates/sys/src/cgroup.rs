@@ -12,7 +12,7 @@ const MAX_CGROUPS_SCANNED: usize = 200_000;
 
 /// Where the hierarchies are mounted: version 2's, and of version 1 the one of `devices`,
 /// which every container has a group in.
-pub fn hierarchy_mount_points() -> io::Result<Vec<PathBuf>> {
+pub fn v2_and_v1_devices_mount_points() -> io::Result<Vec<PathBuf>> {
     let of_containers = |mount: &&mounts::MountInfo| match mount.kind.as_str() {
         "cgroup2" => true,
         "cgroup" => mount.options.split(',').any(|option| option == "devices"),
@@ -38,7 +38,7 @@ pub fn list_mounts() -> io::Result<&'static [mounts::MountInfo]> {
 
 /// The topmost groups of a hierarchy whose path below its root is `wanted`. Groups come and
 /// go meanwhile: one that cannot be read is none.
-pub fn find_topmost_matching(root: &Path, wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
+pub fn list_topmost_matching(root: &Path, wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![root.to_owned()];
     for _ in 0..MAX_CGROUPS_SCANNED {

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::{procfile, tunnel};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct TrafficCounters {
+pub struct OneWayTrafficCounters {
     pub bytes: u64,
     pub packets: u64,
     pub errors: u64,
@@ -16,8 +16,8 @@ pub struct TrafficCounters {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InterfaceCounters {
     pub name: String,
-    pub received: TrafficCounters,
-    pub sent: TrafficCounters,
+    pub received: OneWayTrafficCounters,
+    pub sent: OneWayTrafficCounters,
 }
 
 /// Those that a process sees in its namespace, given its directory in /proc; not the loopback's, nor
@@ -25,7 +25,7 @@ pub struct InterfaceCounters {
 pub fn read_proc_net_dev(process: &Path) -> io::Result<Vec<InterfaceCounters>> {
     let text = procfile::read(process.join("net/dev"))?;
     let is_idle =
-        |one: &InterfaceCounters| [one.received, one.sent] == [TrafficCounters::default(); 2];
+        |one: &InterfaceCounters| [one.received, one.sent] == [OneWayTrafficCounters::default(); 2];
     let all = text.lines().filter_map(parse_net_dev_line);
     Ok(all
         .filter(|one| !(is_idle(one) && tunnel::is_fallback_device(&one.name)))
@@ -58,7 +58,7 @@ fn parse_net_dev_line(line: &str) -> Option<InterfaceCounters> {
         .map(|one| one.parse().ok())
         .collect();
     let numbers = numbers.filter(|numbers| numbers.len() >= 16)?;
-    let flow = |at: usize| TrafficCounters {
+    let flow = |at: usize| OneWayTrafficCounters {
         bytes: numbers[at],
         packets: numbers[at + 1],
         errors: numbers[at + 2],
@@ -74,14 +74,14 @@ fn parse_net_dev_line(line: &str) -> Option<InterfaceCounters> {
 
 #[cfg(test)]
 mod tests {
-    use super::{TrafficCounters, parse_net_dev_line};
+    use super::{OneWayTrafficCounters, parse_net_dev_line};
 
     #[test]
     fn a_line_is_read() {
         let line = "  eth0: 1500 12 1 2 0 0 0 0 126 3 0 4 0 0 0 0";
         let read = parse_net_dev_line(line).unwrap();
         assert_eq!(read.name, "eth0");
-        let received = TrafficCounters {
+        let received = OneWayTrafficCounters {
             bytes: 1500,
             packets: 12,
             errors: 1,

@@ -11,12 +11,12 @@ use std::time::Duration;
 use mozim::{DhcpError, DhcpV4Client, DhcpV4Config, DhcpV4Lease, DhcpV4State};
 use tokio::time::{Instant, sleep_until};
 
-use crate::arp_probe::{self, ProbeSourceInterface, open_packet_socket, send_frame};
+use crate::arp_probe::{self, ProbeSourceInterface, open_packet_socket, send_raw_ethernet_frame};
 use crate::dhcp_message::{
     DHCPDECLINE, DHCPRELEASE, OPTION_REQUESTED_IP, OPTION_SERVER_ID, build_client_message,
     build_ethernet_frame,
 };
-use crate::dhcp_sniffer::DhcpSniffer;
+use crate::dhcp_sniffer::OwnDhcpReplySniffer;
 use crate::dhcp6::Dhcp6Lease;
 use crate::process::close_sockets_in_background;
 use crate::signal::Interrupt;
@@ -199,7 +199,7 @@ pub(super) async fn request_lease_async(
 ) -> Result<Option<Dhcp4Lease>> {
     let end = Instant::now() + patience;
     let brief_end = end.min(Instant::now() + SERVER_SILENCE_TIMEOUT);
-    let tap = DhcpSniffer::open(asking.link);
+    let tap = OwnDhcpReplySniffer::open(asking.link);
     let mut tap = tap.or_fail_with(|| format!("cannot watch `{}`", asking.dev))?;
     let known = before.map(build_init_reboot_lease);
     let confirm = if is_brief {
@@ -241,7 +241,11 @@ pub(super) async fn request_lease_async(
     }
 }
 
-fn no_lease_error(asking: &Dhcp4ClientConfig, tap: &DhcpSniffer, patience: Duration) -> Error {
+fn no_lease_error(
+    asking: &Dhcp4ClientConfig,
+    tap: &OwnDhcpReplySniffer,
+    patience: Duration,
+) -> Error {
     let (dev, seconds) = (&asking.dev, patience.as_secs_f64().round());
     match &tap.flaw {
         Some(flaw) => Error::failed(format!(
@@ -311,7 +315,7 @@ fn send_raw_message(
     let frame = build_ethernet_frame(asking.mac, next, from, to, message);
     // With protocol 0, the socket receives no frames.
     let sent = open_packet_socket(asking.link, 0, None).and_then(|socket| {
-        send_frame(&socket, asking.link, &frame)?;
+        send_raw_ethernet_frame(&socket, asking.link, &frame)?;
         close_sockets_in_background(vec![socket]);
         Ok(())
     });

@@ -71,14 +71,14 @@ async fn init_mozim_client(asking: &Dhcp6ClientConfig<'_>) -> Result<DhcpV6Clien
     let mut config = DhcpV6Config::new(asking.dev.as_str(), mode);
     config.set_iface_index(asking.link);
     config.set_link_local_ip(asking.source);
-    config.set_duid(client_duid(asking));
+    config.set_duid(configured_uuid_to_duid(asking));
     config.set_iaid(asking.iaid);
     DhcpV6Client::init(config, None)
         .await
         .map_err(dhcp_client_error)
 }
 
-fn client_duid(asking: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid {
+fn configured_uuid_to_duid(asking: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid {
     DhcpV6Duid::UUID(mozim::DhcpV6DuidUuid::new(asking.duid))
 }
 
@@ -90,7 +90,7 @@ fn build_mozim_lease(asking: &Dhcp6ClientConfig<'_>, held: &Dhcp6Binding) -> Dhc
     lease.address = held.address;
     lease.iaid = asking.iaid;
     lease.ia_type = Some(DhcpV6IaType::NonTemporaryAddresses);
-    lease.cli_duid = client_duid(asking);
+    lease.cli_duid = configured_uuid_to_duid(asking);
     lease.srv_duid = DhcpV6Duid::Raw(held.server.clone());
     lease.t1_sec = renew;
     lease.t2_sec = rebind;

@@ -22,7 +22,7 @@ use crate::dhcp::{
     wait_for_interrupt,
 };
 use crate::dhcp_message::{DHCPREQUEST, build_client_message};
-use crate::dhcp_sniffer::DhcpSniffer;
+use crate::dhcp_sniffer::OwnDhcpReplySniffer;
 use crate::dhcp6::{Dhcp6Binding, Dhcp6ClientConfig, Dhcp6Lease, Dhcp6RenewalClient};
 use crate::signal::Interrupt;
 use crate::watch::{new_current_thread_runtime, register_async_fd};
@@ -93,7 +93,7 @@ impl DhcpRenewalClient {
             tokio::select! {
                 biased;
                 error = wait_for_interrupt(interrupt) => Err(error),
-                () = wait_any_fd_readable(watched) => Ok(DhcpClientEvent::Woken),
+                () = await_any_fd_readable(watched) => Ok(DhcpClientEvent::Woken),
                 Some(event) = OptionFuture::from(v4.as_mut().map(Dhcp4RenewalClient::run_until_event)) => event,
                 Some(event) = OptionFuture::from(v6.as_mut().map(Dhcp6RenewalClient::run_until_event)) => Ok(event),
             }
@@ -101,7 +101,7 @@ impl DhcpRenewalClient {
     }
 }
 
-async fn wait_any_fd_readable(watched: &[BorrowedFd<'_>]) {
+async fn await_any_fd_readable(watched: &[BorrowedFd<'_>]) {
     let each = watched.iter().map(|fd| {
         Box::pin(async move {
             match register_async_fd(*fd) {
@@ -120,7 +120,7 @@ async fn wait_any_fd_readable(watched: &[BorrowedFd<'_>]) {
 /// A client whose request under way continues when something else wakes the holder.
 struct Dhcp4RenewalClient {
     asking: Dhcp4ClientConfig,
-    tap: DhcpSniffer,
+    tap: OwnDhcpReplySniffer,
     state: Dhcp4ClientState,
 }
 
@@ -142,7 +142,7 @@ impl Dhcp4RenewalClient {
             return Err(cannot.with_hint("give this process the capability CAP_NET_BIND_SERVICE"));
         }
         Ok(Self {
-            tap: DhcpSniffer::open(asking.link).or_fail_with(cannot)?,
+            tap: OwnDhcpReplySniffer::open(asking.link).or_fail_with(cannot)?,
             asking,
             state: match held {
                 Some(held) => Dhcp4ClientState::Held(RenewalSchedule::from_binding(&held)?),
@@ -201,7 +201,7 @@ pub fn renew_lease_now(
     };
     new_current_thread_runtime()?.block_on(async {
         let cannot = || format!("cannot watch `{}`", asking.dev);
-        let mut tap = DhcpSniffer::open(asking.link).or_fail_with(cannot)?;
+        let mut tap = OwnDhcpReplySniffer::open(asking.link).or_fail_with(cannot)?;
         let mut renewal = RenewalSchedule::from_binding(&held)?;
         tokio::select! {
             biased;
@@ -245,7 +245,7 @@ impl RenewalSchedule {
     async fn renew_when_due(
         &mut self,
         asking: &Dhcp4ClientConfig,
-        tap: &mut DhcpSniffer,
+        tap: &mut OwnDhcpReplySniffer,
     ) -> Result<Option<Dhcp4Lease>> {
         loop {
             let now = read_boottime_clock()?;

@@ -29,14 +29,14 @@ struct SniffedMessage {
 
 const DHCPOFFER: u8 = 2;
 
-pub struct DhcpSniffer {
+pub struct OwnDhcpReplySniffer {
     socket: AsyncFd<OwnedFd>,
     own: Vec<u32>,
     /// Why the last answer was of no use.
     pub flaw: Option<String>,
 }
 
-impl DhcpSniffer {
+impl OwnDhcpReplySniffer {
     pub fn open(link: u32) -> KernelResult<Self> {
         let socket = open_packet_socket(link, libc::ETH_P_ALL, Some(&mut build_bpf_filter()))?;
         Ok(Self {

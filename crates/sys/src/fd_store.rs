@@ -103,7 +103,7 @@ pub fn store_fd(name: &str, fd: BorrowedFd<'_>) -> StoredFdGuard {
 }
 
 /// From now on, a dropped [`StoredFdGuard`] still leaves its descriptor to the successor.
-pub fn retain_all_for_restart() {
+pub fn disable_fd_removal_on_drop() {
     IS_SHUTTING_DOWN.store(true, Ordering::SeqCst);
 }
 

@@ -150,7 +150,7 @@ impl ListeningSocket {
 /// The lowest of these ports at which a socket waits for packets to `address`, and its holder in words.
 ///
 /// No address stands for all of both families, `0.0.0.0` and `::` for all of one.
-pub fn find_port_owner(
+pub fn find_first_used_port_and_process(
     transport: L4Protocol,
     address: Option<IpAddr>,
     ports: RangeInclusive<u16>,

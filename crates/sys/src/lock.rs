@@ -35,7 +35,7 @@ pub fn acquire_exclusive(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<FileLock> {
-    acquire(state_dir, class, false, name, interrupt)
+    acquire_shared_or_exclusive(state_dir, class, false, name, interrupt)
 }
 
 /// Takes a lock that others may have at the same time, but nobody who has called [`acquire_exclusive`].
@@ -45,10 +45,10 @@ pub fn acquire_shared(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<FileLock> {
-    acquire(state_dir, class, true, name, interrupt)
+    acquire_shared_or_exclusive(state_dir, class, true, name, interrupt)
 }
 
-fn acquire(
+fn acquire_shared_or_exclusive(
     state_dir: &Path,
     class: &str,
     is_shared: bool,

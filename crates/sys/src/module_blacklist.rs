@@ -17,7 +17,7 @@ const MODPROBE_CONFIG_DIRS: [&str; 5] = [
 
 /// The setting that keeps a module, or one that it needs, from being loaded on demand. `blacklist` counts only if
 /// the kernel asks for the module by an alias.
-pub fn find_blocking_setting(name: &str, by_alias: bool) -> Option<String> {
+pub fn find_blocking_sysctl_cmdline_or_conf(name: &str, by_alias: bool) -> Option<String> {
     if sysctl::get("kernel/modules_disabled").as_deref() == Some("1") {
         return Some("the sysctl kernel.modules_disabled".into());
     }

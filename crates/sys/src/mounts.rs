@@ -62,7 +62,7 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
 }
 
 /// Calls `find` after each change of a process's mounts, until it finds something or the time is over.
-pub fn retry_lookup_on_mount_changes<T>(
+pub fn watch_mounts_until_found<T>(
     pid: i32,
     timeout: Duration,
     find: impl Fn() -> Option<T>,

@@ -68,7 +68,7 @@ pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> KernelResul
 
 /// Has the kernel answer on that link for an address that is on another: `ip neigh add
 /// proxy` (`pndisc_is_router` in net/ipv6/ndisc.c). It goes with the link.
-pub fn add_proxy(netlink: &mut NetlinkSocket, link: u32, ip: Ipv6Addr) -> KernelResult<()> {
+pub fn add_ndp_proxy(netlink: &mut NetlinkSocket, link: u32, ip: Ipv6Addr) -> KernelResult<()> {
     let mut message = build_neighbour_message(link, ip.into());
     message.header.flags = NeighbourFlags::Proxy;
     add_or_replace(netlink, message)

@@ -26,20 +26,20 @@ pub fn ip_and_icmp_header_bytes(to: IpAddr) -> u32 {
 /// How long an answer may take.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// How many packets [`probe_echo`] sends if none is answered.
+/// How many packets [`answers_ping`] sends if none is answered.
 pub const ECHO_ATTEMPTS: u64 = 3;
 
 /// Whether one of a few ICMP echo requests with so many bytes is answered by that address itself. Each
 /// goes as one packet, if it fits the interface.
-pub fn probe_echo(to: IpAddr, size: usize) -> bool {
+pub fn answers_ping(to: IpAddr, size: usize) -> bool {
     (1..=ECHO_ATTEMPTS as u16)
-        .any(|nth| ping_once(None, to, size, pair_echo_id_and_seq(own_echo_id(), nth)).is_ok())
+        .any(|nth| ping_once(None, to, size, wrap_echo_id_and_seq(own_echo_id(), nth)).is_ok())
 }
 
 /// The same for small requests from one of several own addresses.
-pub fn probe_echo_from_source_ip(from: IpAddr, to: IpAddr) -> bool {
+pub fn answers_ping_from_source_ip(from: IpAddr, to: IpAddr) -> bool {
     (1..=ECHO_ATTEMPTS as u16)
-        .any(|nth| ping_once(Some(from), to, 0, pair_echo_id_and_seq(own_echo_id(), nth)).is_ok())
+        .any(|nth| ping_once(Some(from), to, 0, wrap_echo_id_and_seq(own_echo_id(), nth)).is_ok())
 }
 
 /// The round trip of a packet of just this size, which nobody may split, whatever the kernel has learnt of
@@ -52,7 +52,7 @@ pub fn measure_unfragmented_rtt(to: IpAddr, mtu: u32) -> Option<Duration> {
     let waits = [REPLY_TIMEOUT / 2, REPLY_TIMEOUT / 2, REPLY_TIMEOUT];
     (1..).zip(waits).find_map(|(nth, wait)| {
         // A late answer to another size must not count.
-        let id = pair_echo_id_and_seq(own_echo_id() ^ mtu as u16, nth);
+        let id = wrap_echo_id_and_seq(own_echo_id() ^ mtu as u16, nth);
         sent.push((id, Instant::now()));
         let packet = build_echo_request(to, size, id);
         send(socket.as_raw_fd(), &packet, MsgFlags::empty()).ok()?;
@@ -70,7 +70,7 @@ pub fn measure_loss_percent(to: IpAddr, round_trip: Duration) -> Option<u16> {
     const BURST_PING_COUNT: u16 = 40;
     let socket = open_icmp_socket(None, to, false).ok()?;
     let ids =
-        Vec::from_iter((0..BURST_PING_COUNT).map(|nth| pair_echo_id_and_seq(!own_echo_id(), nth)));
+        Vec::from_iter((0..BURST_PING_COUNT).map(|nth| wrap_echo_id_and_seq(!own_echo_id(), nth)));
     for id in &ids {
         let _ = send(
             socket.as_raw_fd(),
@@ -123,7 +123,7 @@ pub fn ping_all_and_collect_reply_ttls(
         flags,
         SockProtocol::Icmp,
     )?;
-    let (id, mut answers) = (pair_echo_id_and_seq(own_echo_id(), 0), BTreeMap::new());
+    let (id, mut answers) = (wrap_echo_id_and_seq(own_echo_id(), 0), BTreeMap::new());
     let collect = |answers: &mut BTreeMap<IpAddr, u8>| {
         let mut heard = [0; 128];
         while let Ok(length) = recv(socket.as_raw_fd(), &mut heard, MsgFlags::empty()) {
@@ -169,7 +169,7 @@ struct EchoIdAndSeq {
     nth: u16,
 }
 
-fn pair_echo_id_and_seq(id: u16, nth: u16) -> EchoIdAndSeq {
+fn wrap_echo_id_and_seq(id: u16, nth: u16) -> EchoIdAndSeq {
     EchoIdAndSeq { id, nth }
 }
 
@@ -268,7 +268,7 @@ fn is_matching_echo_reply(
 
 /// Why a tunnel's packets are sent back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IcmpRejection {
+pub enum TunnelProbeIcmpError {
     /// Nothing takes the protocol, the port or GRE's key. A firewall's rule may say the same.
     Unexpected,
     Prohibited,
@@ -280,7 +280,7 @@ pub fn probe_tunnel_for_icmp_error(
     encap: &TunnelEncapParams,
     to: IpAddr,
     tries: u32,
-) -> Option<IcmpRejection> {
+) -> Option<TunnelProbeIcmpError> {
     let (family, icmp) = icmp_family_and_protocol(to);
     let errors = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, icmp).ok()?;
     let (kind, protocol) = match encap.port {
@@ -303,7 +303,7 @@ pub fn probe_tunnel_for_icmp_error(
     (0..tries).find_map(|_| {
         sendto(fd, &packet, &peer, MsgFlags::MSG_DONTWAIT).ok()?;
         wait_for_matching_packet(&errors, REPLY_TIMEOUT / 2, |heard| {
-            parse_icmp_rejection(heard, to, encap.port, &header)
+            parse_tunnel_probe_icmp_error(heard, to, encap.port, &header)
         })
         .ok()
     })
@@ -325,12 +325,12 @@ fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
 }
 
 /// Reads an ICMP error (RFC 792, RFC 4443), if it quotes a packet to that address, with that UDP port or GRE header.
-fn parse_icmp_rejection(
+fn parse_tunnel_probe_icmp_error(
     heard: &[u8],
     to: IpAddr,
     port: Option<u16>,
     header: &[u8],
-) -> Option<IcmpRejection> {
+) -> Option<TunnelProbeIcmpError> {
     let (icmp, quoted) = match to {
         IpAddr::V4(ip) if heard.get(44..48)? == ip.octets() => (&heard[20..], &heard[48..]),
         IpAddr::V6(ip) if heard.get(32..48)? == ip.octets() => (heard, &heard[48..]),
@@ -342,10 +342,10 @@ fn parse_icmp_rejection(
     };
     match (to.is_ipv4(), icmp[0], icmp[1]) {
         (true, 3, 2 | 3) | (false, 1, 4) | (false, 4, 1) if is_ours => {
-            Some(IcmpRejection::Unexpected)
+            Some(TunnelProbeIcmpError::Unexpected)
         }
         (true, 3, 9 | 10 | 13) | (false, 1, 1 | 5 | 6) if is_ours => {
-            Some(IcmpRejection::Prohibited)
+            Some(TunnelProbeIcmpError::Prohibited)
         }
         _ => None,
     }
@@ -380,8 +380,8 @@ pub fn probe_tcp_port(to: SocketAddr) -> TcpProbeResult {
 #[cfg(test)]
 mod tests {
     use super::{
-        TcpProbeResult, build_echo_request, is_matching_echo_reply, pair_echo_id_and_seq,
-        probe_tcp_port,
+        TcpProbeResult, build_echo_request, is_matching_echo_reply, probe_tcp_port,
+        wrap_echo_id_and_seq,
     };
     use std::net::{Ipv4Addr, TcpListener};
 
@@ -397,7 +397,7 @@ mod tests {
         let packet = build_echo_request(
             Ipv4Addr::LOCALHOST.into(),
             2,
-            pair_echo_id_and_seq(0xfff0, 0x1234),
+            wrap_echo_id_and_seq(0xfff0, 0x1234),
         );
         let words = packet
             .chunks(2)
@@ -413,13 +413,13 @@ mod tests {
         let mut packet = vec![0x45; 20];
         packet.extend([0, 0, 0, 0, 0, 7, 0, 1]);
         assert!(
-            is_matching_echo_reply(from, &packet, pair_echo_id_and_seq(7, 1))
-                && !is_matching_echo_reply(from, &packet, pair_echo_id_and_seq(7, 2))
+            is_matching_echo_reply(from, &packet, wrap_echo_id_and_seq(7, 1))
+                && !is_matching_echo_reply(from, &packet, wrap_echo_id_and_seq(7, 2))
         );
         packet[20] = 3;
         assert!(
-            !is_matching_echo_reply(from, &packet, pair_echo_id_and_seq(7, 1))
-                && !is_matching_echo_reply(from, &[], pair_echo_id_and_seq(7, 1))
+            !is_matching_echo_reply(from, &packet, wrap_echo_id_and_seq(7, 1))
+                && !is_matching_echo_reply(from, &[], wrap_echo_id_and_seq(7, 1))
         );
     }
 
@@ -430,8 +430,9 @@ mod tests {
             [0x20, 0, 0x65, 0x58, 0, 0, 0, 7],
         );
         let mut error = [&[0; 20][..], &[3, 3], &[0; 22], &to.octets(), &header].concat();
-        let read = |error: &[u8]| super::parse_icmp_rejection(error, to.into(), None, &header);
-        assert_eq!(read(&error), Some(super::IcmpRejection::Unexpected));
+        let read =
+            |error: &[u8]| super::parse_tunnel_probe_icmp_error(error, to.into(), None, &header);
+        assert_eq!(read(&error), Some(super::TunnelProbeIcmpError::Unexpected));
         assert!((0..error.len()).all(|end| read(&error[..end]).is_none()));
         error[55] = 8;
         assert_eq!(read(&error), None);

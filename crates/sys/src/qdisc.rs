@@ -148,7 +148,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Qdisc>> {
     netlink.dump_with_parser(&request, parse_qdisc_message)
 }
 
-pub fn find_root(all: &[Qdisc], link: u32) -> RootQdiscOwnership {
+pub fn classify_root_qdisc_ownership(all: &[Qdisc], link: u32) -> RootQdiscOwnership {
     let own = || all.iter().filter(|one| one.link == link);
     // A default has the handle 0, whatever the administrator made the default.
     let Some(found) = own().find(|one| one.parent == TC_H_ROOT && one.handle != 0) else {

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use libc::{BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, ETH_P_ALL};
 use nix::sys::socket::{LinkAddr, recvfrom};
 
-use crate::arp_probe::{build_arp_request, open_packet_socket, parse_reply_sender, send_frame};
+use crate::arp_probe::{
+    build_arp_request, open_packet_socket, parse_reply_sender, send_raw_ethernet_frame,
+};
 use crate::link::Link;
 use crate::process::close_sockets_in_background;
 use crate::signal::Interrupt;
@@ -44,7 +46,7 @@ impl ProbeLinkAndVlanTag<'_> {
         let tag = self.tag.map(|id| [self.protocol.ethertype(), id.get()]);
         frame.splice(12..12, tag.into_iter().flatten().flat_map(u16::to_be_bytes));
         // A frame that cannot be sent is lost like any other.
-        let _ = send_frame(socket, self.link.index, &frame);
+        let _ = send_raw_ethernet_frame(socket, self.link.index, &frame);
     }
 }
 
@@ -88,7 +90,7 @@ pub fn probe_for_loop(
             .then(|| wait_for_matching_frame(&socket, LATE_PROBE_TIMEOUT, interrupt, is_back));
         let link = taps
             .iter()
-            .find_map(find_link_with_looped_broadcast)
+            .find_map(sniff_for_link_with_broadcast_storm)
             .filter(|_| !was_seen);
         let is_on_link = |it: &ProbeLinkAndVlanTag<'_>| Some(it.link.index as usize) == link;
         late.flatten().or(outlets.iter().position(is_on_link))
@@ -99,7 +101,7 @@ pub fn probe_for_loop(
 }
 
 /// The link on which one broadcast has passed in both directions. That shows a storm whose full queues drop the probes.
-fn find_link_with_looped_broadcast(tap: &OwnedFd) -> Option<usize> {
+fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<usize> {
     let (mut seen, mut frame) = (BTreeMap::new(), [0; 64]);
     for _ in 0..1000 {
         frame.fill(0);

@@ -67,7 +67,7 @@ pub fn solicit_and_await_addresses(
     };
     let found = wait_for_usable_addresses(link, end, interrupt, Some(source), &found)?;
     let mut netlink = NetlinkSocket::open().or_fail_with(address_read_error_text)?;
-    let routes = route::list(&mut netlink).or_fail_with(address_read_error_text)?;
+    let routes = route::list_main_table(&mut netlink).or_fail_with(address_read_error_text)?;
     let default = routes
         .iter()
         .find(|route| route.link == link && route.is_default() && route.destination.is_ipv6());

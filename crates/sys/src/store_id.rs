@@ -20,7 +20,7 @@ pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
         .ok_or_else(|| Error::new(ErrorKind::InvalidData, "its target is not an id"))
 }
 
-pub fn create_if_absent(state_dir: &Path, id: StoreId) -> Result<StoreId> {
+pub fn write_if_absent(state_dir: &Path, id: StoreId) -> Result<StoreId> {
     match symlink(id.to_string(), state_dir.join(SYMLINK_NAME)) {
         Ok(()) => Ok(id),
         // Another process was faster.
@@ -33,14 +33,14 @@ pub fn create_if_absent(state_dir: &Path, id: StoreId) -> Result<StoreId> {
 
 #[cfg(test)]
 mod tests {
-    use super::{SYMLINK_NAME, StoreId, create_if_absent, read};
+    use super::{SYMLINK_NAME, StoreId, read, write_if_absent};
 
     #[test]
     fn it_is_made_once_and_stays() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        let id = create_if_absent(dir.path(), StoreId::random()).unwrap();
-        assert_eq!(create_if_absent(dir.path(), StoreId::random()).unwrap(), id);
+        let id = write_if_absent(dir.path(), StoreId::random()).unwrap();
+        assert_eq!(write_if_absent(dir.path(), StoreId::random()).unwrap(), id);
         assert_eq!(read(dir.path()).unwrap(), Some(id));
     }
 
@@ -49,6 +49,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("../etc", dir.path().join(SYMLINK_NAME)).unwrap();
         assert!(read(dir.path()).is_err());
-        assert!(create_if_absent(dir.path(), StoreId::random()).is_err());
+        assert!(write_if_absent(dir.path(), StoreId::random()).is_err());
     }
 }

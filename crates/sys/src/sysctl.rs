@@ -46,7 +46,7 @@ const NETCONFMSG_BYTES: usize = 4;
 
 /// The value of a setting, in the words of its file. None if it is not one of these, or the
 /// kernel does not tell it: then the file does.
-pub fn get_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -> Option<String> {
+pub fn get_global_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -> Option<String> {
     let (link, name) = key.strip_prefix("net/ipv4/conf/")?.split_once('/')?;
     let link = match link {
         "all" => NETCONFA_IFINDEX_ALL,
@@ -70,7 +70,7 @@ pub fn get_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -> Optio
 
 #[cfg(test)]
 mod tests {
-    use super::{NetlinkSocket, get_rp_filter_by_netlink};
+    use super::{NetlinkSocket, get_global_rp_filter_by_netlink};
     use crate::sysctl;
 
     #[test]
@@ -78,15 +78,15 @@ mod tests {
         let mut netlink = NetlinkSocket::open().unwrap();
         for link in ["all", "default"] {
             let key = format!("net/ipv4/conf/{link}/rp_filter");
-            let told = get_rp_filter_by_netlink(&mut netlink, &key);
+            let told = get_global_rp_filter_by_netlink(&mut netlink, &key);
             assert!(told.is_some());
             assert_eq!(told, sysctl::get(&key));
         }
         for other in ["net/ipv4/conf/lo/rp_filter", "net/ipv4/conf/all/forwarding"] {
-            assert_eq!(get_rp_filter_by_netlink(&mut netlink, other), None);
+            assert_eq!(get_global_rp_filter_by_netlink(&mut netlink, other), None);
         }
         assert_eq!(
-            get_rp_filter_by_netlink(&mut netlink, "net/ipv6/conf/all/accept_ra"),
+            get_global_rp_filter_by_netlink(&mut netlink, "net/ipv6/conf/all/accept_ra"),
             None
         );
     }

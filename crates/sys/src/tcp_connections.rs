@@ -79,7 +79,7 @@ impl AcceptedConnection {
 }
 
 /// The inodes of the sockets in ping-pong mode, which netlink does not report (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
-fn read_delayed_ack_socket_inodes(table: &str) -> BTreeSet<u32> {
+fn read_pingpong_mode_socket_inodes(table: &str) -> BTreeSet<u32> {
     let text = std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
     let inode = |line: &str| {
         let column = |nth| line.split_whitespace().nth(nth)?.parse::<u32>().ok();
@@ -92,7 +92,7 @@ fn read_delayed_ack_socket_inodes(table: &str) -> BTreeSet<u32> {
 pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
     let (mut socket, mut all) = (NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?, Vec::new());
     for (family, table) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
-        let inodes = LazyCell::new(|| read_delayed_ack_socket_inodes(table));
+        let inodes = LazyCell::new(|| read_pingpong_mode_socket_inodes(table));
         let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, 1 << TCP_ESTABLISHED);
         body[2] = 1 << (INET_DIAG_INFO - 1);
         let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);

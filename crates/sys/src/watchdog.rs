@@ -41,12 +41,12 @@ pub fn watch_process_and_kill_if_hung(pid: u32, ended: &OwnedFd) {
 
 /// Watches the calling thread, if systemd has a watchdog for this process, and feeds that. Returns the thread's
 /// pulse, for its runtime. Until that runs, systemd's time limit for the start is extended.
-pub fn start_if_systemd_enabled() -> impl Future<Output = ()> {
-    start_if_supervised(sd_notify::watchdog_enabled(false, &mut 0))
+pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
+    start_hang_killer_if_supervised(sd_notify::watchdog_enabled(false, &mut 0))
 }
 
 /// The same for a process that may have another supervisor.
-pub fn start_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
+pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
     let (thread, starting) = (gettid(), Arc::new(()));
     let start = Arc::downgrade(&starting);
     let feed = move || {

@@ -48,7 +48,7 @@ pub fn clamp_private_key(HexBytes32(mut key): HexBytes32) -> HexBytes32 {
 }
 
 /// Makes a link in another namespace. Its UDP socket stays in that of `netlink`.
-pub fn add_link(
+pub fn add_link_in_other_netns(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     mtu: u32,

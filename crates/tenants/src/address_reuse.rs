@@ -8,13 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::change_plan::ConvergePlan;
-use crate::mesh::blocked_addresses::{AddressReuseCause, BlockedHostsByReusedIp, read, write};
+use crate::mesh::blocked_addresses::{
+    AddressReuseCause, BlockedHostsByReusedIp, read_reused_ip_blocklist_file,
+    write_reused_ip_blocklist_file,
+};
 use crate::{lookup, mesh, router, services};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::dry_run;
 use netpipe_registry::applied_revision::AppliedRevisionsByHost;
-use netpipe_registry::freed_address::FreedAddressRecord;
+use netpipe_registry::freed_address::FreedIpPreviousOwners;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord, decode};
 use netpipe_registry::{attachment_list, keys};
@@ -30,13 +33,13 @@ fn find_previous_owner(
     record: &AttachmentRecord,
     tenant: &TenantName,
     ip: IpAddr,
-) -> Result<Option<(FreedAddressRecord, Revision)>> {
+) -> Result<Option<(FreedIpPreviousOwners, Revision)>> {
     if !ctx.records.is_offline() {
         // A restored store may lack the release, and no host has applied anything of it at first.
         let lost = ctx
             .records
             .is_awaiting_hosts_after_restore()?
-            .then(|| (FreedAddressRecord::default(), FIRST_REVISION));
+            .then(|| (FreedIpPreviousOwners::default(), FIRST_REVISION));
         return Ok(ctx.registry()?.freed_address_record(tenant, ip)?.or(lost));
     }
     // No other host hears of what passes from one container to another during an outage.
@@ -56,7 +59,7 @@ fn find_previous_owner(
         ))?;
         attachment_list::decode_attachment(&key, &value).ok()
     };
-    Ok(holder().map(|it| (FreedAddressRecord::from_attachment(&it), Revision::MAX)))
+    Ok(holder().map(|it| (FreedIpPreviousOwners::from_attachment(&it), Revision::MAX)))
 }
 
 /// The other hosts that have not applied a revision: their names by their numbers.
@@ -74,7 +77,7 @@ fn hosts_behind_revision(
         .collect())
 }
 
-fn format_block_message(ip: IpAddr, host: &str) -> String {
+fn format_ip_cut_off_from_host(ip: IpAddr, host: &str) -> String {
     format!(
         "{ip} is cut off from host `{}` until that host learns that the address has a new holder",
         escape_truncated(host)
@@ -91,15 +94,15 @@ fn warn_of_blocked_agentless_hosts(
     for host in hosts.values().filter(|it| !progress.has_agent(it)) {
         ctx.warn_once(format!(
             "{}; see `netpipe fabric status`",
-            format_block_message(ip, host)
+            format_ip_cut_off_from_host(ip, host)
         ));
     }
 }
 
 /// The blocks of addresses that are in use on this host, in words.
-pub fn describe_active_blocks(ctx: &Context) -> Result<Vec<String>> {
+pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
     let (mut lines, hosts) = (Vec::new(), mesh::read_hosts(ctx)?.0);
-    for (tenant, blocked) in read(ctx)? {
+    for (tenant, blocked) in read_reused_ip_blocklist_file(ctx)? {
         for record in ctx
             .registry()?
             .find_attachments(&[AttachmentFilter::Tenant(&tenant)])?
@@ -107,8 +110,12 @@ pub fn describe_active_blocks(ctx: &Context) -> Result<Vec<String>> {
             let own = record.tenant_addresses();
             for (ip, numbers) in own.filter_map(|(_, ip)| blocked.get_key_value(&ip)) {
                 for (name, (node, _)) in &hosts {
-                    let line =
-                        || format!("in tenant `{tenant}`, {}", format_block_message(*ip, name));
+                    let line = || {
+                        format!(
+                            "in tenant `{tenant}`, {}",
+                            format_ip_cut_off_from_host(*ip, name)
+                        )
+                    };
                     lines.extend(numbers.contains_key(&node.number).then(line));
                 }
             }
@@ -150,9 +157,9 @@ pub(crate) fn block_for_lagging_hosts(
         true => AddressReuseCause::Outage,
         false => AddressReuseCause::Release,
     };
-    update_and_apply_blocks(ctx, |all| {
+    edit_blocklist_file_and_sync_routers(ctx, |all| {
         for (tenant, ip, host) in new {
-            blocked_hosts_mut(all, tenant, ip)
+            hosts_cut_off_from_ip_mut(all, tenant, ip)
                 .entry(host)
                 .or_insert(since);
         }
@@ -162,7 +169,7 @@ pub(crate) fn block_for_lagging_hosts(
     unblock_caught_up_hosts(ctx).map(|_| true)
 }
 
-fn blocked_hosts_mut<'b>(
+fn hosts_cut_off_from_ip_mut<'b>(
     all: &'b mut BlockedHostsByReusedIp,
     tenant: &TenantName,
     ip: IpAddr,
@@ -172,8 +179,11 @@ fn blocked_hosts_mut<'b>(
 }
 
 /// Unblocks an address whose holder has turned out to be the previous one, once an engine has told its names.
-pub(crate) fn unblock_if_same_owner(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let (blocked, mut back) = (read(ctx)?, Vec::new());
+pub(crate) fn unblock_ip_traffic_if_same_owner(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<bool> {
+    let (blocked, mut back) = (read_reused_ip_blocklist_file(ctx)?, Vec::new());
     for (tenant, ip) in record.tenant_addresses() {
         if !blocked.get(tenant).is_some_and(|it| it.contains_key(&ip)) {
             continue;
@@ -196,22 +206,22 @@ pub(crate) fn unblock_if_same_owner(ctx: &Context, record: &AttachmentRecord) ->
         |since: AddressReuseCause| ctx.records.is_offline() && since == AddressReuseCause::Release;
     let unblock = |all: &mut BlockedHostsByReusedIp| {
         for (tenant, ip) in &back {
-            blocked_hosts_mut(all, tenant, *ip).retain(|_, since| stays(*since));
+            hosts_cut_off_from_ip_mut(all, tenant, *ip).retain(|_, since| stays(*since));
         }
         Ok(())
     };
-    Ok(!back.is_empty() && update_and_apply_blocks(ctx, unblock)?)
+    Ok(!back.is_empty() && edit_blocklist_file_and_sync_routers(ctx, unblock)?)
 }
 
 /// Unblocks the hosts that have caught up or were removed.
 pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
-    if read(ctx)?.is_empty() {
+    if read_reused_ip_blocklist_file(ctx)?.is_empty() {
         return Ok(false);
     }
     let Some(current) = ctx.records.up_to_date_registry()? else {
         return Ok(false);
     };
-    update_and_apply_blocks(ctx, |all| {
+    edit_blocklist_file_and_sync_routers(ctx, |all| {
         let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
         for (tenant, addresses) in all {
             for (ip, hosts) in addresses {
@@ -227,12 +237,12 @@ pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
 }
 
 /// Changes the file, and then the routers that differ from it.
-fn update_and_apply_blocks(
+fn edit_blocklist_file_and_sync_routers(
     ctx: &Context,
     edit: impl FnOnce(&mut BlockedHostsByReusedIp) -> Result<()>,
 ) -> Result<bool> {
     let _lock = ctx.lock_routes()?;
-    let before = read(ctx)?;
+    let before = read_reused_ip_blocklist_file(ctx)?;
     let mut all = before.clone();
     edit(&mut all)?;
     all.retain(|_, addresses| {
@@ -240,7 +250,7 @@ fn update_and_apply_blocks(
         !addresses.is_empty()
     });
     if !dry_run::is_enabled() {
-        write(ctx, &all, all != before)?;
+        write_reused_ip_blocklist_file(ctx, &all, all != before)?;
     }
     if all == before || dry_run::is_enabled() {
         return Ok(false);

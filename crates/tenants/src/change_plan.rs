@@ -199,7 +199,7 @@ fn run_steps_of_changes(
         let is_aside = matches!((focus, network), (Some(all), Some(own)) if !all.contains(&own));
         match steps {
             Ok(steps) => match executor.run_steps(&steps) {
-                Err(_) if is_for_deleted_port(&steps) => {}
+                Err(_) if is_for_vanished_container_port(&steps) => {}
                 done => done?,
             },
             Err(error) if is_aside => ctx.warn_once(format!("{error}; see `netpipe check`")),
@@ -211,7 +211,7 @@ fn run_steps_of_changes(
 
 /// Whether the steps are for a container's port that no longer exists. The kernel deletes a port with its
 /// container's namespace, and no lock prevents that.
-fn is_for_deleted_port(steps: &[Step]) -> bool {
+fn is_for_vanished_container_port(steps: &[Step]) -> bool {
     let [Step::Router(HostOrRouterNetns::Router(router), step)] = steps else {
         return false;
     };
@@ -219,7 +219,8 @@ fn is_for_deleted_port(steps: &[Step]) -> bool {
         return false;
     };
     let link = item.link_name();
-    let Some(port) = link.filter(|link| !names::is_infrastructure_ifname(link.as_str())) else {
+    let Some(port) = link.filter(|link| !names::is_uplink_vlan_tunnel_or_bridge(link.as_str()))
+    else {
         return false;
     };
     let Ok(Some(mut router)) = RouterNetnsHandle::open(router) else {

@@ -27,14 +27,14 @@ const CONNTRACK_TIME_WAIT_SECS: u32 = 120;
 pub const DROP_HISTORY_TIMEOUT: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ConnectionRateLimits {
+pub struct ConntrackSizeAndTenantShares {
     /// The size of the host's table.
     pub size: u32,
     /// The uplinks of the tenants whose own limit is above the usual share.
     pub larger: BTreeMap<IfName, u32>,
 }
 
-impl ConnectionRateLimits {
+impl ConntrackSizeAndTenantShares {
     /// The connections that a tenant may always open in two minutes, and at once.
     pub fn default_tenant_burst(size: u32) -> u32 {
         size / 8
@@ -66,7 +66,7 @@ impl ConnectionRateLimits {
         };
         rates.push(rule!("above the tenant's rate" => too_often, above()));
 
-        let (mut sets, mut shared) = (vec![usual, dropped_connections_set()], Vec::new());
+        let (mut sets, mut shared) = (vec![usual, drops_by_tenant_uplink_set()], Vec::new());
         for (family, shares) in [(IpFamily::V4, 3), (IpFamily::V6, 2)] {
             let ends = [Source, Destination]
                 .map(|end| [SetKeyField::Address(family, end), SetKeyField::Port(end)])
@@ -81,7 +81,7 @@ impl ConnectionRateLimits {
             shared.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, NftExpr::Renew(set.name.clone(), ends, CONNTRACK_TIME_WAIT_SECS), done()));
             sets.push(set);
         }
-        shared.push(rule!("for doctor" => NftExpr::Note(dropped_connections_set().name, uplink(), DROP_HISTORY_TIMEOUT.as_secs() as u32)));
+        shared.push(rule!("for doctor" => NftExpr::Note(drops_by_tenant_uplink_set().name, uplink(), DROP_HISTORY_TIMEOUT.as_secs() as u32)));
         shared.push(rule!("too many new connections" => NftExpr::Drop));
         (
             [
@@ -93,14 +93,14 @@ impl ConnectionRateLimits {
     }
 }
 
-fn dropped_connections_set() -> NftSet {
+fn drops_by_tenant_uplink_set() -> NftSet {
     NftSet::new_with_timeouts("refused", &[NftDataType::Link], None)
 }
 
 /// The uplinks of the tenants that have lately been at a limit, each with the connections that the host has dropped.
 pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
     let read = OpenNftTable::open(NAT_TABLE)?
-        .map(|mut table| table.read_element_counters(&dropped_connections_set()));
+        .map(|mut table| table.read_element_counters(&drops_by_tenant_uplink_set()));
     let named = read
         .transpose()?
         .into_iter()
@@ -115,7 +115,7 @@ pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
 /// Notes a tenant whose router has dropped connections, because the router's counter ends with the router.
 pub(crate) fn add_uplink_to_dropped_set(uplink: &IfName) -> KernelResult<()> {
     let element = SetElement::new(
-        dropped_connections_set().name,
+        drops_by_tenant_uplink_set().name,
         &[NftValue::Link(uplink.to_string())],
         &[],
     );

@@ -17,9 +17,9 @@ use crate::change_plan::{ConvergePlan, NetworksWithFatalErrors, PlannedChange};
 use crate::managed_network::{ManagedNetworks, NamedNetworkSpec};
 use crate::mesh::model::MeshChange;
 use crate::nat::uplink_addressing;
-use crate::ports::desired::has_published_ports;
+use crate::ports::desired::attachment_publishes_ports;
 use crate::ports::{fabric_ports, reservation_sockets};
-use crate::router::compare::RouterConvergeMode;
+use crate::router::compare::RouterCreateOrRemovePolicy;
 use crate::router::vlan_link;
 use crate::{
     access, flow_cleanup_journal, host_member, hub, lookup, nat, nft_diff, router, services,
@@ -110,8 +110,8 @@ pub fn plan_convergence_to_depth(
     depth: ComparisonDepth,
 ) -> Result<ConvergePlan> {
     let leeway = match depth {
-        ComparisonDepth::Frame => RouterConvergeMode::Frame,
-        ComparisonDepth::Whole => RouterConvergeMode::None,
+        ComparisonDepth::Frame => RouterCreateOrRemovePolicy::Frame,
+        ComparisonDepth::Whole => RouterCreateOrRemovePolicy::None,
     };
     let served = || lookup::read_managed_networks(ctx);
     Ok(match part {
@@ -140,10 +140,10 @@ pub fn plan_convergence_to_depth(
 pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     // This comes first, so that no freed address or port is used again while flows still lead there.
     let has_cleaned_up = flow_cleanup_journal::finish_abandoned_cleanups(ctx)?;
-    Ok(converge_without_flow_cleanup(ctx, scope)? || has_cleaned_up)
+    Ok(converge_without_journal_recovery(ctx, scope)? || has_cleaned_up)
 }
 
-fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
+fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     match scope {
         ConvergeScope::Host => converge_whole_host(ctx),
         ConvergeScope::Part(ConvergeComponentId::Hub) => ctx
@@ -154,7 +154,7 @@ fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Res
             host_member::compare::converge_host_member(ctx)
         }
         ConvergeScope::Part(ConvergeComponentId::Router(name)) => {
-            converge_nat_and_router(ctx, Some(name), None, &[], RouterConvergeMode::None)
+            converge_nat_and_router(ctx, Some(name), None, &[], RouterCreateOrRemovePolicy::None)
         }
         ConvergeScope::Leftovers => Ok(converge_routers(
             ctx,
@@ -166,7 +166,8 @@ fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Res
         ConvergeScope::UnusedNat => {
             let served = lookup::read_managed_networks(ctx)?;
             let is_left = !served.nat_config().is_needed() && has_nat_drift(ctx, &served)?;
-            Ok(is_left && converge_nat_and_router(ctx, None, None, &[], RouterConvergeMode::None)?)
+            Ok(is_left
+                && converge_nat_and_router(ctx, None, None, &[], RouterCreateOrRemovePolicy::None)?)
         }
         ConvergeScope::ForRequest(request) => ensure_gateway_for_request(ctx, request),
         ConvergeScope::ForRecord(record) => converge_for_attachment(ctx, record),
@@ -175,7 +176,7 @@ fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Res
         }
         ConvergeScope::HostRouting => Ok(ctx.fabric_overlay().is_some()
             && converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?),
-        ConvergeScope::HostGateway => converge_host_gateway(ctx, &[]),
+        ConvergeScope::HostGateway => converge_docker_host_gateway_dnat(ctx, &[]),
         ConvergeScope::Networks(before, after) => converge_changed_networks(ctx, before, after),
         ConvergeScope::NewAttachments(all) => {
             let changed =
@@ -200,7 +201,7 @@ fn converge_without_flow_cleanup(ctx: &Context, scope: ConvergeScope<'_>) -> Res
         }
         ConvergeScope::Renamed(before, after) => {
             Ok(access::converge_renamed_attachment(ctx, before, after)?
-                | address_reuse::unblock_if_same_owner(ctx, after)?)
+                | address_reuse::unblock_ip_traffic_if_same_owner(ctx, after)?)
         }
         ConvergeScope::Backends(all) => services::converge_attachments(ctx, all),
         ConvergeScope::Leaving(record) => services::withdraw_backend(ctx, record),
@@ -233,7 +234,8 @@ fn apply_mesh_route_changes(
     for change in all {
         if let MeshChange::Route(ip, route) = change {
             outcome = outcome.and(
-                overlay::update_remote_container_route(&router, *ip, route.as_ref()).map(|()| true),
+                overlay::set_or_delete_remote_container_route(&router, *ip, route.as_ref())
+                    .map(|()| true),
             );
         }
     }
@@ -258,8 +260,8 @@ pub fn wait_for_running_commands(ctx: &Context, part: &ConvergeComponentId) -> R
 }
 
 fn converge_whole_host(ctx: &Context) -> Result<bool> {
-    let changed =
-        converge_host_nat(ctx, Some(&[]))? | converge_routers(ctx, lookup::list_tenants(ctx)?)?;
+    let changed = converge_host_nat(ctx, Some(&[]))?
+        | converge_routers(ctx, lookup::tenant_names_with_network_or_router(ctx)?)?;
     Ok(changed
         | converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?
         | host_member::compare::converge_host_member(ctx)?)
@@ -270,10 +272,10 @@ fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]
     let is_meant = records.iter().any(|record| record.is_host_target());
     Ok(is_meant
         && (host_member::compare::converge_host_member(ctx)?
-            | converge_host_gateway(ctx, records)?))
+            | converge_docker_host_gateway_dnat(ctx, records)?))
 }
 
-fn converge_host_gateway(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bool> {
+fn converge_docker_host_gateway_dnat(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bool> {
     let _lock = ctx.lock_routes()?;
     host_member::compare::plan_host_gateway_changes(ctx, left)?.apply(ctx, None)
 }
@@ -281,7 +283,13 @@ fn converge_host_gateway(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bo
 fn converge_routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
     let mut changed = false;
     for tenant in tenants {
-        match converge_nat_and_router(ctx, Some(&tenant), None, &[], RouterConvergeMode::None) {
+        match converge_nat_and_router(
+            ctx,
+            Some(&tenant),
+            None,
+            &[],
+            RouterCreateOrRemovePolicy::None,
+        ) {
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 ctx.warn(format!("router of {tenant}: {error}"));
             }
@@ -296,9 +304,9 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
     let served = lookup::read_managed_networks(ctx)?;
     if !served.tenants.contains_key(tenant) {
         let leeway = if force {
-            RouterConvergeMode::Force
+            RouterCreateOrRemovePolicy::Force
         } else {
-            RouterConvergeMode::None
+            RouterCreateOrRemovePolicy::None
         };
         return converge_nat_and_router(ctx, Some(tenant), None, &[], leeway);
     }
@@ -321,7 +329,7 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
         &served,
         tenant,
         &gone,
-        RouterConvergeMode::None,
+        RouterCreateOrRemovePolicy::None,
     )?;
     // A container without a record is on the router, or one whose namespace is about to end.
     if changes.iter().any(|change| change.steps.is_err()) {
@@ -352,8 +360,13 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
             router::compare::looks_fully_created(ctx, &served, name)
         })?;
         if !has_router || has_nat_drift(ctx, &served)? {
-            changed |=
-                converge_nat_and_router(ctx, tenant, Some(&[name]), &[], RouterConvergeMode::Make)?;
+            changed |= converge_nat_and_router(
+                ctx,
+                tenant,
+                Some(&[name]),
+                &[],
+                RouterCreateOrRemovePolicy::Make,
+            )?;
         }
     }
     Ok(changed)
@@ -380,7 +393,7 @@ fn converge_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<b
             tenant,
             Some(from_ref(name)),
             &[],
-            RouterConvergeMode::Repair,
+            RouterCreateOrRemovePolicy::Repair,
         )?;
     Ok(changed | converge(ctx, ConvergeScope::Attachments(&[record]))?)
 }
@@ -402,7 +415,7 @@ fn converge_changed_networks(
             old.tenant.as_ref(),
             Some(&[]),
             &gone,
-            RouterConvergeMode::Force,
+            RouterCreateOrRemovePolicy::Force,
         )?;
         gone.clear();
     }
@@ -413,7 +426,7 @@ fn converge_changed_networks(
             tenant.as_ref(),
             Some(&names),
             &gone,
-            RouterConvergeMode::Force,
+            RouterCreateOrRemovePolicy::Force,
         )?;
     }
     let is_tenants = before
@@ -443,7 +456,7 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
                 &lookup::read_managed_networks(ctx)?,
                 tenant,
                 &[],
-                RouterConvergeMode::Make,
+                RouterCreateOrRemovePolicy::Make,
             )?;
             changed |= apply_tenant_router_changes(ctx, tenant, changes, Some(&[]))?;
         }
@@ -454,7 +467,9 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
 /// Converges the tables in which these attachments, or those that they replace, have elements. The routers come
 /// first, so that the host sends nothing to a port that a router does not know yet.
 fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let records = records.iter().filter(|record| has_published_ports(record));
+    let records = records
+        .iter()
+        .filter(|record| attachment_publishes_ports(record));
     let records = records.flat_map(|record| [Some(*record), record.replaces.as_deref()]);
     let records = Vec::from_iter(records.flatten());
     let tenants = BTreeSet::from_iter(records.iter().map(|record| &record.tenant));
@@ -467,7 +482,7 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     let (forwards, mut changes) = (served.build_port_forwards(&published), Vec::new());
     for tenant in tenants.into_iter().flatten() {
         if records.iter().any(|record| record.has_fabric_ports()) {
-            changes.extend(fabric_ports::plan_router_ingress_changes(
+            changes.extend(fabric_ports::plan_ingress_setup_or_teardown(
                 ctx, &served, tenant,
             )?);
         }
@@ -496,7 +511,7 @@ fn converge_nat_and_router(
     tenant: Option<&TenantName>,
     focus: NetworksWithFatalErrors<'_>,
     gone: &[NamedNetworkSpec],
-    leeway: RouterConvergeMode,
+    leeway: RouterCreateOrRemovePolicy,
 ) -> Result<bool> {
     let (mut served, _locks) = lock_and_read_networks(ctx, tenant, gone)?;
     let has_moved = uplink_addressing::choose_and_store_range(ctx, &mut served)?;

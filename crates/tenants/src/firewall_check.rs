@@ -9,13 +9,13 @@ use netpipe_base::Result;
 use netpipe_context::{Context, tenant_snat_range};
 use netpipe_host::firewall_check::{
     FirewallBlockerCollector, MAX_CHECKED_PORTS, build_reverse_flow, sample_address_in_subnet,
-    sample_external_address, warn_nat_blocks_routed_traffic, warn_of_blocking_rules,
+    sample_external_address, warn_nat_networks_unreachable_by_route, warn_of_blocking_rules,
 };
 use netpipe_plan::router::{PortForward, names};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_sys::firewall::{
-    AllowRuleConditions, FilterHook, FirewallBlockerAdvice, IpFamily, SimulatedFlow,
+    AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, IpFamily, SimulatedFlow,
 };
 
 /// Warns of what stops a network's bridge or its outbound access.
@@ -32,7 +32,7 @@ pub fn warn_if_network_blocked(ctx: &Context, name: &NetworkName, spec: &Network
         });
     }
     if spec.nat {
-        warn_nat_blocks_routed_traffic(ctx);
+        warn_nat_networks_unreachable_by_route(ctx);
     }
 }
 
@@ -90,10 +90,10 @@ fn build_outbound_test_flows(
                 "{} from {who} to an external network",
                 IpFamily::from_ip(sample)
             ),
-            scope: AllowRuleConditions {
+            scope: AllowRuleLinksAndSubnets {
                 input: Some(links.to_owned()),
                 source: Some(subnet),
-                ..AllowRuleConditions::default()
+                ..AllowRuleLinksAndSubnets::default()
             },
             gets_rule: true,
             ..SimulatedFlow::new_routed(link.as_str(), sample, exit, sample_external_address(ipv6))
@@ -115,14 +115,14 @@ pub fn check_outbound_access(
         survey.check_flow(&flow.reply_flow())?;
         // An engine shows no warning when it publishes a port, so that rule comes with the others.
         if is_closed {
-            survey.check_flow(&build_inbound_test_flow(&flow, name))?;
+            survey.check_flow(&build_published_port_test_flow(&flow, name))?;
         }
     }
     Ok(())
 }
 
 /// Connections to any published port of the network with this outbound traffic.
-fn build_inbound_test_flow(outbound: &SimulatedFlow, name: &NetworkName) -> SimulatedFlow {
+fn build_published_port_test_flow(outbound: &SimulatedFlow, name: &NetworkName) -> SimulatedFlow {
     let family = IpFamily::from_ip(outbound.source);
     let what = format!("{family} to the published ports of network `{name}`");
     SimulatedFlow {
@@ -149,7 +149,7 @@ pub fn check_published_ports(
 }
 
 /// The same for the ports that this host opens for the backends of all hosts.
-pub fn check_fabric_ports(
+pub fn check_ports_published_on_all_hosts(
     survey: &mut FirewallBlockerCollector<'_>,
     served: &ManagedNetworks,
     open: &BTreeSet<PortForward>,
@@ -193,7 +193,7 @@ fn check_port_forwards(
         let flow = SimulatedFlow {
             destination: to,
             service: firewall_bypass::translated_protocol_and_port(&forward),
-            ..build_inbound_test_flow(flow, name)
+            ..build_published_port_test_flow(flow, name)
         };
         let mut found = survey.find_blocking_rules(&flow)?;
         let is_next = |next: &&PortForward| {

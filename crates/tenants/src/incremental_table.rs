@@ -16,7 +16,7 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::netns::Netns;
 
-pub(crate) struct IncrementalNftTable {
+pub(crate) struct PatchableNftTableDefinition {
     pub name: &'static str,
     /// One of the things that the table has, for messages.
     pub noun: &'static str,
@@ -25,7 +25,7 @@ pub(crate) struct IncrementalNftTable {
     pub stale: fn(&NftTablePatch) -> StaleFlowsAndSetElements,
 }
 
-impl IncrementalNftTable {
+impl PatchableNftTableDefinition {
     pub fn read_error_message(&self) -> impl Fn() -> String {
         || format!("cannot read the nftables table `{}`", self.name)
     }

@@ -14,10 +14,11 @@ use netpipe_spec::{TenantName, escape_truncated};
 pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
     let served = lookup::read_managed_networks(ctx)?;
     for tenant in lookup::list_tenants_with_router(ctx)? {
-        let differs = router_snapshot::with_snapshot(ctx, served.for_tenant(&tenant), |site| {
-            Ok(access::plan_table_change(ctx, site, true)?.is_some()
-                || !services::plan_service_changes(ctx, site, true)?.is_empty())
-        })?;
+        let differs =
+            router_snapshot::with_freshly_read_snapshot(ctx, served.for_tenant(&tenant), |site| {
+                Ok(access::plan_table_change(ctx, site, true)?.is_some()
+                    || !services::plan_service_changes(ctx, site, true)?.is_empty())
+            })?;
         if differs {
             return Ok(false);
         }

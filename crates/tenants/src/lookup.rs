@@ -60,7 +60,7 @@ pub fn list_tenants_with_router(ctx: &Context) -> Result<BTreeSet<TenantName>> {
 }
 
 /// The tenants that have a network or a router.
-pub fn list_tenants(ctx: &Context) -> Result<BTreeSet<TenantName>> {
+pub fn tenant_names_with_network_or_router(ctx: &Context) -> Result<BTreeSet<TenantName>> {
     let mut all = list_tenants_with_router(ctx)?;
     all.extend(read_managed_networks(ctx)?.tenants.into_keys());
     Ok(all)
@@ -103,7 +103,7 @@ pub(crate) fn host_needs_router_for_networks(
 }
 
 /// Refuses to connect a router to a later tenant of its name, while containers of the removed one are on it.
-pub(crate) fn reject_router_of_removed_tenant(
+pub(crate) fn reject_reuse_of_removed_tenants_router(
     ctx: &Context,
     served: &ManagedNetworks,
     tenant: &TenantName,
@@ -141,27 +141,27 @@ pub(crate) fn is_router_unused(
         && !host_needs_router_for_networks(ctx, served, tenant)?)
 }
 
-pub fn open_hub_netns(ctx: &Context) -> Result<Option<Netns>> {
-    find_netns(&names::hub_netns_name(ctx.store_id()?))
+pub fn open_fabric_hub_netns(ctx: &Context) -> Result<Option<Netns>> {
+    find_netns(&names::fabric_hub_netns_name(ctx.store_id()?))
 }
 
 /// Whether the host is in a fabric, or has something left of one.
-pub fn has_or_needs_hub(ctx: &Context) -> Result<bool> {
+pub fn is_in_fabric_or_has_leftover_hub(ctx: &Context) -> Result<bool> {
     let all = named_netns::list_names()?;
     let has_any = all.iter().any(|name| name.starts_with("netpipe."));
     Ok(ctx.fabric_overlay().is_some()
-        || has_any && all.contains(&names::hub_netns_name(ctx.store_id()?)))
+        || has_any && all.contains(&names::fabric_hub_netns_name(ctx.store_id()?)))
 }
 
 /// The router of a routed network, and the name by which its attachments are locked and found.
-pub fn find_routed_network_gateway(
+pub fn require_router_attach_point(
     ctx: &Context,
     network: Option<&NetworkName>,
 ) -> Result<(IfName, RouterAttachPoint)> {
     if let Some(name) = network
         && let Some(record) = ctx.registry()?.network_record(name)?
         && let Some(number) = record.router.filter(|_| record.spec.is_routed())
-        && let Some(gateway) = managed_network::network_to_router_gateway(
+        && let Some(gateway) = managed_network::network_to_router_attach_point(
             name,
             record.spec,
             ctx.store_id()?,

@@ -18,7 +18,7 @@ pub(crate) fn is_not_loopback_or_link_local6(address: &InterfaceAddress) -> bool
 }
 
 /// The change that makes a missing namespace.
-pub(crate) fn plan_netns_creation(name: &str) -> PlannedChange {
+pub(crate) fn plan_empty_netns_creation(name: &str) -> PlannedChange {
     let old = named_netns::exists(name).then(|| Step::DelNetns { name: name.into() });
     let steps = old
         .into_iter()
@@ -36,7 +36,7 @@ pub(crate) fn link_names_matching(
     links.filter_map(|link| link.name.parse().ok()).collect()
 }
 
-fn list_existing_objects(there: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
+fn netlink_dump_to_config_objects(there: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
     let name = |index: u32| there.links.get(&index)?.name.parse::<IfName>().ok();
     let mut all = BTreeSet::new();
     for link in there.links.values() {
@@ -120,7 +120,7 @@ impl NetnsDiff {
         netns: Option<&Netns>,
         there: &RouterNetlinkDump,
     ) -> Result<Self> {
-        let mut has = list_existing_objects(there);
+        let mut has = netlink_dump_to_config_objects(there);
         if let Some(netns) = netns {
             has.extend(netns.run_inside(|| change_plan::find_sysctls_already_set(&wanted))?);
         }

@@ -98,11 +98,11 @@ pub(crate) fn match_ipv6() -> NftExpr {
     NftExpr::IsFamily(IpFamily::V6)
 }
 
-pub(crate) fn match_any_bridge(end: PacketSide) -> NftExpr {
+pub(crate) fn match_link_kind_bridge(end: PacketSide) -> NftExpr {
     NftExpr::LinkKind(end, "bridge")
 }
 
-pub(crate) fn loopback_subnet() -> IpNetwork {
+pub(crate) fn ipv4_loopback_subnet() -> IpNetwork {
     ip_with_prefix_len(Ipv4Addr::new(127, 0, 0, 0).into(), 8)
 }
 

@@ -87,7 +87,7 @@ fn update_users(
 ///
 /// # Errors
 /// A conflict if attachments, ports or addresses keep it from being removed.
-pub fn release_object(
+pub fn release_and_delete_if_last_user(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
     user: &ObjectUser,
@@ -131,22 +131,25 @@ pub fn release_object(
                     .registry()?
                     .delete_network_if_unused(&name, &record, &seen)?
                 {
-                    setup::sync_devices_or_warn(ctx);
+                    setup::sync_cdi_and_podman_networks_or_warn(ctx);
                     return Ok(true);
                 }
             }
             (NetworkBridgeOrTunnelName::Network(_), None, _) => return Ok(false),
-            _ => return remove_object(ctx, object),
+            _ => return delete_object_despite_claims(ctx, object),
         }
     }
     Err(concurrent_change_error(object))
 }
 
 /// Removes an object whoever has asked for it, and returns whether it existed.
-pub fn remove_object(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
+pub fn delete_object_despite_claims(
+    ctx: &Context,
+    object: &NetworkBridgeOrTunnelName,
+) -> Result<bool> {
     match object {
         NetworkBridgeOrTunnelName::Network(name) => network::delete(ctx, name),
-        NetworkBridgeOrTunnelName::Tunnel(name) => crate::tunnel::delete(ctx, name),
+        NetworkBridgeOrTunnelName::Tunnel(name) => crate::tunnel::delete_and_update_nat(ctx, name),
         NetworkBridgeOrTunnelName::Bridge(name) => {
             bridge::delete(ctx, name, ovs_bridge::exists(ctx, name)?)
         }
@@ -179,7 +182,7 @@ fn write_users(
             }
             let is_written = registry.update_network_users(name, before, &after)?;
             if needs_copy {
-                setup::sync_devices_or_warn(ctx);
+                setup::sync_cdi_and_podman_networks_or_warn(ctx);
             }
             Ok(is_written)
         }

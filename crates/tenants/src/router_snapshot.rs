@@ -1,6 +1,6 @@
 //! One tenant's router, as a comparison sees it.
 
-use crate::managed_network::{ManagedNetworks, ManagedTenantRef};
+use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_lookup::router::{RouterNetlinkDump, RouterNetnsHandle};
@@ -22,9 +22,9 @@ pub(crate) struct RouterSnapshot<'s> {
 
 /// Reads a tenant's router for `compare`. A missing router has no differences. Nor has one without networks, because
 /// the store may be the wrong one.
-pub(crate) fn with_snapshot<T: Default>(
+pub(crate) fn with_freshly_read_snapshot<T: Default>(
     ctx: &Context,
-    tenant: ManagedTenantRef<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     compare: impl FnOnce(&RouterSnapshot<'_>) -> Result<T>,
 ) -> Result<T> {
     let router = RouterNetnsHandle::open(&names::router_netns_name(tenant.name, ctx.store_id()?))?;
@@ -46,7 +46,7 @@ pub(crate) fn with_snapshot<T: Default>(
 /// The tenant's routed attachments on this host. A new tenant has none, and does not pay for a search.
 pub(crate) fn list_routed_attachments(
     ctx: &Context,
-    tenant: ManagedTenantRef<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     has_router: bool,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;

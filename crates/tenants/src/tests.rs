@@ -10,7 +10,7 @@ use crate::ports::desired::PortForwardMaps;
 use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, PortForward, allocation, names};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_registry::tenant_numbers::UsedTenantNumbers;
+use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_spec::{FabricTransport, NetworkName, StoreId};
 
 fn network_records_from_json(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
@@ -202,7 +202,8 @@ fn uplinks_stay_in_their_range() {
 fn a_chosen_subnet_avoids_all_that_is_used() {
     let chosen = |used: &[&str]| {
         let used: Vec<IpNetwork> = used.iter().map(|text| text.parse().unwrap()).collect();
-        allocation::find_free_subnet(false, &used, "").map(|subnet| subnet.to_string())
+        allocation::find_free_subnet_for_new_network(false, &used, "")
+            .map(|subnet| subnet.to_string())
     };
     assert_eq!(
         chosen(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),
@@ -213,10 +214,10 @@ fn a_chosen_subnet_avoids_all_that_is_used() {
         chosen(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]),
         None
     );
-    let first = allocation::find_free_subnet(true, &[], "seed").unwrap();
+    let first = allocation::find_free_subnet_for_new_network(true, &[], "seed").unwrap();
     assert!(first.to_string().starts_with("fd") && first.ip() == first.network());
     assert_ne!(
-        allocation::find_free_subnet(true, &[first], "seed"),
+        allocation::find_free_subnet_for_new_network(true, &[first], "seed"),
         Some(first)
     );
 }
@@ -231,7 +232,7 @@ fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
         allocation::choose_tenant_number(
             &name.parse().unwrap(),
             &all,
-            &UsedTenantNumbers::default(),
+            &UsedOrRetiredTenantNumbers::default(),
         )
         .unwrap()
     };

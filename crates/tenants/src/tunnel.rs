@@ -15,25 +15,25 @@ use netpipe_spec::{IfName, TunnelSpec};
 
 /// See [`tunnel::add`].
 pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
-    update_nat_after_change(ctx, tunnel::add(ctx, spec, write_tunnel_guard_rules))
+    delete_stale_tunnel_drop_rules(ctx, tunnel::add(ctx, spec, write_tunnel_guard_rules))
 }
 
 /// See [`tunnel::exact::apply_exact_options`].
 pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
-    update_nat_after_change(
+    delete_stale_tunnel_drop_rules(
         ctx,
         tunnel::exact::apply_exact_options(ctx, spec, write_tunnel_guard_rules),
     )
 }
 
 /// See [`tunnel::delete`].
-pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
-    update_nat_after_change(ctx, tunnel::delete(ctx, name))
+pub fn delete_and_update_nat(ctx: &Context, name: &IfName) -> Result<bool> {
+    delete_stale_tunnel_drop_rules(ctx, tunnel::delete(ctx, name))
 }
 
 /// See [`tunnel::add_peer`].
 pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
-    update_nat_after_change(
+    delete_stale_tunnel_drop_rules(
         ctx,
         tunnel::add_peer(ctx, name, host, write_tunnel_guard_rules),
     )
@@ -41,14 +41,14 @@ pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
 
 /// See [`tunnel::delete_peer`].
 pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
-    update_nat_after_change(
+    delete_stale_tunnel_drop_rules(
         ctx,
         tunnel::delete_peer(ctx, name, host, write_tunnel_guard_rules),
     )
 }
 
 /// Finishes a killed command, and guards the tunnel before a repair recreates it.
-pub fn resume_command_and_write_guard(ctx: &Context, record: &TunnelRecord) -> Result<()> {
+pub fn finish_killed_change_and_add_rules(ctx: &Context, record: &TunnelRecord) -> Result<()> {
     tunnel::resume_interrupted_command(ctx, record, write_tunnel_guard_rules)?;
     write_tunnel_guard_rules(ctx)
 }
@@ -59,14 +59,15 @@ fn write_tunnel_guard_rules(ctx: &Context) -> Result<()> {
         return Ok(());
     }
     let _lock = ctx.lock_routes()?;
-    let written = nat::compare::plan_tunnel_guards(ctx).and_then(|plan| plan.apply(ctx, None));
+    let written = nat::compare::plan_container_to_tunnel_drop_rules(ctx)
+        .and_then(|plan| plan.apply(ctx, None));
     written
         .map(drop)
         .map_err(|error| error.with_prefix("cannot keep containers out of the tunnel"))
 }
 
 /// Drops the rules of ends that are gone or undone. A rule too many opens nothing, so a failure only warns.
-fn update_nat_after_change<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
+fn delete_stale_tunnel_drop_rules<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
         sync_nat_with_host_routing(ctx);
     } else if nat_undo::state_file_exists(ctx) {

@@ -292,7 +292,7 @@ fn linux_bridge_to_yaml(
         // A file can say more about a port than the option can.
         ports: Vec::new(),
     });
-    add_ports_to_yaml(&mut out, &records, list_unrecorded_ports(found, &records));
+    add_bridge_ports_to_yaml(&mut out, &records, list_unrecorded_ports(found, &records));
     Ok(out)
 }
 
@@ -304,7 +304,7 @@ fn list_unrecorded_ports<'f>(found: &'f LinuxBridge, records: &[NicPortRecord]) 
     plain.map(|port| port.name.as_str()).collect()
 }
 
-fn add_ports_to_yaml(out: &mut MappingBuilder, records: &[NicPortRecord], plain: Vec<&str>) {
+fn add_bridge_ports_to_yaml(out: &mut MappingBuilder, records: &[NicPortRecord], plain: Vec<&str>) {
     let plain = plain
         .into_iter()
         .map(|name| YamlOutputNode::Text(name.to_owned()));
@@ -421,7 +421,8 @@ fn attachment_to_yaml(
     let link = LinkSpec { kind, name };
     let mut request = AttachRequest::new(record.owner.target.clone(), link, Vec::new());
     request.config = asked.to_link_config();
-    let usual = network::default_network_for_request(networks, &request, &record.link).ok();
+    let usual =
+        network::choose_network_name_by_link_and_vlan(networks, &request, &record.link).ok();
     let mut config = request.config;
     config
         .network

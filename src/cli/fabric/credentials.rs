@@ -64,7 +64,9 @@ impl JoinTokenCommand {
                 out.print_json_or_line(&shown, &token.to_string());
                 Ok(())
             }
-            Some(JoinTokenSubcommand::List) => print_join_tokens(&admin("list the tokens")?, out),
+            Some(JoinTokenSubcommand::List) => {
+                print_token_ids_expiry_and_uses(&admin("list the tokens")?, out)
+            }
             Some(JoinTokenSubcommand::Revoke { token, .. }) => {
                 // Not clap's work, because its errors quote the word, which may be a secret.
                 let id: Option<TokenId> = token.map(|word| word.parse()).transpose()?;
@@ -86,7 +88,7 @@ impl JoinTokenCommand {
     }
 }
 
-fn print_join_tokens(admin: &FabricAdminClient, out: &ConsolePrinter) -> Result<()> {
+fn print_token_ids_expiry_and_uses(admin: &FabricAdminClient, out: &ConsolePrinter) -> Result<()> {
     let all = admin.list_valid_tokens()?;
     let view = all.iter().map(
         |(id, token)| json!({ "id": id.to_string(), "expires": token.expires, "uses": token.uses }),

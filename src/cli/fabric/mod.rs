@@ -271,7 +271,7 @@ impl FabricCommand {
             Self::RotateCa => credentials::rotate_ca(global, out),
             Self::Join { token, own, port } => {
                 let (token, own) = (
-                    read_join_token(&token)?,
+                    read_join_token_from_arg_or_stdin(&token)?,
                     UnderlayOptions { port, ..own.into() },
                 );
                 let entered = enrol_and_install_man_pages(out, |it| {
@@ -427,7 +427,7 @@ fn confirm_leave(global: &GlobalOptions) -> Result<()> {
         .with_hint("pass --yes to leave without confirmation"))
 }
 
-fn read_join_token(word: &str) -> Result<JoinToken> {
+fn read_join_token_from_arg_or_stdin(word: &str) -> Result<JoinToken> {
     let mut text = String::new();
     if word == "-" {
         let read = std::io::stdin().take(4096).read_to_string(&mut text);

@@ -119,7 +119,7 @@ pub fn new_text_label(x: i32, y: i32, face: FontStyle, text: String, faint: bool
 }
 
 /// The labels of a box with a name and, below it, what has that name.
-fn build_title_labels(
+fn build_box_name_and_subtitle_labels(
     place: Rect,
     indent: i32,
     most: i32,
@@ -340,7 +340,7 @@ impl<'g> HostDrawingBuilder<'g> {
                 addresses,
                 node.state.as_str()
             ),
-            labels: build_title_labels(
+            labels: build_box_name_and_subtitle_labels(
                 place,
                 10,
                 place.w - 20,
@@ -378,7 +378,7 @@ impl<'g> HostDrawingBuilder<'g> {
         }
         ports.sort_by(compare_by_y_then_name);
         let width = ports.iter().map(|(_, node)| {
-            let about = FontStyle::Small.text_width(&format_port_subtitle(node));
+            let about = FontStyle::Small.text_width(&format_port_address_and_kind(node));
             about.max(FontStyle::Name.text_width(&format_node_title(node))) + 22
         });
         let width = width.max().unwrap_or(0).clamp(84, 200);
@@ -437,12 +437,12 @@ impl<'g> HostDrawingBuilder<'g> {
             colour,
             state: node.state,
             title: format!("{kind} {}\n{about}\n{}", node.name, node.state.as_str()),
-            labels: build_title_labels(
+            labels: build_box_name_and_subtitle_labels(
                 place,
                 9,
                 place.w - 16,
                 &format_node_title(node),
-                &format_port_subtitle(node),
+                &format_port_address_and_kind(node),
             ),
         });
     }
@@ -557,7 +557,7 @@ fn format_kind_and_first_address(node: &GraphNode) -> String {
     }
 }
 
-fn format_port_subtitle(node: &GraphNode) -> String {
+fn format_port_address_and_kind(node: &GraphNode) -> String {
     let about = node_kind_label(node);
     if let Some(first) = node.addresses.first() {
         return format!("{first}, {about}");

@@ -84,11 +84,11 @@ fn tunnel_lane_width(graph: &NetworkGraph, hosts: usize, peers: &[&GraphNode]) -
 }
 
 fn peer_box_width(peer: &GraphNode) -> i32 {
-    let kind = FontStyle::Small.text_width(peer_kind_label(peer));
+    let kind = FontStyle::Small.text_width(remote_tunnel_endpoint_caption(peer));
     kind.max(FontStyle::Code.text_width(&peer.name)) + 24
 }
 
-fn peer_kind_label(peer: &GraphNode) -> &str {
+fn remote_tunnel_endpoint_caption(peer: &GraphNode) -> &str {
     peer.about.as_deref().unwrap_or("another host")
 }
 
@@ -149,10 +149,15 @@ fn build_peer_box(peer: &GraphNode, place: Rect, palette: &NetworkPalette<'_>) -
         place,
         colour: palette.colour_for(None),
         state: GraphElementState::Recorded,
-        title: format!("{} {}", peer_kind_label(peer), peer.name),
+        title: format!("{} {}", remote_tunnel_endpoint_caption(peer), peer.name),
         labels: vec![
             text(FontStyle::Code, 16, &peer.name, false),
-            text(FontStyle::Small, 30, peer_kind_label(peer), true),
+            text(
+                FontStyle::Small,
+                30,
+                remote_tunnel_endpoint_caption(peer),
+                true,
+            ),
         ],
     }
 }

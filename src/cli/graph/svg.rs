@@ -51,7 +51,7 @@ fn diagram_to_svg(picture: &Diagram) -> String {
     wrap_in_svg_document((picture.width, picture.height), &out)
 }
 
-fn format_stroke_attributes(colour: &str, state: GraphElementState) -> String {
+fn format_stroke_for_link_state(colour: &str, state: GraphElementState) -> String {
     match state {
         GraphElementState::Missing => format!("stroke=\"{ERROR_RED}\" stroke-dasharray=\"5 3\""),
         GraphElementState::Down => format!("stroke=\"{WARNING_AMBER}\" stroke-dasharray=\"2 2\""),
@@ -74,7 +74,7 @@ fn draw_box(out: &mut String, block: &DiagramBox) {
     }
     let stroke = match look {
         DiagramBoxKind::Host => "stroke=\"#d1d9e0\"".to_owned(),
-        _ => format_stroke_attributes(colour, block.state),
+        _ => format_stroke_for_link_state(colour, block.state),
     };
     if place.w > 0 {
         let _ = write!(
@@ -107,7 +107,7 @@ fn draw_line(out: &mut String, line: &ConnectorLine) {
     let ((x1, y1), (x2, y2)) = (line.from, line.to);
     let (out1, out2) = (x1 + line.swing.0, x2 + line.swing.1);
     let width = if line.thick { "2.5" } else { "1.5" };
-    let stroke = format_stroke_attributes(&line.colour, line.state);
+    let stroke = format_stroke_for_link_state(&line.colour, line.state);
     let _ = writeln!(
         out,
         "<path d=\"M{x1} {y1}C{out1} {y1} {out2} {y2} {x2} {y2}\" fill=\"none\" {stroke} \

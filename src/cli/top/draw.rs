@@ -8,7 +8,7 @@ use ratatui::text::Line as Text;
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 
 use super::screen_state::{
-    CPU_HISTORY_SAMPLES, ContainerSortKey, ContainerTableRow, ScreenState,
+    CPU_HISTORY_SAMPLES, ContainerSortKey, NetworkHeadingOrContainerRow, ScreenState,
     container_network_labels, total_traffic_rate,
 };
 use netpipe_observe::stats::{ContainerResourceUsage, ContainerStats, HostStats, InterfaceStats};
@@ -129,8 +129,8 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
             .filter(|(_, column)| is_shown(column.0, column.1))
     };
     let rows = lines.iter().map(|line| match line {
-        ContainerTableRow::Group(..) => Row::default().height(1),
-        ContainerTableRow::Container(nth) => {
+        NetworkHeadingOrContainerRow::Group(..) => Row::default().height(1),
+        NetworkHeadingOrContainerRow::Container(nth) => {
             let one = &screen.containers()[*nth];
             let cells = format_container_row(screen, one);
             let row = Row::new(columns().map(|(nth, _)| cells[nth].clone()));
@@ -149,7 +149,7 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
     frame.render_stateful_widget(table, area, &mut state);
     // The name of a group has the whole line.
     for (line, row) in lines.iter().zip(area.rows().skip(1)) {
-        if let ContainerTableRow::Group(name, count) = line {
+        if let NetworkHeadingOrContainerRow::Group(name, count) = line {
             let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
             frame.render_widget(Paragraph::new(format!("{name} ({count})")).style(bold), row);
         }
@@ -270,13 +270,13 @@ mod tests {
     };
     use crate::cli::top::screen_state::KeyPressAction;
     use netpipe_observe::stats::{
-        ContainerResourceUsage, ContainerStats, InterfaceStats, StatsReport, TrafficStats,
+        ContainerResourceUsage, ContainerStats, InterfaceStats, OneWayTrafficStats, StatsReport,
     };
 
     fn sample_container(name: &str, cpu: f64, vlan: &str) -> ContainerStats {
-        let traffic = TrafficStats {
+        let traffic = OneWayTrafficStats {
             bytes_per_second: 2048.0,
-            ..TrafficStats::default()
+            ..OneWayTrafficStats::default()
         };
         ContainerStats {
             target: name.into(),

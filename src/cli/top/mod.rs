@@ -86,7 +86,7 @@ fn exit_on_terminal_hangup() {
 }
 
 /// Judges the health of all hosts again and again, on a thread of its own because a dead host makes that slow.
-fn spawn_host_health_poller(ctx: &Context) -> mpsc::Receiver<String> {
+fn spawn_all_hosts_health_poller(ctx: &Context) -> mpsc::Receiver<String> {
     let (settings, (tell, verdicts)) = (ctx.settings.clone(), mpsc::channel());
     let host = ctx.host.clone();
     std::thread::spawn(move || {
@@ -116,7 +116,7 @@ impl TopCommand {
         let cannot = || "cannot draw on this terminal".to_owned();
         let mut screen =
             ScreenState::new(std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()));
-        let verdicts = spawn_host_health_poller(ctx);
+        let verdicts = spawn_all_hosts_health_poller(ctx);
         loop {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
             sampler.set_detailed_containers(screen.containers_near_selection(height));

@@ -56,7 +56,7 @@ pub(super) struct ScreenState {
 
 /// A line of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ContainerTableRow {
+pub(super) enum NetworkHeadingOrContainerRow {
     /// A network, with how many containers are in it.
     Group(String, usize),
     /// A container, by its place in the list.
@@ -130,7 +130,7 @@ impl ScreenState {
     }
 
     /// The lines in their order, without those that the filter leaves out.
-    pub fn table_rows(&self) -> Vec<ContainerTableRow> {
+    pub fn table_rows(&self) -> Vec<NetworkHeadingOrContainerRow> {
         let all = self.containers();
         let is_shown = |nth: &usize| {
             let one = &all[*nth];
@@ -150,7 +150,7 @@ impl ScreenState {
         if !self.grouped {
             return shown
                 .into_iter()
-                .map(ContainerTableRow::Container)
+                .map(NetworkHeadingOrContainerRow::Container)
                 .collect();
         }
         let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
@@ -160,17 +160,21 @@ impl ScreenState {
             }
         }
         let lines = groups.into_iter().flat_map(|(name, members)| {
-            let head = ContainerTableRow::Group(name, members.len());
-            std::iter::once(head).chain(members.into_iter().map(ContainerTableRow::Container))
+            let head = NetworkHeadingOrContainerRow::Group(name, members.len());
+            std::iter::once(head).chain(
+                members
+                    .into_iter()
+                    .map(NetworkHeadingOrContainerRow::Container),
+            )
         });
         lines.collect()
     }
 
     /// The lines that fit into so many rows with the chosen one, and where that is among them.
-    pub fn visible_rows(&self, rows: usize) -> (Vec<ContainerTableRow>, Option<usize>) {
+    pub fn visible_rows(&self, rows: usize) -> (Vec<NetworkHeadingOrContainerRow>, Option<usize>) {
         let lines = self.table_rows();
-        let mut places =
-            (0..lines.len()).filter(|at| matches!(lines[*at], ContainerTableRow::Container(_)));
+        let mut places = (0..lines.len())
+            .filter(|at| matches!(lines[*at], NetworkHeadingOrContainerRow::Container(_)));
         let chosen = places.nth(self.chosen);
         let first = chosen.unwrap_or(0).saturating_sub(rows.saturating_sub(1));
         let shown = lines.into_iter().skip(first).take(rows);
@@ -202,8 +206,8 @@ impl ScreenState {
     /// The places of the containers in their order.
     fn listed_container_indices(&self) -> impl Iterator<Item = usize> {
         self.table_rows().into_iter().filter_map(|line| match line {
-            ContainerTableRow::Container(nth) => Some(nth),
-            ContainerTableRow::Group(..) => None,
+            NetworkHeadingOrContainerRow::Container(nth) => Some(nth),
+            NetworkHeadingOrContainerRow::Group(..) => None,
         })
     }
 

@@ -15,7 +15,7 @@ use netpipe_store::CacheContents;
 #[derive(Default)]
 pub(super) struct AttachmentsByContainerId(Mutex<BTreeMap<String, BTreeSet<AttachmentId>>>);
 
-fn attachment_to_index_entry(record: &AttachmentRecord) -> Option<(String, AttachmentId)> {
+fn container_and_attachment_ids(record: &AttachmentRecord) -> Option<(String, AttachmentId)> {
     Some((record.short_container_id()?.into(), record.owner.clone()))
 }
 
@@ -30,23 +30,24 @@ impl AttachmentsByContainerId {
         let new: Vec<_> = match event {
             RecordCacheEvent::Listed => {
                 all.clear();
-                let own = keys::attachments_prefix(host);
+                let own = keys::one_host_attachments_prefix(host);
                 let records = contents
                     .iter_prefix(&own)
                     .flat_map(|it| attachment_list::decode_attachment(it.0, &it.1));
                 records
-                    .filter_map(|it| attachment_to_index_entry(&it))
+                    .filter_map(|it| container_and_attachment_ids(&it))
                     .collect()
             }
             RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                if let Some((id, owner)) = record.before.get().and_then(attachment_to_index_entry)
+                if let Some((id, owner)) =
+                    record.before.get().and_then(container_and_attachment_ids)
                     && all
                         .get_mut(&id)
                         .is_some_and(|it| it.remove(&owner) && it.is_empty())
                 {
                     all.remove(&id);
                 }
-                Vec::from_iter(record.now.get().and_then(attachment_to_index_entry))
+                Vec::from_iter(record.now.get().and_then(container_and_attachment_ids))
             }
             _ => return,
         };

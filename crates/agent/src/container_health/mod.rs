@@ -25,11 +25,11 @@ use crate::status::REPAIR_HINT;
 use crate::work::AgentSharedResources;
 use netpipe_attach::record_update;
 use netpipe_base::{ErrorKind, Result, lock_ignoring_poison, unix_now_secs};
-use netpipe_containers::events::{EngineEvent, HealthEvent};
+use netpipe_containers::events::{ContainerHealthEvent, EngineEvent};
 use netpipe_containers::runc_init::SHORT_ID_LEN;
 use netpipe_containers::{engine_socket, engine_status};
 use netpipe_context::Context;
-use netpipe_context::agent::{self, AgentProblem};
+use netpipe_context::agent::{self, UnrepairedProblemReport};
 use netpipe_registry::discovery_listing::{ContainerDescription, ContainerDiscoveryRecord};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::record_change::{RecordCacheEvent, RecordChange};
@@ -164,11 +164,21 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
             ) => {
                 let name = self.links.container_name(id).unwrap_or_else(|| id.clone());
                 let detail = format!("cannot update the health of container `{name}`: {why}");
-                Some(AgentProblem::new("agent", name, detail, REPAIR_HINT))
+                Some(UnrepairedProblemReport::new(
+                    "agent",
+                    name,
+                    detail,
+                    REPAIR_HINT,
+                ))
             }
             (HealthJob::Route, WorkHealthChange::Failed(why) | WorkHealthChange::Still(why)) => {
                 let detail = format!("cannot change the backends of a service: {why}");
-                Some(AgentProblem::new("agent", "services", detail, REPAIR_HINT))
+                Some(UnrepairedProblemReport::new(
+                    "agent",
+                    "services",
+                    detail,
+                    REPAIR_HINT,
+                ))
             }
             _ => None,
         };
@@ -222,7 +232,9 @@ impl HealthTracker {
                 self.update_container_state(id, |state| state.apply_event(*sign));
             }
             EngineEvent::Changed { id } => {
-                self.update_container_state(id, |state| state.apply_event(HealthEvent::Unclear));
+                self.update_container_state(id, |state| {
+                    state.apply_event(ContainerHealthEvent::Unclear)
+                });
             }
             _ => {}
         }
@@ -297,7 +309,7 @@ impl HealthTracker {
                 container,
                 health,
                 asks,
-                sidecars: sidecars::build_listing_entries(
+                sidecars: sidecars::current_descriptions_and_health(
                     &ids,
                     &containers,
                     record.listing.as_ref(),
@@ -584,7 +596,9 @@ impl HealthTracker {
                 .find_stopping_containers(&ids, &ctx.interrupt)
         });
         for id in stopping.unwrap_or_default() {
-            self.update_container_state(&id, |state| state.apply_event(HealthEvent::Unclear));
+            self.update_container_state(&id, |state| {
+                state.apply_event(ContainerHealthEvent::Unclear)
+            });
         }
         self.enqueue(HealthJob::Poll(socket.into()), PODMAN_POLL_INTERVAL);
         WorkOutcome::Done

@@ -11,7 +11,7 @@ use netpipe_spec::BackendHealth;
 const MAX_SIDECARS_PER_LISTING: usize = 12;
 
 /// The sidecars with these short ids as their engine reports them, or else as they are `recorded`.
-pub(super) fn build_listing_entries(
+pub(super) fn current_descriptions_and_health(
     ids: &BTreeSet<String>,
     states: &BTreeMap<String, ContainerHealthState>,
     recorded: Option<&ContainerDiscoveryRecord>,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use netpipe_containers::events::HealthEvent;
+use netpipe_containers::events::ContainerHealthEvent;
 use netpipe_containers::health::{ContainerHealthAndSignals, SentSignals};
 use netpipe_registry::discovery_listing::ContainerDescription;
 use netpipe_spec::BackendHealth;
@@ -41,16 +41,18 @@ impl ContainerHealthState {
     }
 
     /// Takes in an event. Returns whether the engine has to be asked.
-    pub fn apply_event(&mut self, sign: HealthEvent) -> bool {
+    pub fn apply_event(&mut self, sign: ContainerHealthEvent) -> bool {
         use BackendHealth::{Healthy, Starting, Unhealthy};
         match (sign, self.reported) {
-            (HealthEvent::Unclear, _) => return true,
-            (HealthEvent::Signal(number), _) => self.signals.add(number),
-            (HealthEvent::Paused, _) => self.reported = Some(BackendHealth::Paused),
+            (ContainerHealthEvent::Unclear, _) => return true,
+            (ContainerHealthEvent::Signal(number), _) => self.signals.add(number),
+            (ContainerHealthEvent::Paused, _) => self.reported = Some(BackendHealth::Paused),
             // A container that fails its check is out at once, even before the engine's first answer.
-            (HealthEvent::Checked(result), Some(Starting | Healthy | Unhealthy))
-            | (HealthEvent::Checked(result @ Unhealthy), None) => self.reported = Some(result),
-            (HealthEvent::Checked(_), _) => {}
+            (ContainerHealthEvent::Checked(result), Some(Starting | Healthy | Unhealthy))
+            | (ContainerHealthEvent::Checked(result @ Unhealthy), None) => {
+                self.reported = Some(result);
+            }
+            (ContainerHealthEvent::Checked(_), _) => {}
         }
         self.events += 1;
         self.reported.is_none() || self.stop_signals.is_none()
@@ -109,7 +111,9 @@ impl ContainerHealthState {
 #[cfg(test)]
 mod tests {
     use super::BackendHealth::{self, Healthy, Paused, Starting, Stopped, Stopping, Unhealthy};
-    use super::{ContainerHealthAndSignals, ContainerHealthState, HealthEvent, SentSignals};
+    use super::{
+        ContainerHealthAndSignals, ContainerHealthEvent, ContainerHealthState, SentSignals,
+    };
 
     fn container_status(health: BackendHealth, signals: SentSignals) -> ContainerHealthAndSignals {
         ContainerHealthAndSignals {
@@ -140,14 +144,14 @@ mod tests {
             state.events
         ));
         for (sign, expected) in [
-            (HealthEvent::Checked(Healthy), Healthy),
-            (HealthEvent::Signal(libc::SIGHUP), Healthy),
-            (HealthEvent::Signal(libc::SIGUSR1), Healthy),
-            (HealthEvent::Checked(Unhealthy), Unhealthy),
-            (HealthEvent::Paused, Paused),
-            (HealthEvent::Checked(Healthy), Paused),
-            (HealthEvent::Signal(libc::SIGQUIT), Stopping),
-            (HealthEvent::Checked(Healthy), Stopping),
+            (ContainerHealthEvent::Checked(Healthy), Healthy),
+            (ContainerHealthEvent::Signal(libc::SIGHUP), Healthy),
+            (ContainerHealthEvent::Signal(libc::SIGUSR1), Healthy),
+            (ContainerHealthEvent::Checked(Unhealthy), Unhealthy),
+            (ContainerHealthEvent::Paused, Paused),
+            (ContainerHealthEvent::Checked(Healthy), Paused),
+            (ContainerHealthEvent::Signal(libc::SIGQUIT), Stopping),
+            (ContainerHealthEvent::Checked(Healthy), Stopping),
         ] {
             assert!(!state.apply_event(sign), "{sign:?}");
             assert_eq!(
@@ -171,7 +175,7 @@ mod tests {
     fn an_answer_does_not_undo_a_later_event() {
         let mut state = ContainerHealthState::default();
         let asked = state.events;
-        state.apply_event(HealthEvent::Paused);
+        state.apply_event(ContainerHealthEvent::Paused);
         assert!(
             !state.apply_engine_status(container_status(Healthy, SentSignals::default()), asked)
         );

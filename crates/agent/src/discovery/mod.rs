@@ -149,10 +149,13 @@ impl DiscoveryServer {
         });
         // A store that was wiped or restored meanwhile lacks containers that still run.
         if ctx.fabric_overlay().is_some()
-            && !mesh::read_saved_discovery_attachments(&ctx.state_dir).is_empty()
+            && !mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).is_empty()
         {
             let copy = ctx.records.open_local_copy();
-            let own = copy.and_then(|it| it.get_prefix(&keys::attachments_prefix(&ctx.host)).ok());
+            let own = copy.and_then(|it| {
+                it.get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
+                    .ok()
+            });
             discovery.load_from_local_copy(&ctx.host, &own.unwrap_or_default());
             lock_ignoring_poison(&discovery.state).is_on_copy = false;
         }
@@ -240,7 +243,7 @@ impl DiscoveryServer {
             let own = ctx
                 .records
                 .kv()?
-                .get_prefix(&keys::attachments_prefix(&ctx.host))?;
+                .get_prefix(&keys::one_host_attachments_prefix(&ctx.host))?;
             if ctx.records.is_offline() || !self.cache.is_current() {
                 self.load_from_local_copy(&ctx.host, &own);
             } else {
@@ -263,7 +266,8 @@ impl DiscoveryServer {
         let saved = (!is_loaded)
             .then(|| mesh::read_saved_mesh(&self.state_dir))
             .flatten();
-        let others = (saved.as_ref()).map(|_| mesh::read_saved_attachments(&self.state_dir));
+        let others =
+            (saved.as_ref()).map(|_| mesh::read_cached_remote_attachments(&self.state_dir));
         let others = others.iter().flatten();
         let others = others.map(|(key, value)| (key.as_bytes(), value.as_bytes()));
         let all = others.chain(own.iter().map(|it| (&it.key[..], &it.value[..])));

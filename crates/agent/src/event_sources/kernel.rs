@@ -103,7 +103,7 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
     let routes = RtnetlinkSubscription::subscribe().or_fail_with(cannot)?;
     let what = "cannot watch for changes inside containers, so their repair takes up to 5 minutes";
     let hint = "give the agent CAP_NET_BROADCAST, as `netpipe setup` does";
-    netpipe_context::agent::set_failure_warning(
+    netpipe_context::agent::raise_or_clear_failure_warning(
         what,
         routes.listen_to_all_namespaces().err(),
         hint,

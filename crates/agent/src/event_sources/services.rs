@@ -12,7 +12,7 @@ use netpipe_spec::ServiceName;
 const REMOVED_BACKEND_STATE: &str = "removed";
 
 /// The event for a drain that begins or ends.
-pub fn drain_change_to_event(
+pub fn host_drain_change_to_event(
     host: &str,
     drain: &RecordBeforeAndAfter<'_, ()>,
 ) -> Option<AgentEvent> {
@@ -72,7 +72,7 @@ fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceNam
 mod tests {
     use serde_json::json;
 
-    use super::{RecordBeforeAndAfter, backend_change_to_events, drain_change_to_event};
+    use super::{RecordBeforeAndAfter, backend_change_to_events, host_drain_change_to_event};
     use netpipe_registry::keys;
     use netpipe_registry::record_change::RecordChange;
 
@@ -121,7 +121,7 @@ mod tests {
         let key = keys::drained_host_key("h2");
         let name = |[before, now]: [_; 2]| match RecordChange::new("h", &key, before, now) {
             RecordChange::Drain(host, drain) => {
-                drain_change_to_event(&host, &drain).map(|it| it.event)
+                host_drain_change_to_event(&host, &drain).map(|it| it.event)
             }
             _ => panic!("no drain"),
         };

@@ -38,7 +38,7 @@ struct StoreEventSource {
     attachments: AttachEventTracker,
 }
 
-pub fn subscribe_to_cache(
+pub fn start_queueing_work_on_changes(
     cache: &RecordCache,
     host: String,
     engines: Vec<PathBuf>,
@@ -111,7 +111,7 @@ impl StoreEventSource {
                 }
             }
             RecordChange::Drain(host, drain) => {
-                services::drain_change_to_event(host, drain)
+                services::host_drain_change_to_event(host, drain)
                     .iter()
                     .for_each(|it| self.reporter.emit_event(it));
             }
@@ -135,16 +135,15 @@ impl StoreEventSource {
                     self.inbox
                         .add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
                 }
-                if let Some(about) = now
-                    .bytes
-                    .and_then(|it| host_query::parse_query_for_host(&self.host, key, it))
-                {
+                if let Some(about) = now.bytes.and_then(|it| {
+                    host_query::decode_request_sent_to_this_host(&self.host, key, it)
+                }) {
                     self.inbox.add(WorkKey::Answer(about), Duration::ZERO);
                 }
             }
         }
         // The local copy has all services.
-        if key.starts_with(&keys::service_data_prefix()) {
+        if key.starts_with(&keys::services_ports_and_drains_prefix()) {
             self.inbox.add(WorkKey::Store, BATCH_DELAY);
         }
     }

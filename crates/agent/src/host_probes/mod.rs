@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::discovery::DiscoveryServer;
-use crate::mesh_sync::{RouterUpdateTask, is_store_complete_for_host};
+use crate::mesh_sync::{RouterWorkerMessage, is_store_complete_for_host};
 use crate::status::{AgentReporter, DISK_WRITE_HINT};
 use liveness::{HostProbeReply, ProbedHostLiveness};
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_context::Context;
-use netpipe_context::agent::{AgentEvent, AgentEventKind, set_failure_warning};
+use netpipe_context::agent::{AgentEvent, AgentEventKind, raise_or_clear_failure_warning};
 use netpipe_lookup::router;
 use netpipe_plan::router::names;
 use netpipe_registry::cache::RecordCache;
@@ -77,7 +77,7 @@ struct HostProber {
 pub fn start(
     ctx: &Context,
     cache: &RecordCache,
-    routers: Sender<RouterUpdateTask>,
+    routers: Sender<RouterWorkerMessage>,
     discovery: &Arc<DiscoveryServer>,
     reporter: Arc<AgentReporter>,
 ) -> Result<()> {
@@ -113,7 +113,7 @@ pub fn start(
     let prober = HostProber {
         host: ctx.host.clone(),
         state_dir: ctx.state_dir.clone(),
-        hub: names::hub_netns_name(ctx.store_id()?),
+        hub: names::fabric_hub_netns_name(ctx.store_id()?),
         cache: cache.clone(),
         probed: load_saved_probe_targets(ctx, &written),
         backends,
@@ -133,7 +133,7 @@ fn load_saved_probe_targets(
     let mesh = mesh::read_saved_mesh(&ctx.state_dir).unwrap_or_default();
     let mut names = BTreeSet::from_iter(mesh.services.backends.iter().map(|it| &it.owner.host));
     names.extend(unreachable);
-    let attachments = mesh::read_saved_discovery_attachments(&ctx.state_dir).into_iter();
+    let attachments = mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).into_iter();
     let listed = attachments.filter(|(_, value)| may_have_discovery_listing(value.as_bytes()));
     let listed = listed.filter_map(|(key, _)| Some(keys::parse_attachment(key.as_bytes())?.host));
     let listed = BTreeSet::from_iter(listed);
@@ -151,14 +151,14 @@ fn load_saved_probe_targets(
 }
 
 impl HostProber {
-    fn run(mut self, woken: &Receiver<()>, routers: &Sender<RouterUpdateTask>) {
+    fn run(mut self, woken: &Receiver<()>, routers: &Sender<RouterWorkerMessage>) {
         loop {
             let end = Instant::now() + PROBE_INTERVAL;
             self.update_probe_targets();
             self.ping_and_update_liveness();
             let saved = self.publish_unreachable_hosts(routers);
             let what = "cannot take the backends of unreachable hosts out of use";
-            set_failure_warning(what, saved.as_ref().err(), DISK_WRITE_HINT)
+            raise_or_clear_failure_warning(what, saved.as_ref().err(), DISK_WRITE_HINT)
                 .inspect(|it| self.reporter.warn(it));
             if !self.probed.is_empty() || saved.is_err() {
                 std::thread::sleep(end.saturating_duration_since(Instant::now()));
@@ -182,7 +182,7 @@ impl HostProber {
                 !is_known || with_backends.contains(host)
             });
             for host in with_backends {
-                let key = keys::node_key(&host);
+                let key = keys::node_enrolment_key(&host);
                 let node = all.get(&key).and_then(|it| decode(&key, &it).ok());
                 if let Some(NodeRecord { number, .. }) = node {
                     let liveness = self.probed.get(&host).map(|it| it.liveness);
@@ -195,7 +195,7 @@ impl HostProber {
 
     /// A round that cannot be sent says nothing about the other hosts.
     fn ping_and_update_liveness(&mut self) {
-        let address = |it: &ProbedHost| names::host_next_hop_ip(it.number, false);
+        let address = |it: &ProbedHost| names::overlay_next_hop_ip_of_host(it.number, false);
         let addresses = BTreeSet::from_iter(self.probed.values().map(address));
         if addresses.is_empty() {
             return;
@@ -224,14 +224,14 @@ impl HostProber {
         }
     }
 
-    fn publish_unreachable_hosts(&mut self, routers: &Sender<RouterUpdateTask>) -> Result<()> {
+    fn publish_unreachable_hosts(&mut self, routers: &Sender<RouterWorkerMessage>) -> Result<()> {
         let out = self.probed.iter().filter(|(_, it)| it.liveness.is_out);
         let out = BTreeSet::from_iter(out.map(|(host, _)| host.clone()));
         if out != self.written {
             self.discovery.set_unreachable_hosts(&out);
             unreachable_hosts::write(&self.state_dir, &out)?;
             self.written = out;
-            let _ = routers.send(RouterUpdateTask::CompareServices);
+            let _ = routers.send(RouterWorkerMessage::CompareServices);
         }
         Ok(())
     }

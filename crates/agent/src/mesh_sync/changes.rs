@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::RouterUpdateTask;
+use super::RouterWorkerMessage;
 use netpipe_context::Context;
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::keys;
@@ -13,15 +13,15 @@ use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, d
 use netpipe_registry::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
 use netpipe_spec::NetworkName;
 use netpipe_store::CacheContents;
-use netpipe_tenants::mesh::member::MeshAttachmentIdentity;
+use netpipe_tenants::mesh::member::AttachmentIdAndAccessListNames;
 use netpipe_tenants::mesh::model::{MeshChange, remote_host_of_address};
 use netpipe_tenants::mesh::services::MeshBackend;
 
 #[derive(Debug)]
 pub(super) enum MeshSyncAction {
-    Route(RouterUpdateTask),
-    Name(RouterUpdateTask),
-    Backend(RouterUpdateTask),
+    Route(RouterWorkerMessage),
+    Name(RouterWorkerMessage),
+    Backend(RouterWorkerMessage),
     /// The saved mesh is outdated.
     Save,
     /// Another host may be waiting for this one, or this one for another.
@@ -57,7 +57,7 @@ pub(crate) fn is_store_complete_for_host(
     has: impl Fn(&[u8]) -> bool,
 ) -> bool {
     let is_back = || has(&keys::agent_key(host));
-    has(&keys::node_key(own))
+    has(&keys::node_enrolment_key(own))
         && has(&keys::vtep_key(own))
         && (!has(&keys::last_restore_key()) || is_back())
 }
@@ -154,7 +154,7 @@ impl MeshChangePlanner {
             RecordChange::Service((tenant, _), record) if !record.before.exists() => {
                 let addresses = record.now.get().into_iter().flat_map(|it| &it.addresses);
                 let opened = addresses.map(|ip| {
-                    RouterUpdateTask::Apply(tenant.clone(), MeshChange::ServiceOpened(*ip))
+                    RouterWorkerMessage::Apply(tenant.clone(), MeshChange::ServiceOpened(*ip))
                 });
                 opened
                     .map(MeshSyncAction::Backend)
@@ -163,7 +163,7 @@ impl MeshChangePlanner {
             }
             RecordChange::Service(..) | RecordChange::Drain(..) | RecordChange::FabricPorts => {
                 vec![
-                    MeshSyncAction::Backend(RouterUpdateTask::CompareServices),
+                    MeshSyncAction::Backend(RouterWorkerMessage::CompareServices),
                     MeshSyncAction::Save,
                 ]
             }
@@ -177,7 +177,7 @@ impl MeshChangePlanner {
         ip: IpAddr,
         held: &RecordBeforeAndAfter<'_, AddressRecord>,
         all: &CacheContents,
-    ) -> Option<RouterUpdateTask> {
+    ) -> Option<RouterWorkerMessage> {
         fn decode_cached_record<T: serde::de::DeserializeOwned>(
             all: &CacheContents,
             key: &[u8],
@@ -195,10 +195,10 @@ impl MeshChangePlanner {
             .spec
             .tenant?;
         let peer = now.and_then(|host| {
-            decode_cached_record(all, &keys::node_key(host))
+            decode_cached_record(all, &keys::node_enrolment_key(host))
                 .zip(decode_cached_record(all, &keys::vtep_key(host)))
         });
-        Some(RouterUpdateTask::Apply(
+        Some(RouterWorkerMessage::Apply(
             tenant,
             MeshChange::Route(ip, peer.map(|it| overlay.remote_container_route(ip, &it))),
         ))
@@ -237,7 +237,7 @@ fn plan_access_name_changes(
     let [before, now] = records.map(|it| {
         Some((
             it?.tenant.as_ref()?,
-            MeshAttachmentIdentity::address_map_from_record(it?),
+            AttachmentIdAndAccessListNames::address_map_from_record(it?),
         ))
     });
     let mut effects = Vec::new();
@@ -249,7 +249,7 @@ fn plan_access_name_changes(
             .into_iter()
             .map(|(ip, it)| MeshChange::Unnamed(ip, it.owner));
         effects.extend(
-            gone.map(|it| MeshSyncAction::Name(RouterUpdateTask::Apply(tenant.clone(), it))),
+            gone.map(|it| MeshSyncAction::Name(RouterWorkerMessage::Apply(tenant.clone(), it))),
         );
     }
     if let Some((tenant, members)) = now {
@@ -257,7 +257,7 @@ fn plan_access_name_changes(
             .into_iter()
             .map(|(ip, it)| MeshChange::Named(ip, it));
         effects.extend(
-            new.map(|it| MeshSyncAction::Name(RouterUpdateTask::Apply(tenant.clone(), it))),
+            new.map(|it| MeshSyncAction::Name(RouterWorkerMessage::Apply(tenant.clone(), it))),
         );
     }
     effects
@@ -266,13 +266,13 @@ fn plan_access_name_changes(
 /// The same for the backends of services.
 fn plan_backend_changes(
     records: [Option<&AttachmentRecord>; 2],
-) -> impl Iterator<Item = RouterUpdateTask> {
+) -> impl Iterator<Item = RouterWorkerMessage> {
     let [before, now] = records.map(|it| MeshBackend::from_record_if_healthy(it?));
     let differs = before != now;
     let left =
-        before.map(|it| RouterUpdateTask::Apply(it.tenant.clone(), MeshChange::BackendLeft(it)));
+        before.map(|it| RouterWorkerMessage::Apply(it.tenant.clone(), MeshChange::BackendLeft(it)));
     let joined =
-        now.map(|it| RouterUpdateTask::Apply(it.tenant.clone(), MeshChange::BackendJoined(it)));
+        now.map(|it| RouterWorkerMessage::Apply(it.tenant.clone(), MeshChange::BackendJoined(it)));
     left.into_iter().chain(joined).filter(move |_| differs)
 }
 
@@ -286,7 +286,7 @@ mod tests {
             is_store_complete_for_host("h1", "h2", |key| all.iter().any(|it| it == key))
         };
         let all = [
-            keys::node_key("h1"),
+            keys::node_enrolment_key("h1"),
             keys::vtep_key("h1"),
             keys::last_restore_key(),
             keys::agent_key("h2"),

@@ -37,7 +37,7 @@ const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
     clippy::large_enum_variant,
     reason = "nearly every task is the large one"
 )]
-pub(crate) enum RouterUpdateTask {
+pub(crate) enum RouterWorkerMessage {
     Apply(TenantName, MeshChange),
     /// For a change that may concern any service.
     CompareServices,
@@ -51,7 +51,7 @@ pub(crate) fn start(
     settings: &ResolvedHostOptions,
     cache: &RecordCache,
     inbox: &Arc<WorkInbox>,
-) -> Option<(Sender<RouterUpdateTask>, Arc<MeshSaver>)> {
+) -> Option<(Sender<RouterWorkerMessage>, Arc<MeshSaver>)> {
     let follower = MeshChangePlanner::new(ctx);
     let saver = Arc::new(MeshSaver::new(ctx, cache, &follower.shared));
     // Routes, names and backends have a thread each, because names and backends may each wait for another lock.
@@ -63,9 +63,9 @@ pub(crate) fn start(
             while let Ok(first) = tasks.recv() {
                 let all = std::iter::once(first).chain(tasks.try_iter());
                 let (_waiting, all): (Vec<_>, Vec<_>) =
-                    all.partition(|it| matches!(it, RouterUpdateTask::Finish(_)));
+                    all.partition(|it| matches!(it, RouterWorkerMessage::Finish(_)));
                 if let Err(error) = open_context_without_store_wait(&settings, &cache)
-                    .and_then(|ctx| apply_router_tasks(&ctx, all))
+                    .and_then(|ctx| apply_queued_router_changes(&ctx, all))
                 {
                     shared.is_in_doubt.fetch_or(is_confirmed, SeqCst);
                     failed(&error, &inbox);
@@ -136,8 +136,8 @@ pub(crate) fn start(
 
 /// The threads that only a host in a fabric has.
 struct FabricWorkerChannels {
-    routes: Sender<RouterUpdateTask>,
-    names: Sender<RouterUpdateTask>,
+    routes: Sender<RouterWorkerMessage>,
+    names: Sender<RouterWorkerMessage>,
     confirmer: SyncSender<()>,
 }
 
@@ -154,15 +154,15 @@ fn open_context_without_store_wait(
 }
 
 /// Applies each tenant's changes in their order. The fault of one router does not hold up the others.
-fn apply_router_tasks(ctx: &Context, tasks: Vec<RouterUpdateTask>) -> Result<bool> {
+fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -> Result<bool> {
     let (mut by_tenant, mut compares) = (BTreeMap::<_, Vec<_>>::new(), false);
     for task in tasks {
         match task {
-            RouterUpdateTask::Apply(tenant, change) => {
+            RouterWorkerMessage::Apply(tenant, change) => {
                 by_tenant.entry(tenant).or_default().push(change);
             }
-            RouterUpdateTask::CompareServices => compares = true,
-            RouterUpdateTask::Finish(_) => {}
+            RouterWorkerMessage::CompareServices => compares = true,
+            RouterWorkerMessage::Finish(_) => {}
         }
     }
     let scopes = by_tenant

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::changes::PendingSaveAndResyncFlags;
 use super::save::{MIN_SAVE_INTERVAL, MeshSaver};
-use super::{RouterUpdateTask, open_context_without_store_wait};
+use super::{RouterWorkerMessage, open_context_without_store_wait};
 use netpipe_base::Result;
 use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_registry::applied_revision::{AppliedRevisions, AppliedRevisionsByHost};
@@ -32,7 +32,7 @@ pub(super) struct AppliedRevisionPublisher {
     pub cache: RecordCache,
     pub shared: Arc<PendingSaveAndResyncFlags>,
     /// The threads that change names and backends.
-    pub workers: [Sender<RouterUpdateTask>; 2],
+    pub workers: [Sender<RouterWorkerMessage>; 2],
     pub saver: Arc<MeshSaver>,
 }
 
@@ -128,7 +128,7 @@ impl AppliedRevisionPublisher {
         self.cache.wait_until_current()?;
         let (done, all_done) = mpsc::channel::<()>();
         for worker in &self.workers {
-            let _ = worker.send(RouterUpdateTask::Finish(done.clone()));
+            let _ = worker.send(RouterWorkerMessage::Finish(done.clone()));
         }
         drop(done);
         let _ = all_done.recv();

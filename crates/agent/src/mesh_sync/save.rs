@@ -71,7 +71,7 @@ impl MeshSaver {
             let new = awaited.as_ref().filter(|_| awaited != last.awaited);
             let done = mesh::save_to_disk(state_dir, &saved, &attachments, new);
             let what = "cannot save the list of hosts for a boot without the store";
-            netpipe_context::agent::set_failure_warning(
+            netpipe_context::agent::raise_or_clear_failure_warning(
                 what,
                 done.as_ref().err(),
                 crate::status::DISK_WRITE_HINT,

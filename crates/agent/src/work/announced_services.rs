@@ -21,13 +21,13 @@ use netpipe_spec::{AnnouncedPort, ParsedServiceLabel, Target};
 const ENGINE_DOWN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct AnnouncedServiceCache {
+pub struct AnnouncedEndpointsByEngine {
     /// The ids of the containers that announce an address, or have just started. Other engines are asked for all.
     pub(super) candidates: Mutex<BTreeMap<PathBuf, Vec<String>>>,
     of_engines: Mutex<BTreeMap<PathBuf, AnnouncedServiceAddresses>>,
 }
 
-impl AnnouncedServiceCache {
+impl AnnouncedEndpointsByEngine {
     pub(super) fn all_services(&self) -> AnnouncedServiceAddresses {
         let all = lock_ignoring_poison(&self.of_engines);
         all.values().flatten().cloned().collect()
@@ -68,7 +68,7 @@ impl AnnouncedServiceCache {
         });
         for container in all.iter_mut().filter(|one| one.state == "running") {
             engine.remove_image_labels(&mut container.labels, &ctx.interrupt)?;
-            found.extend(container_label_services(container, &records));
+            found.extend(endpoints_announced_by_label(container, &records));
         }
         Ok(found)
     }
@@ -123,7 +123,7 @@ fn services_with_live_netns(
 }
 
 /// The services of a container, at its first address; IPv4 comes first.
-fn container_label_services(
+fn endpoints_announced_by_label(
     container: &ListedContainer,
     records: &[AttachmentRecord],
 ) -> AnnouncedServiceAddresses {

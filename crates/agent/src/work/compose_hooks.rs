@@ -6,7 +6,7 @@ use super::AgentSharedResources;
 use crate::inbox::WorkKey;
 use crate::queue::WorkOutcome;
 use netpipe_base::{ErrorKind, Result};
-use netpipe_context::undo::combine_errors;
+use netpipe_context::undo::first_error_with_rest_as_hints;
 use netpipe_spec::ComposeName;
 use netpipe_topology::hooks;
 
@@ -53,6 +53,6 @@ pub(super) fn sync_project(
     if report.errors.is_empty() {
         Ok(WorkOutcome::Done)
     } else {
-        Err(combine_errors(report.errors))
+        Err(first_error_with_rest_as_hints(report.errors))
     }
 }

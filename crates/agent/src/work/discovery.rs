@@ -5,10 +5,10 @@ use std::path::Path;
 use super::AgentSharedResources;
 use crate::queue::WorkOutcome;
 use netpipe_base::{ErrorKind, Result};
-use netpipe_context::agent::{AgentProblem, replace_active_warnings};
+use netpipe_context::agent::{UnrepairedProblemReport, replace_active_warnings};
 
 /// Finds an engine's askers. A wrong label, or one from the image, is reported with the other labels.
-pub(super) fn register_engine_clients(
+pub(super) fn register_labelled_containers(
     work: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
@@ -30,7 +30,7 @@ pub(super) fn register_engine_clients(
             Ok(true) => work.discovery.add_client(&id),
             Err(name) if !work.discovery.is_client(&id) => {
                 let why = format!("container `{name}` gets no discovery: its image is gone");
-                ignored.push(AgentProblem::new(
+                ignored.push(UnrepairedProblemReport::new(
                     "engine",
                     name,
                     why,

@@ -37,7 +37,7 @@ pub(super) fn retry_failed_cleanup(
     if work.cache.is_store_unavailable() {
         return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
     }
-    // A request would start a Docker that systemd has stopped. `handle_engine_connected` does the same work at its
+    // A request would start a Docker that systemd has stopped. `requeue_and_free_ips_on_connect` does the same work at its
     // return.
     if *cleanup == DockerCleanupTask::Addresses
         && mirrored_network::running_docker_sockets(&work.engines)
@@ -120,11 +120,11 @@ pub(super) fn remaining_boot_address_grace(work: &AgentSharedResources) -> Optio
 }
 
 /// Frees what containers have kept that went while nobody listened, before others start.
-pub(super) fn handle_engine_connected(
+pub(super) fn requeue_and_free_ips_on_connect(
     work: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
-    agent::send_dns_control_request(&work.settings.state_dir, &DnsControlRequest::FollowAll);
+    agent::connect_and_write_dns_request(&work.settings.state_dir, &DnsControlRequest::FollowAll);
     for key in std::mem::take(&mut *lock_ignoring_poison(&work.memory.docker.postponed)) {
         work.inbox.add(key, Duration::ZERO);
     }

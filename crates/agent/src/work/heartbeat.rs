@@ -30,7 +30,7 @@ const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);
 pub(super) type AnnouncedServiceAddresses = BTreeSet<(String, SocketAddr)>;
 
 #[derive(Default)]
-pub(super) struct AgentHeartbeat(Arc<Mutex<LeaseSession>>);
+pub(super) struct AgentLivenessLease(Arc<Mutex<LeaseSession>>);
 
 #[derive(Default)]
 struct LeaseSession {
@@ -45,7 +45,7 @@ struct LeaseSession {
     given_back: Option<u64>,
 }
 
-impl AgentHeartbeat {
+impl AgentLivenessLease {
     /// Keeps this host registered, with exactly these services; takes a new lease when one expires.
     /// None if the store does not answer in time.
     pub(super) fn renew(
@@ -92,7 +92,7 @@ impl AgentHeartbeat {
             renewed => renewed.err(),
         };
         let what = "cannot announce this host and its services to the other hosts";
-        netpipe_context::agent::set_failure_warning(
+        netpipe_context::agent::raise_or_clear_failure_warning(
             what,
             error,
             "make sure that the store accepts writes",
@@ -175,11 +175,11 @@ impl LeaseSession {
         let published = self.published.get_or_insert_default();
         for one in published.clone().symmetric_difference(services) {
             let (name, address) = (&one.0, one.1.to_string());
-            let key = service_announcement::announced_address_key(name, &address, lease);
+            let key = service_announcement::etcd_naming_endpoint_key(name, &address, lease);
             if services.contains(one) {
                 write(Op::put_leased(
                     key,
-                    service_announcement::announced_address_json(&address),
+                    service_announcement::etcd_naming_endpoint_json(&address),
                     lease,
                 ))?;
                 published.insert(one.clone());

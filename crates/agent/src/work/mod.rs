@@ -78,8 +78,8 @@ pub struct CrossRunWorkMemory {
     boot: boot_grace::BootAddressGraceTimer,
     docker: docker::WorkAwaitingEngineReturn,
     leases: dhcp_renewal::DhcpRenewerThreads,
-    pub services: announced_services::AnnouncedServiceCache,
-    presence: heartbeat::AgentHeartbeat,
+    pub services: announced_services::AnnouncedEndpointsByEngine,
+    presence: heartbeat::AgentLivenessLease,
 }
 
 impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
@@ -153,10 +153,10 @@ impl AgentSharedResources {
         let outcome = match key {
             WorkKey::All => Ok(self.queue_full_pass()),
             WorkKey::Kind(kind) => self.queue_objects_of_kind(*kind),
-            WorkKey::Object(id) => object_repair::reconcile(self, id, &mut subject),
-            WorkKey::Lists(owner) => Ok(object_repair::queue_routers_on_attachment_drift(
-                self, owner,
-            )),
+            WorkKey::Object(id) => object_repair::reconcile_one_object(self, id, &mut subject),
+            WorkKey::Lists(owner) => {
+                Ok(object_repair::queue_routers_if_rules_outdated(self, owner))
+            }
             WorkKey::RouterPort(of, netns, link) => Ok(
                 object_repair::queue_router_if_port_differs(self, of, *netns, *link),
             ),
@@ -164,7 +164,7 @@ impl AgentSharedResources {
             WorkKey::Leases(id) => dhcp_renewal::start_or_stop_renewer(self, id, &mut subject),
             WorkKey::Store => self.resync_with_store(ELECTION_TIMEOUT),
             WorkKey::Engine(socket) => docker::probe_and_resync_engine(self, socket),
-            WorkKey::Connected(socket) => docker::handle_engine_connected(self, socket),
+            WorkKey::Connected(socket) => docker::requeue_and_free_ips_on_connect(self, socket),
             WorkKey::Endpoints(socket, id) => docker::sync_or_postpone_endpoints(self, socket, id),
             WorkKey::Labels(socket, id) => Ok(docker::warn_of_ineffective_labels(
                 self,
@@ -183,9 +183,9 @@ impl AgentSharedResources {
             WorkKey::KeptNetworks => docker::queue_drifted_mirrored_networks(self),
             WorkKey::KeptNetwork(name) => docker::sync_mirrored_network(self, name),
             WorkKey::Services(socket) => announced_services::refresh_from_engine(self, socket),
-            WorkKey::Askers(socket) => discovery::register_engine_clients(self, socket),
+            WorkKey::Askers(socket) => discovery::register_labelled_containers(self, socket),
             WorkKey::Discovery => discovery::refresh_outage_state(self),
-            WorkKey::Reboot => reboot_cleanup::clean_up_if_needed(self),
+            WorkKey::Reboot => reboot_cleanup::stop_old_backends_if_rebooted(self),
             WorkKey::Connections => object_repair::recheck_open_connections(self),
             WorkKey::StaleFlows => self.delete_stale_flows(),
             WorkKey::Presence => self.renew_heartbeat(),

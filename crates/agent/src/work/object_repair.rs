@@ -33,7 +33,7 @@ enum ReconcileAction {
     Report,
 }
 
-fn targets_container(record: &AttachmentRecord) -> bool {
+fn is_container_attachment(record: &AttachmentRecord) -> bool {
     matches!(record.owner.target, Target::Container(_))
 }
 
@@ -66,7 +66,7 @@ fn choose_action(
         {
             return None;
         }
-        (DriftRemedy::Prune, Some(one)) if targets_container(one) => {
+        (DriftRemedy::Prune, Some(one)) if is_container_attachment(one) => {
             ReconcileAction::PruneAfterGrace
         }
         // A namespace may be made again under its name; `gc` gives it up.
@@ -82,7 +82,7 @@ fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<Pa
         .chain([record.clone()])
         .collect();
     ends.retain(|end| {
-        targets_container(end) && (end.sandbox.is_none() || end.is_docker_endpoint())
+        is_container_attachment(end) && (end.sandbox.is_none() || end.is_docker_endpoint())
     });
     let default = || {
         ctx.connect_engine()
@@ -157,15 +157,15 @@ fn diff_and_choose_action(
 }
 
 /// Brings one object to its record. The first look costs the store nothing, and mostly ends it.
-pub(super) fn reconcile(
+pub(super) fn reconcile_one_object(
     work: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
 ) -> Result<WorkOutcome> {
     if !work.inbox.take_full_check_request(id) {
-        return reconcile_with_comparison_depth(work, id, subject, ComparisonDepth::Frame);
+        return compare_to_depth_and_repair_one(work, id, subject, ComparisonDepth::Frame);
     }
-    let outcome = reconcile_with_comparison_depth(work, id, subject, ComparisonDepth::Whole);
+    let outcome = compare_to_depth_and_repair_one(work, id, subject, ComparisonDepth::Whole);
     if !matches!(outcome, Ok(WorkOutcome::Done)) {
         work.inbox
             .request_full_router_check(&WorkKey::Object(id.clone()));
@@ -173,7 +173,7 @@ pub(super) fn reconcile(
     outcome
 }
 
-fn reconcile_with_comparison_depth(
+fn compare_to_depth_and_repair_one(
     work: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
@@ -385,7 +385,7 @@ fn recheck_and_apply_action(
 
 /// Has a router repaired if a command was killed after it had recorded an attachment's new lists, names or health. If that
 /// cannot be told, the router's comparison reports why.
-pub(super) fn queue_routers_on_attachment_drift(
+pub(super) fn queue_routers_if_rules_outdated(
     work: &AgentSharedResources,
     owner: &AttachmentId,
 ) -> WorkOutcome {
@@ -414,7 +414,7 @@ pub(super) fn queue_router_if_port_differs(
     cookie: u64,
     index: u32,
 ) -> WorkOutcome {
-    let is_right = |ctx| router::compare::is_router_port_in_sync(&ctx, tenant, index);
+    let is_right = |ctx| router::compare::is_container_veth_or_lo_in_sync(&ctx, tenant, index);
     if !work
         .open_read_context(None)
         .and_then(is_right)

@@ -64,6 +64,6 @@ pub(super) fn remove_ports_without_backends(work: &AgentSharedResources) -> Resu
         return Ok(paused);
     }
     let ctx = work.open_write_context(None)?;
-    work.flush_context(&ctx, fabric_port::remove_unused_ports(&ctx))?;
+    work.flush_context(&ctx, fabric_port::release_and_close_unused_ports(&ctx))?;
     Ok(WorkOutcome::Done)
 }

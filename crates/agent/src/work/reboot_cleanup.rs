@@ -16,7 +16,7 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, drain, hub, lookup};
 /// The time between two looks at the backends that start while the store is unreachable.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn clean_up_if_needed(work: &AgentSharedResources) -> Result<WorkOutcome> {
+pub(super) fn stop_old_backends_if_rebooted(work: &AgentSharedResources) -> Result<WorkOutcome> {
     if !needs_cleanup(&work.open_read_context(None)?)? {
         return Ok(WorkOutcome::Done);
     }
@@ -27,7 +27,7 @@ pub(super) fn clean_up_if_needed(work: &AgentSharedResources) -> Result<WorkOutc
 fn does_hub_tell_peers_not_ready(ctx: &Context) -> Result<bool> {
     let hub = ctx
         .fabric_overlay()
-        .map(|_| lookup::open_hub_netns(ctx))
+        .map(|_| lookup::open_fabric_hub_netns(ctx))
         .transpose()?;
     hub.flatten().map_or(Ok(false), |hub| {
         hub::compare::is_advertising_not_ready(&hub)
@@ -37,7 +37,7 @@ fn does_hub_tell_peers_not_ready(ctx: &Context) -> Result<bool> {
 fn needs_cleanup(ctx: &Context) -> Result<bool> {
     let own = drain::list_drained_hosts(ctx)?.remove(&ctx.host);
     Ok(own.is_some_and(|it| it.boot.is_some())
-        || !readiness::are_backends_current_since_boot(ctx)?
+        || !readiness::has_no_stale_pre_reboot_health(ctx)?
         || does_hub_tell_peers_not_ready(ctx)?)
 }
 
@@ -55,7 +55,7 @@ fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
             backend::set_health(ctx, &seen.owner, BackendHealth::Stopped)?;
         }
     }
-    if !readiness::are_backends_current_since_boot(ctx)? {
+    if !readiness::has_no_stale_pre_reboot_health(ctx)? {
         return Ok(WorkOutcome::Again(READINESS_POLL_INTERVAL));
     }
     if does_hub_tell_peers_not_ready(ctx)? {

@@ -79,7 +79,8 @@ pub(super) fn restart_agent_if_changed(work: &AgentSharedResources) -> Result<Wo
     let settings = options.load_settings()?;
     let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
     if hash_settings(&settings) == work.origin.digest {
-        return setup::write_missing_setup_files(&ctx, options).map(|()| WorkOutcome::Done);
+        return setup::ensure_settings_file_and_cdi_symlink(&ctx, options)
+            .map(|()| WorkOutcome::Done);
     }
     ctx.records.check_embedded_store_allowed()?;
     // A new certificate may still lack its key. A store that is away is no mistake of the settings.

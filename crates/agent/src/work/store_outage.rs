@@ -26,9 +26,9 @@ impl AgentSharedResources {
         let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;
         let (what, kept) = (
             "cannot back up the CDI file",
-            cdi_devices::ensure_spec_copy(&ctx),
+            cdi_devices::ensure_spec_backup_in_state_dir(&ctx),
         );
-        agent::set_failure_warning(what, kept.err(), DISK_WRITE_HINT)
+        agent::raise_or_clear_failure_warning(what, kept.err(), DISK_WRITE_HINT)
             .inspect(|text| tracing::warn!("{text}"));
         let read = migration::backfill_host_addresses(&ctx)
             .and_then(|()| ObjectKind::Bridge.list_objects(&ctx));
@@ -73,7 +73,7 @@ impl AgentSharedResources {
     /// Updates the devices. Another host's new network is no fault, so this does not count as a repair.
     fn update_cdi_devices(&self, ctx: &Context) {
         let is_free = matches!(self.retry_outcome_if_paused(&["devices".into()]), Ok(None));
-        if !is_free || cdi_devices::sync_devices(ctx).is_err() {
+        if !is_free || cdi_devices::sync_cdi_and_podman_networks(ctx).is_err() {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Devices), Duration::ZERO);
         }

@@ -61,7 +61,7 @@ pub fn merge_option_and_label_lists(
 
 /// Gives the record of an earlier container the lists in the labels of the one that has its name now. Returns the
 /// record if it may have changed.
-pub(crate) fn apply_lists_to_inherited_record(
+pub(crate) fn save_lists_of_recreated_container(
     ctx: &Context,
     place: &ResolvedTarget,
     record: &AttachmentRecord,
@@ -124,7 +124,7 @@ pub fn find_ineffective_label_warnings(
             // A reverse proxy is in such a network and in one of the engine's on purpose.
             others.extend(format_bypass_warnings(&container.endpoints, &links));
         }
-        others.extend(ignored_mac_warning(container, &links));
+        others.extend(docker_mac_option_ignored_warning(container, &links));
 
         // Docker lists a container as running while it removes its links, and answers this only afterwards.
         let mut runs = || {
@@ -206,7 +206,10 @@ fn find_label_mistakes(
 }
 
 /// Docker applies `--mac-address` only to its own networks, and a container with a device may have none.
-fn ignored_mac_warning(container: &ListedContainer, links: &[AttachmentRecord]) -> Option<String> {
+fn docker_mac_option_ignored_warning(
+    container: &ListedContainer,
+    links: &[AttachmentRecord],
+) -> Option<String> {
     let has_only_devices = container.network_mode == "none";
     let link = links
         .iter()

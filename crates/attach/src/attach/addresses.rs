@@ -9,7 +9,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address::{
-    self, AddressConflictQuery, AddressRequester, neighbour_probe, unrecorded_use,
+    self, AddressConflictQuery, AddressRequesterKind, neighbour_probe, unrecorded_use,
 };
 use netpipe_host::ipam_warning;
 use netpipe_lookup::attach_point::AttachPoint;
@@ -68,7 +68,7 @@ pub fn choose_and_validate_ips(
     networks: &NamedNetworkSpecs,
 ) -> Result<Vec<IpNetwork>> {
     let network = record.network.as_ref();
-    let spaces = address::list_address_spaces(
+    let spaces = address::list_segment_address_spaces(
         ctx,
         networks,
         Segment::from_attachment(record).as_ref(),
@@ -78,7 +78,7 @@ pub fn choose_and_validate_ips(
     let wanted = AddressConflictQuery {
         // Without a record, no network has a say.
         networks: if request.no_register { &[] } else { networks },
-        ..AddressConflictQuery::new(AddressRequester::Attachment(&reserved), &[], &spaces)
+        ..AddressConflictQuery::new(AddressRequesterKind::Attachment(&reserved), &[], &spaces)
     };
     let mut addresses = missing.addresses.clone();
     if let Some(name) = network.filter(|_| missing.auto) {

@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 
 use netpipe_base::Error;
-use netpipe_lookup::target::canonicalize_target;
+use netpipe_lookup::target::canonicalize_netns_path;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
@@ -292,7 +292,7 @@ pub fn with_previous_shape_and_security(
     }
     if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
         let named = request.config.peer_ifname.as_ref();
-        if canonicalize_target(&wanted.target) == end.target
+        if canonicalize_netns_path(&wanted.target) == end.target
             && named.is_none_or(|name| *name == end.ifname)
         {
             wanted.shape = wanted.shape.or(end.shape);

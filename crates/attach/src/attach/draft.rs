@@ -28,7 +28,7 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
-    AttachRequest, BridgeFlag, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec,
+    AttachRequest, BridgeOrPortFlag, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec,
     NicSubinterfaceMode,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
@@ -66,7 +66,7 @@ pub struct AttachmentDraft {
 }
 
 /// The owner of the new attachment, if its interface name is free.
-fn choose_id_with_free_ifname(
+fn choose_free_container_ifname_as_id(
     ctx: &Context,
     site: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -133,7 +133,7 @@ impl AttachmentDraft {
         common: &HostLinksAndNetworks,
     ) -> Result<Self> {
         let (mut attach_point, rules) = (segment.attach_point, segment.rules);
-        let owner = choose_id_with_free_ifname(ctx, site, request, records)?;
+        let owner = choose_free_container_ifname_as_id(ctx, site, request, records)?;
         let on_nic = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
         let home = read_original_nic_state(ctx, site, request, &attach_point, &owner)?;
@@ -284,7 +284,7 @@ impl AttachmentDraft {
             host_target::reject_second_tenant_link(&record, records)?;
         }
         access::validate::validate_access_lists(ctx, &record.own_access_lists(), named)?;
-        services::allocate::validate_backend(ctx, &record.service_names(), named)?;
+        services::allocate::check_network_allows_backends(ctx, &record.service_names(), named)?;
         Ok(Self {
             yields: needs_backup_route_metric(ctx, request, records, network.as_ref()),
             others: Vec::from_iter(records.iter().filter(|_| record.backend.is_some()).cloned()),
@@ -514,13 +514,13 @@ pub(super) fn build_base_record(
 ) -> Result<AttachmentRecord> {
     let kind = attach_point.kind();
     let link = match &peer {
-        Some(peer) => veth::derive_pair_name(&owner, peer)?,
+        Some(peer) => veth::derive_network_name_for_pair(&owner, peer)?,
         None => request.link.name.clone(),
     };
     let network = match &request.network {
         _ if request.no_register => None,
         Some(name) => Some(name.clone()),
-        None => Some(network::default_network_for_request(
+        None => Some(network::choose_network_name_by_link_and_vlan(
             networks, request, &link,
         )?),
     };
@@ -634,7 +634,7 @@ fn build_initial_lease_state(
 
 /// The ports of a mesh are isolated too, and a bridge forwards nothing between two such ports.
 fn reject_isolation_on_mesh(ctx: &Context, request: &AttachRequest) -> Result<()> {
-    if !request.bridge_flags.contains(&BridgeFlag::Isolated) {
+    if !request.bridge_flags.contains(&BridgeOrPortFlag::Isolated) {
         return Ok(());
     }
     for tunnel in ctx.registry()?.tunnels()? {

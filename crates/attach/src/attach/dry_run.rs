@@ -59,7 +59,7 @@ pub fn dry_run_with_given_networks(
                 ctx.origin.reject_engine_managed_link(record)?;
                 let network = common.network_by_name(record.network.as_ref())?;
                 let network = record.network.as_ref().zip(network.as_ref());
-                services::allocate::validate_service_creation(ctx, services, network, &[])?;
+                services::allocate::check_services_can_be_allocated(ctx, services, network, &[])?;
             }
             if difference.leaves_link_unchanged() {
                 return Ok(Vec::new());
@@ -87,7 +87,7 @@ pub fn dry_run_with_given_networks(
                 &common.networks,
                 |_| false,
             )?;
-            services::allocate::validate_services_for_record(
+            services::allocate::check_record_services_allocatable(
                 ctx,
                 &planned.record,
                 &common.networks,
@@ -156,7 +156,7 @@ fn plan_replacement(
     draft.record.home = home.cloned().or(draft.record.home);
     draft.record.replaces = Some(Box::new(record.clone()));
     let planned = draft.choose_addresses_and_plan(ctx, site, &anew)?;
-    services::allocate::validate_services_for_record(ctx, &planned.record, &common.networks)?;
+    services::allocate::check_record_services_allocatable(ctx, &planned.record, &common.networks)?;
     steps.extend(planned.steps);
     steps.extend(lease::dry_run_user_route_steps(
         &planned.record,

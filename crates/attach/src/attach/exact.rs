@@ -120,7 +120,7 @@ fn create_or_update_attachment(
         }
     }
 
-    remove::reclaim_nic_if_needed(ctx, &mut site, request)?;
+    remove::free_nic_if_gone_target_holds_it(ctx, &mut site, request)?;
     recreate_link(ctx, site, request, &record)
 }
 
@@ -285,7 +285,7 @@ fn must_reclaim_default_route(
     });
     needs_route
         && !needed_route
-        && default_routes::list_not_displaced(before, others)
+        && default_routes::list_not_displaced_by_other_attachment(before, others)
             != default_routes::list_in_attachment_record(before)
 }
 
@@ -325,7 +325,11 @@ pub fn dry_run_exact_attach(
             &common.networks,
             may_leave,
         )?;
-        services::allocate::validate_services_for_record(ctx, &planned.record, &common.networks)?;
+        services::allocate::check_record_services_allocatable(
+            ctx,
+            &planned.record,
+            &common.networks,
+        )?;
         lines.extend(steps_to_shell_commands(
             &planned.steps,
             &place.nsenter_command(),

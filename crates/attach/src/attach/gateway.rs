@@ -25,7 +25,7 @@ pub fn find_for_default_route(
     record: &AttachmentRecord,
     on: &AttachPoint,
 ) -> Result<Vec<IpAddr>> {
-    if !record.default_route || !link_needs_gateway(record, on) {
+    if !record.default_route || !is_multi_access_link(record, on) {
         return Ok(Vec::new());
     }
     let is_given = |ip: &&IpNetwork| match ip.is_ipv4() {
@@ -57,7 +57,7 @@ pub fn find_for_default_route(
 
 /// Whether the link is a shared segment. A point-to-point, dummy or host-routed link accepts
 /// packets for any destination.
-fn link_needs_gateway(record: &AttachmentRecord, on: &AttachPoint) -> bool {
+fn is_multi_access_link(record: &AttachmentRecord, on: &AttachPoint) -> bool {
     match on {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
         AttachPoint::OnNic(_) => !record
@@ -105,7 +105,8 @@ fn no_gateway_error(
         ),
         false => format!("--default-route needs a gateway, and none is known for `{name}`"),
     });
-    let routes = route::list(host).or_fail_with(|| "cannot read the host's routes".into())?;
+    let routes =
+        route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
     let link = on.host_link().map(|link| link.index);
     let mut near = routes.iter().filter(|route| Some(route.link) == link);
     let near = near.find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));

@@ -144,7 +144,7 @@ pub fn create_attachments(
         services::allocate::ensure_backend_services(ctx, record).map(|new| claimed.merge(new))
     };
     let admitted = records.try_for_each(claim);
-    let done = admitted.and_then(|()| execute_plans(ctx, all, plans, locks));
+    let done = admitted.and_then(|()| reserve_apply_and_commit_plans(ctx, all, plans, locks));
     if !matches!(&done, Ok(Ok(all)) if all.iter().all(Result::is_ok)) {
         claimed.remove_if_unused(ctx);
     }
@@ -152,7 +152,7 @@ pub fn create_attachments(
 }
 
 /// Reserves and creates the planned attachments, and releases the locks.
-fn execute_plans(
+fn reserve_apply_and_commit_plans(
     ctx: &Context,
     all: Vec<OpenTargetWithRequests<'_, '_>>,
     plans: Vec<TargetAttachPlan>,
@@ -218,11 +218,11 @@ fn lock_and_snapshot_host_links(
     };
     let (mut locks, mut links) = ctx.lock_links(&mut site.host, &names)?;
     if let ([request], true) = (*requests, alone)
-        && remove::nic_may_need_reclaim(request, links.get(&request.link.name))
+        && remove::may_gone_target_hold_nic(request, links.get(&request.link.name))
     {
         // Recalling the NIC takes the same lock.
         drop(locks);
-        remove::reclaim_nic(ctx, request, &site.place.target)?;
+        remove::free_nic_held_by_gone_target(ctx, request, &site.place.target)?;
         (locks, links) = ctx.lock_links(&mut site.host, &names)?;
     }
     Ok((locks, HostLinksAndNetworks::read(ctx, links)?))
@@ -267,7 +267,8 @@ impl OpenTargetWithRequests<'_, '_> {
             let is_held = was_held || ctx.origin.engine_network().is_some();
             draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();
             let planned = draft.choose_addresses_and_plan(ctx, site, request);
-            let mut planned = planned.map_err(|error| add_ifname_hint(error, request, &known))?;
+            let mut planned =
+                planned.map_err(|error| add_extend_existing_link_hint(error, request, &known))?;
             if let Some(earlier) = &site.earlier {
                 lease_fallback::allow_fallback_in_steps(ctx, earlier, &mut planned.steps);
             }
@@ -288,7 +289,7 @@ impl OpenTargetWithRequests<'_, '_> {
                 &planned.steps,
                 self.records,
             ));
-            warnings.extend(vlan_bypass_warning(site, request, &known));
+            warnings.extend(other_network_bypasses_vlan_warning(site, request, &known));
             plan.warnings.push(warnings);
             plan.steps.extend(planned.steps);
         }
@@ -297,7 +298,7 @@ impl OpenTargetWithRequests<'_, '_> {
 }
 
 /// A warning for a container in a VLAN that is also on a network which is not netpipe's.
-fn vlan_bypass_warning(
+fn other_network_bypasses_vlan_warning(
     site: &OpenTarget<'_>,
     request: &AttachRequest,
     known: &[AttachmentRecord],
@@ -363,7 +364,11 @@ pub fn simulate_attachment(inside: &mut NetnsSnapshot, record: &AttachmentRecord
 
 /// Adds a hint to a conflict with another attachment's subnet: without `--ifname`, a request
 /// creates a new attachment instead of extending that one.
-fn add_ifname_hint(error: Error, request: &AttachRequest, records: &[AttachmentRecord]) -> Error {
+fn add_extend_existing_link_hint(
+    error: Error,
+    request: &AttachRequest,
+    records: &[AttachmentRecord],
+) -> Error {
     let near = records
         .iter()
         .find(|record| subnet_overlaps_attachment(request, record));

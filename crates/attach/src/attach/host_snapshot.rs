@@ -162,7 +162,7 @@ impl HostLinksAndNetworks {
         let is_used = matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.carrier);
         let is_likely = || {
             let is_settled = is_used && segment.rules.is_empty() && !leases;
-            !is_settled || firewall::has_third_party_tables().unwrap_or(false)
+            !is_settled || firewall::has_tables_besides_iptables_and_engines().unwrap_or(false)
         };
         if request.no_firewall || !is_likely() {
             return;

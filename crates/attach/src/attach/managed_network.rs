@@ -119,7 +119,11 @@ pub fn validate_request(request: &AttachRequest, network: NamedNetwork<'_>) -> R
         lease.is_some(),
         network,
     )?;
-    publish::validate_ports(&request.publish, &addresses, network.map(|(_, spec)| spec))
+    publish::check_network_can_publish_ports(
+        &request.publish,
+        &addresses,
+        network.map(|(_, spec)| spec),
+    )
 }
 
 /// Refuses addresses that the router would not route, or that would take others' packets.

@@ -204,7 +204,7 @@ fn create_update_or_replace(
     if difference.conflicts.is_empty() {
         return update_in_place(ctx, &mut site, request, record, records, difference);
     }
-    remove::reclaim_nic_if_needed(ctx, &mut site, request)?;
+    remove::free_nic_if_gone_target_holds_it(ctx, &mut site, request)?;
     if !request.replace {
         return Err(already_attached_error(record, &difference));
     }
@@ -237,7 +237,7 @@ pub fn recreate_attachment(
         let Some((record, _)) = find_matching_attachment(request, records) else {
             return create_attachment(ctx, &mut site, request, records, None);
         };
-        remove::reclaim_nic_if_needed(ctx, &mut site, request)?;
+        remove::free_nic_if_gone_target_holds_it(ctx, &mut site, request)?;
         replace_attachment(ctx, site, request, record)
     });
     update_dns_and_restart_renewer(ctx, request, made)
@@ -343,7 +343,7 @@ fn free_conflicting_ip_or_fail(
     taken: AddressConflict,
 ) -> Result<()> {
     let given = request.static_ips_of_both_ends().any(|ip| ip == taken.ip);
-    if !given || recover::reclaim_address_best_effort(ctx, &taken)? {
+    if !given || recover::try_free_abandoned_address(ctx, &taken)? {
         return Ok(());
     }
     if taken.held.holder.is_some()
@@ -363,7 +363,7 @@ fn free_conflicting_ip_or_fail(
 }
 
 /// Updates `named`, `unprobed` and `own_port_security` from a repeated request. Returns the record if it changed.
-fn save_request_flags_in_record(
+fn write_request_flags_to_store(
     ctx: &Context,
     site: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -405,7 +405,7 @@ fn update_in_place(
         record.network.as_ref(),
         services.as_deref().unwrap_or_default(),
     );
-    services::allocate::validate_backend_by_network_name(ctx, names, network)?;
+    services::allocate::check_named_network_allows_backends(ctx, names, network)?;
     let new = services::allocate::find_missing_services(ctx, network, names)?;
     let mut updated = record.clone();
     let update = || {
@@ -456,7 +456,7 @@ fn repair_and_add_addresses(
     records: &[AttachmentRecord],
     difference: &AttachRequestDiff,
 ) -> Result<AttachOutcome> {
-    let told = save_request_flags_in_record(ctx, site, request, record)?;
+    let told = write_request_flags_to_store(ctx, site, request, record)?;
     let record = told.as_ref().unwrap_or(record);
     let repaired =
         repair::repair_attachment(ctx, site, record, records, repair::NetAdminRepairMode::Skip)?;
@@ -508,7 +508,7 @@ fn replace_attachment(
             error.with_hint("to drop the access lists, omit them and pass --exact")
         },
     )?;
-    services::allocate::validate_backend_by_network_name(
+    services::allocate::check_named_network_allows_backends(
         ctx,
         &request.services,
         request.network.as_ref(),
@@ -574,19 +574,19 @@ fn restore_with_retries(
     record: &AttachmentRecord,
 ) -> Result<()> {
     ctx.interrupt.clear_received_signal();
-    let mut back = restore_from_record(ctx, place, record);
+    let mut back = restore_torn_down_attachment(ctx, place, record);
     for _ in 0..MAX_RESTORE_RETRIES {
         let away = matches!(&back, Err(why) if why.kind() == ErrorKind::Unreachable);
         if !away || ctx.interrupt.sleep_for(Duration::from_secs(1)).is_err() {
             break;
         }
-        back = restore_from_record(ctx, place, record);
+        back = restore_torn_down_attachment(ctx, place, record);
     }
     back
 }
 
 /// Restores an attachment, however much of it has been taken down.
-pub fn restore_from_record(
+pub fn restore_torn_down_attachment(
     ctx: &Context,
     place: &ResolvedTarget,
     record: &AttachmentRecord,

@@ -98,7 +98,7 @@ pub fn describe_unrequested_settings(
 }
 
 /// Describes the requested options that a plain repeat of `attach` does not compare.
-pub fn describe_uncompared_option_diffs(
+pub fn describe_unmet_minor_options(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<String> {
@@ -156,7 +156,7 @@ pub fn describe_uncompared_option_diffs(
 }
 
 /// Describes the settings that have the requested value, but differ in whether they follow the bridge or the network.
-pub fn describe_own_vs_inherited_diffs(
+pub fn describe_setting_origin_mismatches(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<String> {
@@ -228,7 +228,7 @@ fn describe_extras_needing_new_link(
     // An attachment may be older than the registered network of its link.
     let is_default = |name: &NetworkName| {
         [networks, &[]].iter().any(|all| {
-            network::default_network_for_request(all, request, &record.link)
+            network::choose_network_name_by_link_and_vlan(all, request, &record.link)
                 .ok()
                 .is_none_or(|it| it == *name)
         })
@@ -298,7 +298,8 @@ pub fn can_change_in_place(
             .filter_map(LeaseKind::from_address_spec),
     );
     let leases = &record.leasing.asks;
-    let network = network::default_network_for_request(networks, request, &record.link).ok();
+    let network =
+        network::choose_network_name_by_link_and_vlan(networks, request, &record.link).ok();
     diff == AttachmentDiff::default()
         && has_link == link
         && request.link.kind.is_none_or(|kind| kind == record.kind)

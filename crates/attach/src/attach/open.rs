@@ -77,7 +77,7 @@ fn list_needed_sysctl_keys(
         return of(&dev, inside.link(&dev).is_some());
     };
     let dev = &record.owner.ifname;
-    let mut settings = addressing::sysctl_keys_for_attachment(record, inside);
+    let mut settings = addressing::sysctl_keys_to_read_for_attachment(record, inside);
     settings.extend(of(dev, inside.link(dev).is_some()));
     if request.replace {
         // A recreated interface starts with the defaults.

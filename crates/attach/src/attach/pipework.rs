@@ -8,7 +8,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_lookup::{attach_point, cgroup};
 use netpipe_spec::pipework::{
-    ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, PipeworkAttachRequest,
+    ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, TranslatedAttachRequest,
 };
 use netpipe_spec::{IfName, Target};
 
@@ -16,7 +16,10 @@ use netpipe_spec::{IfName, Target};
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Resolves pipework's link argument on this host.
-pub fn resolve_link_arg(ctx: &Context, plug: PipeworkAttachArgs) -> Result<PipeworkAttachRequest> {
+pub fn resolve_link_arg(
+    ctx: &Context,
+    plug: PipeworkAttachArgs,
+) -> Result<TranslatedAttachRequest> {
     with_error_context(&format!("cannot attach to `{}`", plug.link), || {
         let name = match &plug.link {
             HostLinkArg::Name(name) => ctx.canonical_link_name(name)?,

@@ -50,7 +50,7 @@ fn restore_removed_link(
     let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
     ctx.registry()?
         .reserve_attachment(&pending, None, &addresses)??;
-    super::restore_from_record(ctx, place, record)
+    super::restore_torn_down_attachment(ctx, place, record)
 }
 
 /// Returns the target's remaining records. A link that is exactly as requested stays, and so keeps its leases.

@@ -5,13 +5,13 @@ use netpipe_context::Context;
 use netpipe_spec::{
     AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkSpec, Target, has_ovs_prefix,
 };
-use netpipe_tenants::ipam::network::{self, ResolvedLinkArg};
+use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 
 /// Looks up the link, and checks that the options agree with it and with each other.
 pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Result<AttachRequest> {
     build_for_resolved_link(
         target,
-        network::resolve_link_arg(ctx, args.link.clone())?,
+        network::resolve_attach_link_arg(ctx, args.link.clone())?,
         args,
     )
 }
@@ -19,7 +19,7 @@ pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Res
 /// The request for a link that was looked up.
 pub(super) fn build_for_resolved_link(
     target: Target,
-    meant: ResolvedLinkArg,
+    meant: ResolvedAttachLinkArg,
     args: AttachLinkArgs,
 ) -> Result<AttachRequest> {
     let mut request = AttachRequest::new(target, meant.link, args.addresses);

@@ -9,7 +9,7 @@ use super::compare::{
 use super::draft::{build_base_record, validate_link_options};
 use super::exact::needs_new_link;
 use super::managed_network;
-use super::omitted_options::{can_change_in_place, describe_own_vs_inherited_diffs};
+use super::omitted_options::{can_change_in_place, describe_setting_origin_mismatches};
 use super::request::build_for_resolved_link;
 use crate::link::names;
 use netpipe_base::Result;
@@ -21,7 +21,7 @@ use netpipe_spec::{
     option_samples,
 };
 use netpipe_sys::link::Link;
-use netpipe_tenants::ipam::network::ResolvedLinkArg;
+use netpipe_tenants::ipam::network::ResolvedAttachLinkArg;
 
 /// The request for what follows `netpipe attach web`.
 fn parse_request(line: &str) -> AttachRequest {
@@ -34,7 +34,7 @@ fn parse_request(line: &str) -> AttachRequest {
         ),
         other => panic!("{other:?} needs a host"),
     };
-    let meant = ResolvedLinkArg {
+    let meant = ResolvedAttachLinkArg {
         link,
         network: None,
         vlan: None,
@@ -298,8 +298,10 @@ fn an_mtu_that_equals_the_default_differs_from_none() {
     let lines = ["br0 10.0.0.5/24", "br0 10.0.0.5/24 --mtu 1500"];
     for old in lines {
         for new in lines {
-            let found =
-                describe_own_vs_inherited_diffs(&parse_request(new), &draft_record(old).unwrap());
+            let found = describe_setting_origin_mismatches(
+                &parse_request(new),
+                &draft_record(old).unwrap(),
+            );
             assert_eq!(found.is_empty(), old == new);
         }
     }

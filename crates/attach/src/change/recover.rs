@@ -124,7 +124,7 @@ pub fn complete_or_roll_back(
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecoveryOutcome> {
     if record.phase() == LifecyclePhase::Leaving {
-        return remove::remove_attachment(ctx, target_to_presence(place), record)
+        return remove::remove_attachment(ctx, optional_target_to_here_or_gone(place), record)
             .map(|()| AttachmentRecoveryOutcome::Detached);
     }
     if record.boot_id != ctx.boot_id()? {
@@ -163,7 +163,7 @@ pub fn roll_back_even_if_complete(
     roll_back_pending_record(ctx, Some(site), record).map(drop)
 }
 
-fn target_to_presence(place: Option<&ResolvedTarget>) -> TargetPresence<'_> {
+fn optional_target_to_here_or_gone(place: Option<&ResolvedTarget>) -> TargetPresence<'_> {
     place.map_or(TargetPresence::Gone, TargetPresence::Here)
 }
 
@@ -172,7 +172,7 @@ fn roll_back_pending_record(
     site: Option<OpenTarget<'_>>,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecoveryOutcome> {
-    let presence = target_to_presence(site.as_ref().map(|site| site.place));
+    let presence = optional_target_to_here_or_gone(site.as_ref().map(|site| site.place));
     if let Some(before) = &record.replaces {
         remove::roll_back_replacement(ctx, presence, record, before)?;
         return Ok(AttachmentRecoveryOutcome::PutBack((**before).clone()));
@@ -259,7 +259,7 @@ fn run_rollback_steps(
     });
     first_failed_step_error(failed)?;
     ctx.registry()?.update_attachment(record, before)?;
-    publish::withdraw_published_ports(ctx, &[record])?;
+    publish::withdraw_ports_and_access_lists(ctx, &[record])?;
     let mut gone = record.adding.clone();
     gone.extend(record.leasing.addresses());
     gone.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
@@ -279,7 +279,7 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
         {
             ctx.interrupt.fail_if_interrupted()?;
             let taken = registry.build_address_conflict(held, &network, ip);
-            match reclaim_address_if_abandoned(ctx, &taken) {
+            match free_address_if_abandoned(ctx, &taken) {
                 Ok(is_free) => freed |= is_free,
                 // Stop: each further container would wait for the same timeout.
                 Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(freed),
@@ -299,14 +299,14 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
 
 /// Frees a taken address if its holder is gone, or a netpipe on this host crashed while holding it.
 /// Returns whether it did. A target that is locked or in an unknown state is left alone.
-pub fn reclaim_address_best_effort(ctx: &Context, taken: &AddressConflict) -> Result<bool> {
-    match reclaim_address_if_abandoned(ctx, taken) {
+pub fn try_free_abandoned_address(ctx: &Context, taken: &AddressConflict) -> Result<bool> {
+    match free_address_if_abandoned(ctx, taken) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         freed => Ok(freed.unwrap_or(false)),
     }
 }
 
-fn reclaim_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Result<bool> {
+fn free_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Result<bool> {
     if let Some(entry) = taken.as_host_address() {
         return ctx.registry()?.find_or_free_stale_address(&entry, true);
     }
@@ -374,7 +374,7 @@ pub fn reclaim_abandoned_ports(
         };
         // The ports go with the attachment, as its addresses do.
         let held = AddressRecord::new_owned_by(&record.owner);
-        reclaim_address_best_effort(
+        try_free_abandoned_address(
             ctx,
             &ctx.registry()?
                 .build_address_conflict(held, network, ip.ip()),

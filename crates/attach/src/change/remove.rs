@@ -7,7 +7,7 @@ use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::targets::old_netns::{self, OldNetns};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
-use netpipe_context::undo::combine_errors;
+use netpipe_context::undo::first_error_with_rest_as_hints;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, FailedSteps, fault_injection};
 use netpipe_host::bridge::{bridge_record, linux_bridge, mtu, vlan_filtering};
@@ -85,7 +85,7 @@ pub fn tear_down_kernel_state(
     }
     match failed.is_empty() {
         true => Ok(()),
-        false => Err(combine_errors(
+        false => Err(first_error_with_rest_as_hints(
             failed.into_iter().map(|(_, error)| error).collect(),
         )),
     }
@@ -210,7 +210,7 @@ fn clean_up_host_objects(
         mtu::disable_accept_ra_again(&ctx.to_uninterruptible(), &record.link, record.port_mtu())?;
     }
     if failed.is_empty() && record.nic.is_some() {
-        let steps = nic_cleanup_steps(ctx, host, record)?;
+        let steps = shim_and_vlan_deletion_steps(ctx, host, record)?;
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
     }
     Ok(failed)
@@ -274,7 +274,7 @@ pub fn plan_lease_release(
 }
 
 /// The steps that remove the shim and VLANs that were created for a link on a NIC.
-fn nic_cleanup_steps(
+fn shim_and_vlan_deletion_steps(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -391,7 +391,7 @@ pub fn remove_attachment(
         return Ok(());
     };
     tear_down_kernel_state(ctx, presence, &record)?;
-    publish::withdraw_published_ports(ctx, &[&record])?;
+    publish::withdraw_ports_and_access_lists(ctx, &[&record])?;
     if let TargetPresence::Here(place) = presence {
         bypass_guard::release_docker_dns_block_of_link(&record, &place.netns)?;
     }
@@ -433,7 +433,7 @@ pub fn roll_back_replacement(
     tear_down_kernel_state(ctx, presence, record)?;
     let registry = ctx.registry()?;
     registry.update_attachment(record, before)?;
-    publish::withdraw_published_ports(ctx, &[record])?;
+    publish::withdraw_ports_and_access_lists(ctx, &[record])?;
     let mut gone: Vec<_> = record.all_addresses().copied().collect();
     gone.retain(|ip| !before.has_address(record.network.as_ref(), ip.ip()));
     registry.free_addresses(record, &gone)
@@ -441,7 +441,7 @@ pub fn roll_back_replacement(
 
 /// Whether a request may name a NIC that an attachment to a vanished target has not returned yet.
 /// `found` is the host's link of that name.
-pub fn nic_may_need_reclaim(request: &AttachRequest, found: Option<&Option<Link>>) -> bool {
+pub fn may_gone_target_hold_nic(request: &AttachRequest, found: Option<&Option<Link>>) -> bool {
     let marked = |link: &Link| {
         link.alias
             .as_deref()
@@ -452,21 +452,25 @@ pub fn nic_may_need_reclaim(request: &AttachRequest, found: Option<&Option<Link>
     may_move && found.is_some_and(|found| found.as_ref().is_none_or(marked))
 }
 
-/// Calls [`reclaim_nic`] if the request's NIC may be away.
-pub fn reclaim_nic_if_needed(
+/// Calls [`free_nic_held_by_gone_target`] if the request's NIC may be away.
+pub fn free_nic_if_gone_target_holds_it(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     request: &AttachRequest,
 ) -> Result<()> {
     let found = links::find(&mut site.host, &request.link.name)?;
-    match nic_may_need_reclaim(request, Some(&found)) {
-        true => reclaim_nic(ctx, request, &site.place.target),
+    match may_gone_target_hold_nic(request, Some(&found)) {
+        true => free_nic_held_by_gone_target(ctx, request, &site.place.target),
         false => Ok(()),
     }
 }
 
 /// Brings back a requested NIC that was moved into a target which is gone.
-pub fn reclaim_nic(ctx: &Context, request: &AttachRequest, target: &Target) -> Result<()> {
+pub fn free_nic_held_by_gone_target(
+    ctx: &Context,
+    request: &AttachRequest,
+    target: &Target,
+) -> Result<()> {
     let name = &request.link.name;
     let registry = ctx.registry()?;
     for owner in registry.attachment_ids_on_link(name)? {

@@ -10,7 +10,7 @@ use netpipe_context::{Context, agent};
 use netpipe_exec::dns::resolv_conf::{NetpipeNameserver, ResolvConf};
 use netpipe_host::dns::server::{choose_nameserver, is_disabled_by_label, needs_netpipe_dns};
 use netpipe_host::dns::{bypass_guard, server};
-use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::LinkKind;
 use netpipe_tenants::{ConvergeScope, converge};
 
@@ -31,8 +31,8 @@ pub fn add_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     if !is_alone && !server::is_dns_enabled_on_host(ctx) {
         return;
     }
-    let listed = configure_container_dns(ctx, record, is_alone);
-    agent::sync_dns_for_container(&ctx.state_dir, record.netns_cookie);
+    let listed = point_container_at_netpipe_dns(ctx, record, is_alone);
+    agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     match listed {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             let target = &record.owner.target;
@@ -44,7 +44,7 @@ pub fn add_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     }
 }
 
-fn configure_container_dns(
+fn point_container_at_netpipe_dns(
     ctx: &Context,
     record: &mut AttachmentRecord,
     is_alone: bool,
@@ -75,7 +75,7 @@ fn configure_container_dns(
     let _lock = ctx.lock_targets([&record.owner.target])?;
     // netpipe finds the engine's own server by the file, so the record comes first.
     let Some(noted) =
-        update_record_and_converge(ctx, record, |it| it.resolv_conf = Some(file.clone()))?
+        update_record_and_router(ctx, record, |it| it.resolv_conf = Some(file.clone()))?
     else {
         return Ok(());
     };
@@ -97,15 +97,15 @@ pub fn record_container_dns_servers(
     servers: &[IpAddr],
     process: Option<u32>,
 ) {
-    let dns = Box::new(ContainerDns {
+    let dns = Box::new(ContainerDnsNamesAndServers {
         servers: servers.into(),
         process,
-        ..ContainerDns::default()
+        ..ContainerDnsNamesAndServers::default()
     });
     let target = &record.owner.target;
     let noted = ctx.lock_targets([target]);
     if let Err(error) =
-        noted.and_then(|_lock| update_record_and_converge(ctx, record, |it| it.dns = Some(dns)))
+        noted.and_then(|_lock| update_record_and_router(ctx, record, |it| it.dns = Some(dns)))
     {
         ctx.warn(format!(
             "cannot record the DNS servers of `{target}`: {error}"
@@ -114,7 +114,7 @@ pub fn record_container_dns_servers(
 }
 
 /// Changes the current record of a locked target, and returns it; none if it has been detached.
-fn update_record_and_converge(
+fn update_record_and_router(
     ctx: &Context,
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),

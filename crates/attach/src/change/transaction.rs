@@ -299,7 +299,7 @@ impl<'a> OpenTransaction<'a> {
         }
         // The agent may still know the address's last holder, which had another list.
         if let Some((record, _)) = self.leased.first().filter(|_| self.needs_netpipe_dns) {
-            agent::sync_dns_for_container(&ctx.state_dir, record.netns_cookie);
+            agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
         }
         if let Err(error) = self.executor.run_steps(self.later)
             && !matches!(error.kind(), ErrorKind::Interrupted(_))

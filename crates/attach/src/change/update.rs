@@ -17,7 +17,7 @@ use netpipe_context::targets::target_state;
 use netpipe_context::undo::keep_or_roll_back_steps;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, dry_run, fault_injection};
-use netpipe_host::bridge::mtu::update_bridge_mtu;
+use netpipe_host::bridge::mtu::recompute_and_set_kernel_bridge_mtu;
 use netpipe_host::dns::bypass_guard;
 use netpipe_lookup::ResolvedTarget;
 use netpipe_lookup::attach_point::AttachPoint;
@@ -283,7 +283,7 @@ impl<'p> PreparedUpdate<'p> {
             converge(ctx, ConvergeScope::Linked(&[pending]))?;
         }
         if before.mtu != pending.mtu && pending.kind == LinkKind::Bridge {
-            update_bridge_mtu(ctx, &pending.link)?;
+            recompute_and_set_kernel_bridge_mtu(ctx, &pending.link)?;
         }
         delete_flows_of_freed_ips(ctx, before, pending)?;
         resolv_conf::update_nameserver_to_new_gateway(ctx, before, pending);

@@ -40,8 +40,10 @@ pub fn list_needed_sysctl_keys(
     after: &AttachmentRecord,
     inside: &NetnsSnapshot,
 ) -> Vec<String> {
-    let mut keys = addressing::sysctl_keys_for_attachment(before, inside);
-    keys.extend(addressing::sysctl_keys_for_attachment(after, inside));
+    let mut keys = addressing::sysctl_keys_to_read_for_attachment(before, inside);
+    keys.extend(addressing::sysctl_keys_to_read_for_attachment(
+        after, inside,
+    ));
     keys.extend(displaced_config::list_saved_sysctl_keys(before));
     keys.extend(
         [after.owner.ifname.as_str(), "default"].map(update::promote_secondaries_sysctl_key),
@@ -331,7 +333,7 @@ fn plan_addressing(
     let mut inside = inside.clone();
     steps::simulate_steps(&mut inside, &steps);
 
-    let mut defaults = default_routes::list_not_displaced(after, others);
+    let mut defaults = default_routes::list_not_displaced_by_other_attachment(after, others);
     defaults.retain(|default| {
         let route = default.to_route(default_routes::metrics_for_attachment(after));
         !after.is_routed_by_docker() && !route.is_ok_and(|it| inside.has_route(dev, &it))

@@ -9,7 +9,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::messages::{self, with_error_context};
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::ovs_bridge::OvsBridgesSnapshot;
+use netpipe_host::bridge::ovs_bridge::AttachmentOvsBridgesSnapshot;
 use netpipe_host::bridge::{linux_bridge, vlan_filtering};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::link_kind::{ovs, physical_nic};
@@ -28,7 +28,7 @@ pub fn plan_detach_commands(
     which: &InterfaceSelector,
 ) -> Result<Vec<String>> {
     with_error_context(&format!("cannot detach `{target}`"), || {
-        let (own, veths) = detach::select_own_and_peer_ends(ctx, target, which)?;
+        let (own, veths) = detach::select_own_links_and_incoming_veths(ctx, target, which)?;
         let mut commands = match own {
             true => plan_commands_for_target(ctx, target, which)?,
             false => Vec::new(),
@@ -80,14 +80,14 @@ struct DetachSimulation<'a> {
     doomed: Vec<Link>,
     remaining: Vec<AttachmentRecord>,
     /// The ports in Open vSwitch.
-    switched: OvsBridgesSnapshot,
+    switched: AttachmentOvsBridgesSnapshot,
     links: Vec<Link>,
     records: &'a [AttachmentRecord],
     done: usize,
 }
 
 /// Refuses work that must be done inside a target whose engine is unreachable.
-fn check_detachable_without_engine(records: &[AttachmentRecord]) -> Result<()> {
+fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()> {
     if records.iter().any(displaced_config::needs_restore) {
         return Err(Error::unreachable(
             "the engine does not answer, so what was replaced inside the target cannot be put back",
@@ -108,7 +108,7 @@ impl<'a> DetachSimulation<'a> {
         records: &'a [AttachmentRecord],
     ) -> Result<Self> {
         if matches!(presence, TargetPresence::Unknown) {
-            check_detachable_without_engine(records)?;
+            check_detachable_while_engine_down(records)?;
         }
         let remaining = ctx.registry()?.attachment_list_of_target(name)?.records;
         let settings = || {
@@ -136,7 +136,7 @@ impl<'a> DetachSimulation<'a> {
             inside,
             doomed,
             remaining,
-            switched: OvsBridgesSnapshot::read(ctx, records)?,
+            switched: AttachmentOvsBridgesSnapshot::read(ctx, records)?,
             links: links::list(&mut ctx.open_host_netlink()?)?,
             records,
             done: 0,

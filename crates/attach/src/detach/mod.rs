@@ -3,7 +3,7 @@
 pub mod dry_run;
 pub mod select;
 
-pub use netpipe_context::undo::combine_errors;
+pub use netpipe_context::undo::first_error_with_rest_as_hints;
 
 use crate::change::remove;
 use crate::link::displaced_config::load_shared_sysctl_keys;
@@ -49,7 +49,7 @@ pub fn detach_interfaces(
     which: &InterfaceSelector,
 ) -> Result<DetachOutcome> {
     let outcome = with_error_context(&format!("cannot detach `{target}`"), || {
-        let (own, veths) = select_own_and_peer_ends(ctx, target, which)?;
+        let (own, veths) = select_own_links_and_incoming_veths(ctx, target, which)?;
         let mut outcome = DetachOutcome::default();
         if own {
             outcome.removed = lock_and_detach(ctx, target, which)?;
@@ -60,7 +60,7 @@ pub fn detach_interfaces(
                 lock_and_detach(ctx, &owner.target, &InterfaceSelector::Named(owner.ifname))?;
             outcome.removed.extend(near);
         }
-        crate::disconnected::delete_state_files(ctx, target)?;
+        crate::disconnected::delete_eviction_markers(ctx, target)?;
         if outcome.removed.is_empty() {
             reject_mistyped_names(ctx, target, which)?;
             outcome.others = list_target_ifnames(ctx, target)?;
@@ -128,7 +128,7 @@ fn reject_target_as_ifname(
 
 /// Whether the target's own attachments are selected, and the owners of the veth pairs that are
 /// selected by their far end in it.
-pub(crate) fn select_own_and_peer_ends(
+pub(crate) fn select_own_links_and_incoming_veths(
     ctx: &Context,
     target: &Target,
     which: &InterfaceSelector,
@@ -224,7 +224,10 @@ pub fn select_and_validate_records(
         target_state::reject_other_host_netns(ctx, record)?;
         ctx.origin.reject_engine_managed_link(record)?;
     }
-    Ok((resolve_by_container_id(ctx, found, &records)?, records))
+    Ok((
+        resolve_target_by_recorded_id(ctx, found, &records)?,
+        records,
+    ))
 }
 
 /// A target's presence, from the result of its look-up; none if the error is fatal.
@@ -248,7 +251,7 @@ pub fn lookup_result_to_presence<'p>(
 
 /// Resolves the target by its recorded container id. The name may now belong to another container
 /// or to none, and an id prefix may match several.
-fn resolve_by_container_id(
+fn resolve_target_by_recorded_id(
     ctx: &Context,
     found: Result<ResolvedTarget>,
     records: &[AttachmentRecord],
@@ -353,7 +356,7 @@ fn remove_attachments(
     }
     match errors.is_empty() {
         true => Ok(removed),
-        false => Err(combine_errors(errors)),
+        false => Err(first_error_with_rest_as_hints(errors)),
     }
 }
 

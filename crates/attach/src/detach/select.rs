@@ -4,10 +4,10 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::aliases::matches_name_or_alias;
 use netpipe_context::targets::listed_names::{
-    matches_ip_mac_or_host_ifname, retain_records_matching_name,
+    filter_by_ifname_else_other_fields, matches_ip_mac_or_host_ifname,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_spec::{AttachmentLookupName, IfName, Target, escape_truncated, join_with_commas};
+use netpipe_spec::{AttachmentSearchTerm, IfName, Target, escape_truncated, join_with_commas};
 
 /// The most attachments that an error lists.
 const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
@@ -17,10 +17,10 @@ const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
 pub fn select_interface(
     ctx: &Context,
     target: &Target,
-    name: &AttachmentLookupName,
+    name: &AttachmentSearchTerm,
 ) -> Result<Option<IfName>> {
     let mut found = ctx.list_target_interfaces(target)?;
-    retain_records_matching_name(&mut found, name);
+    filter_by_ifname_else_other_fields(&mut found, name);
 
     let ifname = match &found[..] {
         [] => return Ok(name.to_ifname()),
@@ -44,7 +44,7 @@ pub fn select_interface(
 }
 
 /// Whether netpipe gives such names to interfaces in containers.
-fn is_eth_or_np_numbered_name(name: &AttachmentLookupName) -> bool {
+fn is_eth_or_np_numbered_name(name: &AttachmentSearchTerm) -> bool {
     let stem = name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
     stem != name.as_str() && ["eth", "np"].contains(&stem)
 }
@@ -55,8 +55,8 @@ fn is_eth_or_np_numbered_name(name: &AttachmentLookupName) -> bool {
 /// If the name is in use in another way, such as for a link, whose containers must not all be detached.
 pub fn select_by_address_or_host_ifname(
     ctx: &Context,
-    name: &AttachmentLookupName,
-    narrowing: Option<&AttachmentLookupName>,
+    name: &AttachmentSearchTerm,
+    narrowing: Option<&AttachmentSearchTerm>,
 ) -> Result<Option<AttachmentId>> {
     let mut found = ctx.find_local_attachments(name)?;
     if found.is_empty() && name.to_ip().is_some() {
@@ -84,7 +84,7 @@ pub fn select_by_address_or_host_ifname(
 
     let refusal = not_a_container_error(name, first, &found);
     if let Some(narrowing) = narrowing {
-        retain_records_matching_name(&mut found, narrowing);
+        filter_by_ifname_else_other_fields(&mut found, narrowing);
     }
     match &found[..] {
         [only] if matches_ip_mac_or_host_ifname(only, name) => Ok(Some(only.owner.clone())),
@@ -97,7 +97,7 @@ pub fn select_by_address_or_host_ifname(
 }
 
 fn not_a_container_error(
-    name: &AttachmentLookupName,
+    name: &AttachmentSearchTerm,
     first: &AttachmentRecord,
     all: &[AttachmentRecord],
 ) -> Error {

@@ -3,7 +3,7 @@
 use netpipe_base::unix_now_secs;
 use netpipe_context::{Context, agent};
 use netpipe_exec::Executor;
-use netpipe_exec::dhcp::UnansweredRequestOutcome;
+use netpipe_exec::dhcp::KeptLeaseOrNoReplyError;
 use netpipe_plan::{DhcpStep, Step};
 use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
@@ -27,8 +27,8 @@ pub(super) fn take_reused_leases(ctx: &Context, executor: &mut Executor<'_>) -> 
     let mut kept = Vec::new();
     for one in executor.take_unanswered_requests() {
         match one {
-            UnansweredRequestOutcome::Kept(lease) => kept.push(*lease),
-            UnansweredRequestOutcome::Without(why) => ctx.warn(format!(
+            KeptLeaseOrNoReplyError::Kept(lease) => kept.push(*lease),
+            KeptLeaseOrNoReplyError::Without(why) => ctx.warn(format!(
                 "the container starts without that address, and the agent goes on asking: {why}"
             )),
         }

@@ -248,7 +248,7 @@ fn response_to_lease_kind(given: &DhcpOrSlaacResult) -> LeaseKind {
 ///
 /// # Errors
 /// The failed step; everything is as before.
-pub fn update_leases(
+pub fn obtain_and_apply_leases(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
@@ -438,7 +438,7 @@ pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRec
         let (place, record, _locks) = lock_and_load_record(ctx, owner)?;
         let mut site = OpenTarget::open(ctx, &place, |_| Vec::new())?;
         let questions = plan::request_steps(&record, &record.leasing.asks, &site.inside);
-        update_leases(ctx, &mut site, &record, &questions, None)
+        obtain_and_apply_leases(ctx, &mut site, &record, &questions, None)
     })
 }
 

@@ -6,8 +6,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::{
-    release_leases_in_target, remove_leases, response_to_lease_kind, save_keep_renewed_flag,
-    update_leases,
+    obtain_and_apply_leases, release_leases_in_target, remove_leases, response_to_lease_kind,
+    save_keep_renewed_flag,
 };
 use crate::inspect::find_attachment_link;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
@@ -300,7 +300,8 @@ impl LeaseRenewer {
             }
             let mut site = OpenTarget::open(ctx, &self.place, |_| Vec::new())?;
             let before: Vec<_> = self.record.leasing.addresses().copied().collect();
-            self.record = update_leases(ctx, &mut site, &self.record, &[], Some(given.clone()))?;
+            self.record =
+                obtain_and_apply_leases(ctx, &mut site, &self.record, &[], Some(given.clone()))?;
             let is_same = self.record.leasing.addresses().eq(&before);
             let verb = if is_same { "renewed" } else { "changed" };
             let dev = &self.record.owner.ifname;

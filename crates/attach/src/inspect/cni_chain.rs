@@ -13,7 +13,7 @@ use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership};
 use netpipe_spec::RouteSpec;
 use netpipe_sys::route::Route;
 
-pub fn is_chained(record: &AttachmentRecord) -> bool {
+pub fn allows_chained_plugins(record: &AttachmentRecord) -> bool {
     let network = record.engine_network.as_ref();
     network.is_some_and(EngineNetworkMembership::allows_cni_chaining)
 }
@@ -44,7 +44,7 @@ pub fn may_be_plugin_change(
     drift: &Drift,
 ) -> bool {
     use Drift::{Mac, Mtu, NoRoute, Overtaken, Shape, Sysctl};
-    is_chained(record)
+    allows_chained_plugins(record)
         && match drift {
             // Port security lets no other MAC pass.
             Mac(_) if record.has_port_security() => false,
@@ -81,7 +81,7 @@ pub fn copy_record_with_plugin_changes<'r>(
     record: &'r AttachmentRecord,
     inside: &NetnsSnapshot,
 ) -> Cow<'r, AttachmentRecord> {
-    if !is_chained(record) {
+    if !allows_chained_plugins(record) {
         return Cow::Borrowed(record);
     }
     let mut left = record.clone();

@@ -7,7 +7,7 @@ use crate::link::ovs_side::OvsDrift;
 use netpipe_plan::step::nic_subinterface_step::MacvlanOrIpvlanMode;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{BridgeFlag, IfName, PortVlans, Sysctl, TenantName, escape_truncated};
+use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, Sysctl, TenantName, escape_truncated};
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::qdisc::{RootQdiscOwnership, ShapingQdiscs};
 
@@ -36,7 +36,7 @@ pub enum Drift {
     NoFiltering(IfName),
     Unsecured(IfName),
     /// A switch of the bridge or of the host end is off.
-    NoFlag(IfName, BridgeFlag),
+    NoFlag(IfName, BridgeOrPortFlag),
     /// The host end's VLANs differ: port, actual, wanted.
     Vlans(IfName, Box<PortVlans>, Box<PortVlans>),
     Down(IfName),

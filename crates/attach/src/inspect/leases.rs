@@ -6,13 +6,13 @@ use super::drift::Drift;
 use netpipe_base::unix_now_secs;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::addressing::DefaultRouteNextHop;
-use netpipe_plan::default_routes::{is_not_displaced, metrics_for_attachment};
+use netpipe_plan::default_routes::{is_not_displaced_by_other_attachment, metrics_for_attachment};
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::RouteSpec;
 use netpipe_sys::link::Link;
 
-fn describe_expiry(lease: &AddressLease) -> Option<String> {
+fn describe_if_expired(lease: &AddressLease) -> Option<String> {
     let at = unix_now_secs();
     // Router advertisements renew SLAAC addresses without netpipe.
     (lease.is_expired(at) && lease.kind != LeaseKind::Slaac).then(|| {
@@ -29,7 +29,7 @@ fn describe_lease_drift(
     inside: &NetnsSnapshot,
     lease: &AddressLease,
 ) -> Option<String> {
-    if let Some(expiry) = describe_expiry(lease) {
+    if let Some(expiry) = describe_if_expired(lease) {
         return Some(expiry);
     }
     let address = lease.address;
@@ -69,7 +69,7 @@ pub fn find_drift(
 
 /// The leases that the attachment lacks or that have expired, whatever the link has.
 pub fn find_missing_or_expired(record: &AttachmentRecord) -> Vec<Drift> {
-    collect_lease_drift(record, describe_expiry)
+    collect_lease_drift(record, describe_if_expired)
 }
 
 fn collect_lease_drift(
@@ -106,5 +106,5 @@ pub fn is_default_route_satisfied(
             && route.gateway == wanted.gateway
             && route.destination.is_ipv4() == wanted.destination.is_ipv4()
     });
-    present || !is_not_displaced(record, others, default)
+    present || !is_not_displaced_by_other_attachment(record, others, default)
 }

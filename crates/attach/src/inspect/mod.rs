@@ -109,8 +109,8 @@ pub fn find_drift(
     };
     let far = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
     let mut found = match host {
-        HostSideState::Bridge(side) => find_bridge_drift(record, side),
-        HostSideState::OnNic(side) => find_nic_drift(record, side, link),
+        HostSideState::Bridge(side) => find_bridge_port_and_rule_drift(record, side),
+        HostSideState::OnNic(side) => find_macvlan_or_ipvlan_drift(record, side, link),
         HostSideState::Nic(parent) => find_parent_link_drift(record, parent.as_ref(), link),
         HostSideState::Ovs(side) => {
             let switch = ovs_side::find_drift(record, side);
@@ -220,7 +220,7 @@ fn find_parent_link_drift(
     }
 }
 
-fn find_nic_drift(
+fn find_macvlan_or_ipvlan_drift(
     record: &AttachmentRecord,
     side: &NicSideState,
     link: Option<&Link>,
@@ -262,7 +262,10 @@ fn find_nic_drift(
     found
 }
 
-fn find_bridge_drift(record: &AttachmentRecord, host: &BridgeSideState) -> Vec<Drift> {
+fn find_bridge_port_and_rule_drift(
+    record: &AttachmentRecord,
+    host: &BridgeSideState,
+) -> Vec<Drift> {
     let mut found = Vec::from_iter(host.unsecured.clone().map(Drift::Unsecured));
     match &host.bridge {
         None => found.push(Drift::NoBridge(record.link.clone())),
@@ -359,7 +362,8 @@ pub fn find_missing_connected_routes(
     inside: &NetnsSnapshot,
 ) -> Vec<Route> {
     let link = inside.link(&record.owner.ifname);
-    let link = link.filter(|link| link.uses_main_route_table() && !cni_chain::is_chained(record));
+    let link = link
+        .filter(|link| link.uses_main_route_table() && !cni_chain::allows_chained_plugins(record));
     let held = link
         .into_iter()
         .flat_map(|link| inside.addresses_on_link(link.index));
@@ -399,7 +403,7 @@ fn find_target_side_drift(
         .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
     let defaults = match record.is_routed_by_docker() {
         true => Vec::new(),
-        false => default_routes::list_not_displaced(record, others),
+        false => default_routes::list_not_displaced_by_other_attachment(record, others),
     };
     for default in defaults {
         if !leases::is_default_route_satisfied(record, others, link, inside, default) {

@@ -9,14 +9,14 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_lookup::net_admin::NetnsProcessSelector;
+use netpipe_lookup::net_admin::NetnsInodeAndMainPid;
 use netpipe_plan::update::default_routes_from_record;
 use netpipe_registry::record::AttachmentRecord;
 
 /// Whether netpipe has finished configuring the record's link, and must leave the rest to the container.
 pub fn is_self_managed(
     ctx: &Context,
-    processes: Option<&NetnsProcessSelector>,
+    processes: Option<&NetnsInodeAndMainPid>,
     record: &AttachmentRecord,
     inside: &NetnsSnapshot,
 ) -> Result<bool> {
@@ -26,7 +26,7 @@ pub fn is_self_managed(
     {
         return Ok(false);
     }
-    Ok(processes.is_some_and(NetnsProcessSelector::has_net_admin))
+    Ok(processes.is_some_and(NetnsInodeAndMainPid::has_net_admin))
 }
 
 /// The same for a target that is open.
@@ -58,7 +58,7 @@ pub fn has_container_moved_default_route(
 /// container's capabilities are read only if something differs.
 pub fn find_drift_unless_self_managed(
     ctx: &Context,
-    processes: Option<&NetnsProcessSelector>,
+    processes: Option<&NetnsInodeAndMainPid>,
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     host: &HostSideState,

@@ -26,7 +26,7 @@ pub fn resolve_request_attach_point(
 ) -> Result<AttachPoint> {
     if request.link.kind == Some(LinkKind::Routed) {
         let (link, router) =
-            netpipe_tenants::lookup::find_routed_network_gateway(ctx, request.network.as_ref())?;
+            netpipe_tenants::lookup::require_router_attach_point(ctx, request.network.as_ref())?;
         if link != request.link.name || request.port_vlan().is_some() {
             return Err(Error::usage(
                 "a routed link has no other network than its own, and no VLAN",
@@ -50,7 +50,7 @@ pub fn resolve_recorded_attach_point(
 ) -> Result<AttachPoint> {
     if record.kind == LinkKind::Routed {
         let (_, router) =
-            netpipe_tenants::lookup::find_routed_network_gateway(ctx, record.network.as_ref())?;
+            netpipe_tenants::lookup::require_router_attach_point(ctx, record.network.as_ref())?;
         let now =
             netpipe_plan::router::names::parse_tenant_from_netns(&router.netns, ctx.store_id()?);
         if now != record.tenant {
@@ -98,7 +98,7 @@ fn resolve_vlans(
         _ => None,
     };
     if let AttachPoint::OnNic(nic) = &mut attach_point {
-        reject_truncated_vlan_name(netlink, &nic.link)?;
+        reject_abbreviated_auto_vlan_as_parent(netlink, &nic.link)?;
         let outer = svlan.map(|id| (id, VlanProtocol::Dot1ad));
         let inner = inner.map(|id| (id, VlanProtocol::Dot1q));
         let ids: Vec<_> = outer.into_iter().chain(inner).collect();
@@ -108,7 +108,7 @@ fn resolve_vlans(
 }
 
 /// Refuses one of netpipe's VLAN links by its shortened name, which does not show its NIC.
-fn reject_truncated_vlan_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
+fn reject_abbreviated_auto_vlan_as_parent(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
     let is_auto = |alias: &str| alias.starts_with(&auto_vlan_owner_mark(None));
     let (Some((id, _)), Some(below)) = (link.vlan, link.peer) else {
         return Ok(());

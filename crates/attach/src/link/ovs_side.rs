@@ -109,8 +109,8 @@ fn query_ovs_bridge_and_port(
 pub fn build_connect_options<'a>(
     ctx: &'a Context,
     record: &'a AttachmentRecord,
-) -> ovs::OvsConnectOptions<'a> {
-    ovs::OvsConnectOptions {
+) -> ovs::OvsdbAddressAndInterrupt<'a> {
+    ovs::OvsdbAddressAndInterrupt {
         given: record.ovs_db.as_ref().or(ctx.ovs_db.as_ref()),
         interrupt: &ctx.interrupt,
     }

@@ -43,11 +43,11 @@ pub fn validate_and_snapshot_nic(
     };
     check_no_dependents(ctx, netlink, nic, own)?;
     let cannot = || format!("cannot read what `{name}` has");
-    let all = raw_ip_config::list_routes(netlink).or_fail_with(cannot)?;
+    let all = raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(cannot)?;
     if !take_default_route {
         check_no_default_route(nic, &all)?;
     }
-    let held = raw_ip_config::list_addresses(netlink)
+    let held = raw_ip_config::list_addresses_of_all_links(netlink)
         .or_fail_with(cannot)?
         .into_iter();
     let own = held.filter(|(link, _)| *link == nic.index);

@@ -154,13 +154,13 @@ fn list_ifnames_taken_in_peer_target(
 }
 
 /// The name of a veth pair's link and network.
-pub fn derive_pair_name(near: &AttachmentId, peer: &VethPeerRecord) -> Result<IfName> {
+pub fn derive_network_name_for_pair(near: &AttachmentId, peer: &VethPeerRecord) -> Result<IfName> {
     names::derive_veth_pair_name(near, &peer.attachment_id(&near.host))
 }
 
 /// Whether the far end is gone for good. A namespace without a container is gone once another one
 /// takes its place.
-pub fn is_peer_gone(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+pub fn is_peer_target_gone_for_good(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(far) = record.peer_view() else {
         return Ok(false);
     };

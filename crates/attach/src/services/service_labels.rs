@@ -131,7 +131,7 @@ pub fn list_engine_attachments_in_netns(
 }
 
 /// Adds its share of an offer to the request of a plugin. Returns the container's other links, for
-/// [`remove_duplicate_backends`].
+/// [`deregister_other_links_as_backends`].
 pub fn apply_to_request(
     ctx: &Context,
     offer: &ServicesAndPorts,
@@ -196,7 +196,7 @@ pub fn connect_or_retry_without_ports<T>(
 
 /// Takes the services from a container's other links in the tenant of a new backend. A failure is a warning,
 /// because the container then only counts twice.
-pub fn remove_duplicate_backends(
+pub fn deregister_other_links_as_backends(
     ctx: &Context,
     new: &AttachmentRecord,
     others: &[AttachmentRecord],

@@ -40,7 +40,7 @@ pub(super) fn take_over_records(
             continue;
         }
         if belongs_to_other_engine(&record, place) {
-            check_engine_name_clash(&record, asks)?;
+            reject_container_name_in_two_engines(&record, asks)?;
             continue;
         }
         let now = AttachmentRecord {
@@ -75,7 +75,7 @@ fn belongs_to_other_engine(record: &AttachmentRecord, place: &ResolvedTarget) ->
 }
 
 /// Refuses a name clash between two engines, since records identify containers by name.
-fn check_engine_name_clash(record: &AttachmentRecord, asks: bool) -> Result<()> {
+fn reject_container_name_in_two_engines(record: &AttachmentRecord, asks: bool) -> Result<()> {
     if !asks {
         return Ok(());
     }

@@ -105,7 +105,10 @@ fn has_access_or_service_label(value: &Value) -> bool {
 }
 
 /// The documents in a text that are of the container with this id, or of one that uses its network.
-pub(super) fn find_container_configs(text: &str, id: &str) -> Vec<PodmanContainerConfig> {
+pub(super) fn parse_own_and_netns_sharer_configs(
+    text: &str,
+    id: &str,
+) -> Vec<PodmanContainerConfig> {
     let mut found = Vec::new();
     for key in ["id", "netNsCtr"] {
         for (at, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
@@ -120,7 +123,7 @@ pub(super) fn find_container_configs(text: &str, id: &str) -> Vec<PodmanContaine
 
 #[cfg(test)]
 mod tests {
-    use super::find_container_configs;
+    use super::parse_own_and_netns_sharer_configs;
 
     const SAMPLE_CONFIG_JSON: &str = r#"{"spec":{"annotations":{"netpipe.in":"none"}},"id":"ab","name":"web","pause":false,
         "rootfsImageID":"1","dnsServer":["10.1.0.53"],"labels":{"netpipe.out":"none"},
@@ -130,12 +133,12 @@ mod tests {
     fn documents_are_found_among_other_bytes() {
         let guest = SAMPLE_CONFIG_JSON.replace(r#""id":"ab""#, r#""id":"cd","netNsCtr":"ab""#);
         let text = format!("x{SAMPLE_CONFIG_JSON}config{guest}{{");
-        let found = find_container_configs(&text, "ab");
+        let found = parse_own_and_netns_sharer_configs(&text, "ab");
         let ids = Vec::from_iter(found.iter().map(|config| config.id.as_str()));
         assert_eq!(ids, ["ab", "cd"]);
         assert_eq!(found[0].dns_servers.len(), 1);
-        assert!(find_container_configs(&text, "a").is_empty());
-        assert!(find_container_configs(&text[..80], "ab").is_empty());
+        assert!(parse_own_and_netns_sharer_configs(&text, "a").is_empty());
+        assert!(parse_own_and_netns_sharer_configs(&text[..80], "ab").is_empty());
     }
 
     #[test]
@@ -143,7 +146,10 @@ mod tests {
         let (start, _) = SAMPLE_CONFIG_JSON.split_once(r#""newNetworks""#).unwrap();
         let ordered = format!(r#"{start}"orderedNetworks":[{{"name":"a"}},{{"name":"b"}}]}}"#);
         for text in [SAMPLE_CONFIG_JSON, &ordered] {
-            assert_eq!(find_container_configs(text, "ab")[0].count_networks(), 2);
+            assert_eq!(
+                parse_own_and_netns_sharer_configs(text, "ab")[0].count_networks(),
+                2
+            );
         }
     }
 
@@ -159,7 +165,10 @@ mod tests {
             "annotations",
         ] {
             let text = SAMPLE_CONFIG_JSON.replace(&format!(r#""{field}":"#), r#""renamed":"#);
-            assert!(find_container_configs(&text, "ab").is_empty(), "{field}");
+            assert!(
+                parse_own_and_netns_sharer_configs(&text, "ab").is_empty(),
+                "{field}"
+            );
         }
     }
 }

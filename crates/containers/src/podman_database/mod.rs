@@ -17,7 +17,7 @@ use crate::health::OnDiskHealthcheckConfig;
 use crate::labels::EngineLabels;
 use crate::runc_init::is_full_container_id;
 use crate::starting::OciMount;
-use config::{PodmanContainerConfig, PodmanLabels, find_container_configs};
+use config::{PodmanContainerConfig, PodmanLabels, parse_own_and_netns_sharer_configs};
 use netpipe_base::{Error, Result, file};
 use netpipe_spec::escape_truncated;
 use netpipe_spec::labels::{
@@ -199,7 +199,7 @@ impl ContainerSearch {
             self.has_labels |= [IN_LABEL, OUT_LABEL, SERVICE_LABEL]
                 .iter()
                 .any(|it| text.contains(it));
-            for config in find_container_configs(&text, id) {
+            for config in parse_own_and_netns_sharer_configs(&text, id) {
                 if config.id == id {
                     self.own = Some(config);
                 } else if config.network_of == id && file.ends_with(SQLITE_FILE) {

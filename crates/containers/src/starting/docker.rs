@@ -14,7 +14,7 @@ use super::{
 use crate::container::Container;
 use crate::health::OnDiskHealthcheckConfig;
 use crate::labels::EngineLabels;
-use crate::network_settings::{ContainerNetworkSettings, parse_dns_servers};
+use crate::network_settings::{ContainerNetworkSettings, parse_dns_server_addresses};
 use netpipe_base::{Error, Result, ResultExt};
 use netpipe_spec::labels::{is_distrusted_from_image, is_netpipe_label, strip_image_labels};
 
@@ -117,7 +117,7 @@ pub(super) fn has_netpipe_label(directory: &Path) -> bool {
 
 /// Gives the container of a `pre_start` hook the labels of its service. `read_labels` returns those of a container
 /// in a directory.
-fn copy_service_labels_to_hook(
+fn inherit_labels_for_pre_start_container(
     labels: &mut EngineLabels,
     directory: &Path,
     read_labels: impl FnOnce(&Path) -> Result<BTreeMap<String, String>>,
@@ -166,7 +166,7 @@ fn read_labels_including_image(directory: &Path) -> Result<EngineLabels> {
         Ok(described.config.labels.unwrap_or_default())
     };
     let mut labels = EngineLabels::from_container_labels(read_labels(directory)?, BTreeMap::new());
-    copy_service_labels_to_hook(&mut labels, directory, read_labels)?;
+    inherit_labels_for_pre_start_container(&mut labels, directory, read_labels)?;
     Ok(labels)
 }
 
@@ -208,7 +208,7 @@ fn read_and_cache_image_labels(
         return Ok(labels);
     }
     let image: ImageMetadata = match &described.image_manifest {
-        Some(manifest) => read_containerd_image(bundle, &manifest.digest)?,
+        Some(manifest) => read_containerd_image_config(bundle, &manifest.digest)?,
         None => read_json(&find_docker_image_file(all, &described.image)?)?,
     };
     let mut labels = image.config.labels.unwrap_or_default();
@@ -231,7 +231,7 @@ fn find_docker_image_file(all: &Path, image: &str) -> Result<PathBuf> {
 }
 
 /// An image in containerd's store, whose directory is found by the bundle's link into it.
-fn read_containerd_image(bundle: &Path, manifest: &str) -> Result<ImageMetadata> {
+fn read_containerd_image_config(bundle: &Path, manifest: &str) -> Result<ImageMetadata> {
     let cannot = || "cannot find containerd's images".to_owned();
     let work = fs::read_link(bundle.join("work")).or_fail_with(cannot)?;
     let is_own = |path: &&Path| path.join(CONTAINERD_BLOBS_DIR).is_dir();
@@ -255,7 +255,7 @@ fn digest_to_hex(digest: &str) -> Result<&str> {
 }
 
 /// A container's labels without those of its image.
-fn labels_without_image_labels(
+fn cache_and_strip_image_labels(
     described: &ConfigV2File,
     all: &Path,
     bundle: &Path,
@@ -290,11 +290,11 @@ pub(super) fn read_starting_container(
 ) -> Result<StartingContainer> {
     let described: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
     let all = directory.parent().unwrap_or(directory);
-    let labels = labels_without_image_labels(&described, all, &state.bundle)?;
+    let labels = cache_and_strip_image_labels(&described, all, &state.bundle)?;
     // Annotations come from `docker run --annotation` alone; Docker takes none from images.
     let mut labels = EngineLabels::from_container_labels(labels, state.annotations.clone());
-    copy_service_labels_to_hook(&mut labels, directory, |service| {
-        labels_without_image_labels(
+    inherit_labels_for_pre_start_container(&mut labels, directory, |service| {
+        cache_and_strip_image_labels(
             &read_json(&service.join(CONFIG_V2_FILE))?,
             all,
             &state.bundle,
@@ -311,7 +311,7 @@ pub(super) fn read_starting_container(
                 .healthcheck
                 .and_then(|it| it.initial_health()),
             networks: described.network_settings.interface_count(),
-            dns: parse_dns_servers(read_host_config(directory).dns),
+            dns: parse_dns_server_addresses(read_host_config(directory).dns),
             resolv_conf: (bundle.resolv_conf_source() == Some(own.as_path())).then_some(own),
             ..Container::new(described.id, &described.name, state.pid.into())
         },
@@ -333,16 +333,16 @@ pub(super) fn find_container(all: &Path, name: &str) -> Result<Option<Container>
         let file = all.join(name).join(CONFIG_V2_FILE);
         return file
             .exists()
-            .then(|| read_container_file(&file))
+            .then(|| read_container_from_config_v2(&file))
             .transpose();
     }
     let directories = fs::read_dir(all).or_file_error("look into", all)?.flatten();
     let files = directories.map(|entry| entry.path().join(CONFIG_V2_FILE));
-    let mut containers = files.filter_map(|file| read_container_file(&file).ok());
+    let mut containers = files.filter_map(|file| read_container_from_config_v2(&file).ok());
     Ok(containers.find(|container| container.name == name))
 }
 
-fn read_container_file(file: &Path) -> Result<Container> {
+fn read_container_from_config_v2(file: &Path) -> Result<Container> {
     let summary: ConfigV2Summary = read_json(file)?;
     let ContainerProcessState { running, pid } = summary.state;
     let pid = if running { pid } else { 0 };

@@ -39,7 +39,7 @@ pub fn list_services(ctx: &Context) -> Vec<String> {
         ctx.records
             .kv()
             .ok()?
-            .get_prefix(&keys::service_data_prefix())
+            .get_prefix(&keys::services_ports_and_drains_prefix())
             .ok()
     };
     let found = read().unwrap_or_default().into_iter();

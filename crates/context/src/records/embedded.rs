@@ -8,7 +8,7 @@ use super::{RecordStore, local_copy};
 use netpipe_base::{Error, Result};
 use netpipe_registry::{host, keys};
 use netpipe_store::local::{DEFAULT_LOCK_TIMEOUT, STORE_FILE_NAME};
-use netpipe_store::{Kv, KvUrl, LocalKv, RangeRequest, local_member};
+use netpipe_store::{Kv, LocalKv, MemberEndpointUrl, RangeRequest, local_member};
 use netpipe_sys::{boot, saved_hostname};
 
 impl RecordStore {
@@ -103,7 +103,7 @@ fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
     };
     // `kv take-back` has brought the records of the host's own member back.
     let socket = std::path::absolute(local_member::host_store_socket_path(state_dir)).ok();
-    let own = socket.and_then(|socket| KvUrl::from_socket_path(&socket));
+    let own = socket.and_then(|socket| MemberEndpointUrl::from_socket_path(&socket));
     if own.is_some_and(|own| members.contains(&own.to_string())) {
         return Ok(());
     }

@@ -70,7 +70,11 @@ struct HostQuery {
 }
 
 /// The subject of a key that was just written, if that is a question to this host.
-pub fn parse_query_for_host(host: &str, key: &[u8], value: &[u8]) -> Option<HostQueryKind> {
+pub fn decode_request_sent_to_this_host(
+    host: &str,
+    key: &[u8],
+    value: &[u8],
+) -> Option<HostQueryKind> {
     let question =
         keys::is_outgoing_host_query_key(key).then(|| decode::<HostQuery>(key, value))?;
     let question = question.ok().filter(|it| it.hosts.contains(host));
@@ -110,7 +114,9 @@ impl RecordStore {
         let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
-            [KeyRange::from_prefix(keys::host_markers_prefix())],
+            [KeyRange::from_prefix(
+                keys::all_hosts_marks_and_queries_prefix(),
+            )],
         )?;
         let awaited = hosts
             .iter()

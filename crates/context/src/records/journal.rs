@@ -4,7 +4,7 @@
 //! back, and a reboot removes it together with the links that it describes. It is never synced.
 //!
 //! The first line is the position: the revision of the host's last change. The second one is the
-//! [`JournalHeader`], and each further one a change.
+//! [`JournalStoreIdentity`], and each further one a change.
 
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Result};
@@ -38,7 +38,7 @@ const MAX_KEPT_DELETIONS: usize = 1000;
 
 /// The store that a journal belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JournalHeader {
+pub struct JournalStoreIdentity {
     pub boot: String,
     pub id: StoreId,
     /// The prefix of a shared store; none for the embedded one.
@@ -55,20 +55,20 @@ pub struct JournalHeader {
     pub restored: u64,
 }
 
-impl JournalHeader {
+impl JournalStoreIdentity {
     pub fn is_same_boot_and_store(&self, other: &Self) -> bool {
         (&self.boot, self.id, &self.prefix) == (&other.boot, other.id, &other.prefix)
     }
 }
 
-pub struct JournalPositionAndHeader {
+pub struct JournalRevisionAndStoreId {
     pub position: Revision,
-    pub header: JournalHeader,
+    pub header: JournalStoreIdentity,
     /// The bytes of the changes when it was last rewritten.
     base: u64,
 }
 
-impl JournalPositionAndHeader {
+impl JournalRevisionAndStoreId {
     /// Whether a store at this position lacks changes. A store that is ahead usually has a change that
     /// is not in the journal yet. But while revisions are being reused, it may be another backup.
     pub fn store_lacks_changes(&self, store: &StoredHostRegistration) -> bool {
@@ -87,7 +87,7 @@ impl JournalPositionAndHeader {
 /// A revision, a key and its new value.
 type JournalEntry<T> = (Revision, T, Option<T>);
 
-pub struct RecordJournal(File);
+pub struct CommittedWritesJournal(File);
 
 /// Keeps other writers out until it is dropped.
 pub struct JournalLockGuard<'a>(&'a File);
@@ -99,7 +99,7 @@ impl Drop for JournalLockGuard<'_> {
 }
 
 /// Several state directories, host names and host namespaces may share one /run.
-pub fn file_path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
+pub fn committed_writes_file_path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
     let state_dir = std::path::absolute(state_dir).unwrap_or_default();
     let state_dir: PathBuf = state_dir.components().collect();
     let digest = Md5::new_with_prefix(format!("{host_cookie}/{host}/"));
@@ -108,7 +108,7 @@ pub fn file_path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
     Path::new(JOURNAL_DIR).join(format!("{name:032x}"))
 }
 
-fn serialize_entry(
+fn serialize_committed_write(
     text: &mut Vec<u8>,
     revision: Revision,
     key: &[u8],
@@ -121,7 +121,7 @@ fn serialize_entry(
     Ok(serde_json::to_writer(text, &change)?)
 }
 
-impl RecordJournal {
+impl CommittedWritesJournal {
     pub fn open(path: &Path) -> Result<Self> {
         File::open(path).map(Self)
     }
@@ -150,13 +150,13 @@ impl RecordJournal {
     }
 
     /// None if the journal is empty, or is being rewritten.
-    pub fn read_head(&self) -> Option<JournalPositionAndHeader> {
+    pub fn read_head(&self) -> Option<JournalRevisionAndStoreId> {
         let mut text = [0; MAX_HEAD_BYTES];
         let length = self.0.read_at(&mut text, 0).ok()?;
         let mut lines = text[..length].split(|byte| *byte == b'\n');
         let position = std::str::from_utf8(lines.next()?).ok()?.parse().ok()?;
         let (header, base) = serde_json::from_slice(lines.next()?).ok()?;
-        Some(JournalPositionAndHeader {
+        Some(JournalRevisionAndStoreId {
             position,
             header,
             base,
@@ -164,7 +164,7 @@ impl RecordJournal {
     }
 
     /// The same after a rewrite has ended. The caller does not hold the lock.
-    pub fn read_head_blocking(&self) -> Option<JournalPositionAndHeader> {
+    pub fn read_head_blocking(&self) -> Option<JournalRevisionAndStoreId> {
         self.read_head()
             .or_else(|| self.lock().ok().and_then(|_lock| self.read_head()))
     }
@@ -205,7 +205,7 @@ impl RecordJournal {
     /// Replaces all contents. The caller holds the lock.
     pub fn replace_contents(
         &self,
-        header: &JournalHeader,
+        header: &JournalStoreIdentity,
         position: Revision,
         pairs: KeyValueMap,
     ) -> Result<()> {
@@ -215,7 +215,7 @@ impl RecordJournal {
 
     fn rewrite(
         &self,
-        header: &JournalHeader,
+        header: &JournalStoreIdentity,
         position: Revision,
         mut all: Vec<JournalEntry<Vec<u8>>>,
     ) -> Result<()> {
@@ -224,7 +224,7 @@ impl RecordJournal {
         for (revision, key, value) in all {
             deletions += usize::from(value.is_none());
             if value.is_some() || deletions <= MAX_KEPT_DELETIONS {
-                serialize_entry(&mut changes, revision, &key, value.as_deref())?;
+                serialize_committed_write(&mut changes, revision, &key, value.as_deref())?;
             }
         }
         let header = serde_json::to_string(&(header, changes.len()))?;
@@ -244,7 +244,7 @@ impl RecordJournal {
     /// Adds the changes of a transaction, which has brought the store to `position`.
     pub fn append(
         &self,
-        header: &JournalHeader,
+        header: &JournalStoreIdentity,
         revision: Revision,
         position: Revision,
         ops: &[Op],
@@ -252,8 +252,12 @@ impl RecordJournal {
         let mut text = Vec::new();
         for op in ops {
             match op {
-                Op::Put(put) => serialize_entry(&mut text, revision, &put.key, Some(&put.value))?,
-                Op::DeleteRange(delete) => serialize_entry(&mut text, revision, &delete.key, None)?,
+                Op::Put(put) => {
+                    serialize_committed_write(&mut text, revision, &put.key, Some(&put.value))?;
+                }
+                Op::DeleteRange(delete) => {
+                    serialize_committed_write(&mut text, revision, &delete.key, None)?;
+                }
                 Op::Range(_) | Op::Txn(_) => {}
             }
         }
@@ -275,10 +279,12 @@ impl RecordJournal {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::{JournalHeader, KeyValueMap, Op, REWRITE_SLACK_BYTES, RecordJournal};
+    use super::{
+        CommittedWritesJournal, JournalStoreIdentity, KeyValueMap, Op, REWRITE_SLACK_BYTES,
+    };
 
-    pub fn sample_header() -> JournalHeader {
-        JournalHeader {
+    pub fn sample_header() -> JournalStoreIdentity {
+        JournalStoreIdentity {
             boot: "b".into(),
             id: "0123abcd".parse().unwrap(),
             prefix: None,
@@ -293,7 +299,7 @@ pub(super) mod tests {
     fn the_latest_change_counts_and_the_file_stays_small() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("below/journal");
-        let journal = RecordJournal::open_or_create(&path).unwrap();
+        let journal = CommittedWritesJournal::open_or_create(&path).unwrap();
         assert!(journal.read_head().is_none());
         let header = sample_header();
         let pairs = |all: &[(&str, &str)]| -> KeyValueMap {

@@ -5,24 +5,24 @@
 
 use std::sync::Mutex;
 
-use super::journal::{CHANGES_LOST_POSITION, RecordJournal};
+use super::journal::{CHANGES_LOST_POSITION, CommittedWritesJournal};
 use super::local_copy::{
     COPY_SOURCE_KEY, put_or_delete_op, read_source_store_info, write_in_batches,
 };
-use super::offline::{OfflineStore, build_previous_value_entry, lock_local_copy};
+use super::offline::{OfflineStore, build_pre_outage_value_entry, lock_local_copy};
 use super::replay::{OfflineChange, three_way_merge};
 use netpipe_base::{ResultExt as _, lock_ignoring_poison};
 use netpipe_registry::{host_records, record::encode};
 use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Revision, Txn, TxnResponse};
 
-pub(super) struct JournalSyncedCopy {
+pub(super) struct OfflineStoreWithJournal {
     pub store: OfflineStore,
-    pub journal: RecordJournal,
+    pub journal: CommittedWritesJournal,
     /// The journal's position and length at the last comparison. A late append changes only the length.
     pub compared: Mutex<(Revision, u64)>,
 }
 
-impl JournalSyncedCopy {
+impl OfflineStoreWithJournal {
     /// Runs before each access, because the request may have waited for the lock of another one's change. A failure
     /// is only logged, so that containers still start with a full disk.
     fn sync_from_journal(&self) -> &OfflineStore {
@@ -71,7 +71,7 @@ impl JournalSyncedCopy {
             {
                 let value = value
                     .filter(|value| host_records::belongs_in_local_copy(&source.host, &key, value));
-                ops.extend(plan_local_copy_key_update(kv, key, value)?);
+                ops.extend(plan_merging_store_value_into_copy(kv, key, value)?);
             }
         }
         if !ops.is_empty() {
@@ -83,13 +83,13 @@ impl JournalSyncedCopy {
 }
 
 /// Gives a key the value that it has in the store. As in a replay, that wins over an offline change.
-fn plan_local_copy_key_update(
+fn plan_merging_store_value_into_copy(
     copy: &dyn Kv,
     key: Vec<u8>,
     stored: Option<Vec<u8>>,
 ) -> KvResult<Vec<Op>> {
     let now = copy.get(&key)?.map(|pair| pair.value);
-    let (note_key, new_note) = build_previous_value_entry(&key, stored.as_deref());
+    let (note_key, new_note) = build_pre_outage_value_entry(&key, stored.as_deref());
     Ok(match (copy.get(&note_key)?, stored) {
         (None, stored) => {
             Vec::from_iter((now != stored).then(|| put_or_delete_op(&key, stored.as_deref())))
@@ -110,7 +110,7 @@ fn plan_local_copy_key_update(
     })
 }
 
-impl Kv for JournalSyncedCopy {
+impl Kv for OfflineStoreWithJournal {
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         self.sync_from_journal().range(request)
     }
@@ -138,7 +138,7 @@ mod tests {
     struct OutageFixture {
         shared: LocalKv,
         copy: LocalStoreCopy,
-        request: JournalSyncedCopy,
+        request: OfflineStoreWithJournal,
         _directory: tempfile::TempDir,
     }
 
@@ -154,7 +154,8 @@ mod tests {
             shared.txn(&Txn::unconditional(puts)).unwrap();
             let copy = local_copy_in(directory.path(), false);
             copy.refresh(&shared, &BTreeSet::new()).unwrap();
-            let journal = RecordJournal::open_or_create(&directory.path().join("journal")).unwrap();
+            let journal =
+                CommittedWritesJournal::open_or_create(&directory.path().join("journal")).unwrap();
             journal
                 .replace_contents(&sample_header(), 0, host_records::KeyValueMap::new())
                 .unwrap();
@@ -164,7 +165,7 @@ mod tests {
                 state_dir: directory.path().into(),
                 members: String::new(),
             };
-            let request = JournalSyncedCopy {
+            let request = OfflineStoreWithJournal {
                 store,
                 journal,
                 compared: Mutex::default(),

@@ -10,9 +10,9 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::journal::{CHANGES_LOST_POSITION, JournalPositionAndHeader};
+use super::journal::{CHANGES_LOST_POSITION, JournalRevisionAndStoreId};
 use super::membership::{FabricFileName, FabricMembership, remove_dir_with_retries};
-use super::offline::{PREVIOUS_VALUE_PREFIX, lock_local_copy};
+use super::offline::{PRE_OUTAGE_VALUE_PREFIX, lock_local_copy};
 use super::{RecordStore, SharedStoreConfig, StoreConfig};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_registry::host_claim::StoredHostRegistration;
@@ -102,7 +102,7 @@ impl LocalStoreCopy {
     }
 
     /// Sets the position that a refresh records: the revision of the host's last change.
-    pub(super) fn with_journal_head(mut self, journal: Option<JournalPositionAndHeader>) -> Self {
+    pub(super) fn with_journal_head(mut self, journal: Option<JournalRevisionAndStoreId>) -> Self {
         self.given_back = journal.as_ref().map(|head| head.header.restored);
         let position = journal.map(|head| head.position);
         self.source.position = position
@@ -240,7 +240,7 @@ impl LocalStoreCopy {
         let mut there = self.read_or_delete_if_invalid(&kv)?;
         // Another process may have copied a reservation since.
         there.retain(|KeyValue { key, .. }| {
-            keys::parse_address(key).is_none()
+            keys::parse_network_and_ip(key).is_none()
                 || addresses.contains(key)
                 || wanted.contains_key(key)
         });
@@ -266,7 +266,7 @@ impl LocalStoreCopy {
             host_records::read_address_records_held_on_host(shared, &self.source.host, touched)?;
         let addresses = touched
             .iter()
-            .filter(|key| keys::parse_address(key).is_some());
+            .filter(|key| keys::parse_network_and_ip(key).is_some());
         let ops = addresses.map(|key| put_or_delete_op(key, now.remove(key).as_deref()));
         write_in_batches(kv, &Vec::from_iter(ops))
     }
@@ -342,7 +342,10 @@ impl LocalCopySnapshot {
         mut journal: KeyValueMap,
         position: Revision,
     ) -> KeyValueMap {
-        let (networks, services) = (keys::networks_prefix(), keys::service_data_prefix());
+        let (networks, services) = (
+            keys::networks_prefix(),
+            keys::services_ports_and_drains_prefix(),
+        );
         if self.position >= position {
             // Another host may have taken or freed the address of a stopped container.
             let is_stopped = |key: &[u8], value: &[u8]| {
@@ -357,7 +360,9 @@ impl LocalCopySnapshot {
                 .retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));
         }
         if self.position >= position {
-            let used = journal.keys().filter_map(|key| keys::parse_address(key));
+            let used = journal
+                .keys()
+                .filter_map(|key| keys::parse_network_and_ip(key));
             let used: BTreeSet<_> = used.map(|(name, _)| keys::network_key(&name)).collect();
             journal.retain(|key, _| !key.starts_with(&networks) || used.contains(key));
             journal.retain(|key, _| !key.starts_with(&services));
@@ -388,7 +393,7 @@ pub(super) fn read_source_store_info(kv: &LocalKv) -> Result<Option<MirroredStor
 
 /// Whether the copy has changes to replay. An unreadable copy has none.
 pub(super) fn has_offline_changes(kv: &LocalKv) -> bool {
-    kv.get_prefix(PREVIOUS_VALUE_PREFIX)
+    kv.get_prefix(PRE_OUTAGE_VALUE_PREFIX)
         .is_ok_and(|notes| !notes.is_empty())
 }
 

@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::journal::{
-    self, CHANGES_LOST_POSITION, JournalHeader, JournalPositionAndHeader, RecordJournal,
+    self, CHANGES_LOST_POSITION, CommittedWritesJournal, JournalRevisionAndStoreId,
+    JournalStoreIdentity,
 };
 use super::local_copy::{LocalCopySnapshot, LocalStoreCopy};
 use super::{RecordStore, republish_networks};
@@ -65,8 +66,8 @@ impl LossWarningsAndFlags {
 }
 
 pub(super) struct LossDetector {
-    journal: RecordJournal,
-    header: JournalHeader,
+    journal: CommittedWritesJournal,
+    header: JournalStoreIdentity,
     host: String,
     copy: Option<LocalStoreCopy>,
     findings: Arc<LossWarningsAndFlags>,
@@ -80,7 +81,7 @@ fn add_journal_error_context<T>(result: io::Result<T>) -> Result<T> {
 /// The revision and the backup of a restore that the host has not given its records back to.
 fn find_unhandled_restore(
     store: &StoredHostRegistration,
-    head: Option<&JournalPositionAndHeader>,
+    head: Option<&JournalRevisionAndStoreId>,
     copied: Option<&LocalCopySnapshot>,
 ) -> Option<(Revision, BackupFreshness)> {
     let of_copy = copied.map(LocalCopySnapshot::restore_time_and_revision);
@@ -96,7 +97,7 @@ fn find_unhandled_restore(
 }
 
 impl LossDetector {
-    fn read_journal_head(&self) -> Option<JournalPositionAndHeader> {
+    fn read_journal_head(&self) -> Option<JournalRevisionAndStoreId> {
         let head = self.journal.read_head();
         head.filter(|head| head.header.is_same_boot_and_store(&self.header))
     }
@@ -112,7 +113,7 @@ impl LossDetector {
     /// process may have started to write them again in between, which moves the position.
     fn store_matches_journal(
         &self,
-        before: Option<&JournalPositionAndHeader>,
+        before: Option<&JournalRevisionAndStoreId>,
         store: &StoredHostRegistration,
     ) -> bool {
         before.is_some_and(|head| !head.store_lacks_changes(store))
@@ -193,7 +194,7 @@ impl LossDetector {
         header.restored = store.restored_at();
         let addresses = pairs
             .into_keys()
-            .filter(|key| keys::parse_address(key).is_some());
+            .filter(|key| keys::parse_network_and_ip(key).is_some());
         let addresses = header.prefix.is_some().then(|| addresses.collect());
         let position = self.read_store_position(kv)?.position;
         let pairs = host_republish::read_records_to_republish(kv, &self.host, addresses)?;
@@ -276,7 +277,7 @@ impl LossDetector {
 
 impl RecordStore {
     pub fn journal_path(&self) -> PathBuf {
-        journal::file_path(
+        journal::committed_writes_file_path(
             &self.config.state_dir,
             &self.config.host,
             self.config.host_cookie,
@@ -285,7 +286,7 @@ impl RecordStore {
 
     /// Empties the journal, whose positions mean nothing in the store that the host is moving to.
     pub fn truncate_journal(&self) {
-        if let Ok(journal) = RecordJournal::open_or_create(&self.journal_path()) {
+        if let Ok(journal) = CommittedWritesJournal::open_or_create(&self.journal_path()) {
             let _lock = journal.lock();
             journal.truncate();
         }
@@ -293,7 +294,7 @@ impl RecordStore {
 
     fn build_loss_detector(
         &self,
-        journal: io::Result<RecordJournal>,
+        journal: io::Result<CommittedWritesJournal>,
     ) -> Result<Option<LossDetector>> {
         let Ok(journal) = journal else {
             return Ok(None);
@@ -302,7 +303,7 @@ impl RecordStore {
         let members = remote.iter().flat_map(|remote| &remote.access.endpoints);
         Ok(Some(LossDetector {
             journal,
-            header: JournalHeader {
+            header: JournalStoreIdentity {
                 boot: self.boot_id()?.to_owned(),
                 id: self.store_id()?,
                 prefix: remote.map(|remote| remote.prefix.clone()),
@@ -322,7 +323,7 @@ impl RecordStore {
     }
 
     fn read_only_loss_detector(&self) -> Option<LossDetector> {
-        self.build_loss_detector(RecordJournal::open(&self.journal_path()))
+        self.build_loss_detector(CommittedWritesJournal::open(&self.journal_path()))
             .ok()?
     }
 
@@ -342,7 +343,7 @@ impl RecordStore {
         let detector = if dry_run::is_enabled() {
             None
         } else {
-            self.build_loss_detector(RecordJournal::open_or_create(&self.journal_path()))?
+            self.build_loss_detector(CommittedWritesJournal::open_or_create(&self.journal_path()))?
         };
         let Some(remote) = &self.config.remote else {
             detector
@@ -420,7 +421,7 @@ impl RecordStore {
     /// Whether the store has the records of other hosts. If it has lately lost changes of this one, it
     /// may still lack theirs.
     pub fn has_other_hosts_records(&self) -> bool {
-        let is_recent = |head: JournalPositionAndHeader| {
+        let is_recent = |head: JournalRevisionAndStoreId| {
             unix_now_secs().saturating_sub(head.header.lost_when) < LOSS_RECOVERY_PERIOD_SECS
         };
         let head = || self.read_only_loss_detector()?.read_journal_head();
@@ -439,7 +440,7 @@ impl RecordStore {
     }
 
     /// The journal, if it belongs to this boot and store.
-    pub(super) fn open_journal(&self) -> Option<RecordJournal> {
+    pub(super) fn open_journal(&self) -> Option<CommittedWritesJournal> {
         let detector = self.read_only_loss_detector()?;
         let header = detector.journal.read_head_blocking()?.header;
         header
@@ -448,7 +449,7 @@ impl RecordStore {
     }
 
     /// The journal's head, which a refresh of the copy records.
-    pub(super) fn journal_head(&self) -> Option<JournalPositionAndHeader> {
+    pub(super) fn journal_head(&self) -> Option<JournalRevisionAndStoreId> {
         self.read_only_loss_detector()?.read_journal_head()
     }
 
@@ -477,7 +478,7 @@ impl RecordStore {
 
     /// The id that the marks of this boot's links have, for a state directory that has lost it.
     pub(super) fn journal_store_id(&self) -> Option<StoreId> {
-        let header = RecordJournal::open(&self.journal_path())
+        let header = CommittedWritesJournal::open(&self.journal_path())
             .ok()?
             .read_head()?
             .header;

@@ -3,19 +3,19 @@
 use std::path::PathBuf;
 
 use super::membership::{FabricFileName, FabricMembership};
-use netpipe_store::KvUrl;
-use netpipe_store::client_config::MemberUrlSource;
+use netpipe_store::MemberEndpointUrl;
+use netpipe_store::client_config::CurrentMemberUrlProvider;
 
 /// The managers in the host's membership file, which the controller keeps current.
 #[derive(Debug)]
-pub struct ManagerEndpointSource {
+pub struct ManagerUrlsFromMembershipFile {
     pub state_dir: PathBuf,
     /// The membership that the process has started with.
     pub first: FabricMembership,
 }
 
-impl MemberUrlSource for ManagerEndpointSource {
-    fn list_member_urls(&self) -> Vec<KvUrl> {
+impl CurrentMemberUrlProvider for ManagerUrlsFromMembershipFile {
+    fn list_member_urls(&self) -> Vec<MemberEndpointUrl> {
         // Another fabric or epoch is another store, in which the process's revisions mean nothing.
         let store_of = |it: &FabricMembership| (it.fabric.id, it.fabric.epoch());
         let now = FabricMembership::read(&self.state_dir).ok().flatten();

@@ -31,7 +31,7 @@ use std::time::Duration;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_exec::dry_run;
 use netpipe_registry::Registry;
-use netpipe_registry::cache::{AddressIndex, RecordCache};
+use netpipe_registry::cache::{RecordCache, UsedIpsByNetwork};
 use netpipe_registry::segment::LinkAltnameCache;
 use netpipe_spec::{HexBytes32, StoreId};
 use netpipe_store::Kv;
@@ -209,7 +209,7 @@ impl RecordStore {
     }
 
     /// Reads the taken addresses of all address spaces, from the cache's index if possible.
-    pub fn with_allocated_addresses<T>(&self, read: impl Fn(&AddressIndex) -> T) -> Result<T> {
+    pub fn with_allocated_addresses<T>(&self, read: impl Fn(&UsedIpsByNetwork) -> T) -> Result<T> {
         let (kv, may_lag) = (self.kv()?, self.purpose.is_read_only());
         let is_usable = |cache: &&RecordCache| may_lag || cache.is_current() && !self.is_offline();
         if let Some(cache) = self.config.cache.as_ref().filter(is_usable) {
@@ -277,7 +277,7 @@ impl RecordStore {
             Ok(None) => {
                 ensure_state_dir(dir)?;
                 let id = self.journal_store_id().unwrap_or_else(StoreId::random);
-                store_id::create_if_absent(dir, id).map(Some)
+                store_id::write_if_absent(dir, id).map(Some)
             }
             found => found,
         };

@@ -14,7 +14,7 @@ use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::signal::Interrupt;
 
 /// The key prefix of the saved previous values.
-pub const PREVIOUS_VALUE_PREFIX: &[u8] = b"before";
+pub const PRE_OUTAGE_VALUE_PREFIX: &[u8] = b"before";
 
 /// The error for work that needs the shared store at `members`.
 pub fn outage_error(members: &str) -> Error {
@@ -41,7 +41,7 @@ impl OfflineStore {
 
     /// The operations that save each key's previous value, once per key. None if the transaction
     /// needs the shared store.
-    fn build_previous_value_ops(&self, txn: &Txn) -> KvResult<Option<Vec<Op>>> {
+    fn build_pre_outage_value_ops(&self, txn: &Txn) -> KvResult<Option<Vec<Op>>> {
         let mut notes = Vec::new();
         for op in &txn.success {
             let (key, is_put) = match op {
@@ -51,7 +51,7 @@ impl OfflineStore {
                 _ => return Ok(None),
             };
             let before = self.copy.get(key)?.map(|pair| pair.value);
-            let (place, text) = build_previous_value_entry(key, before.as_deref());
+            let (place, text) = build_pre_outage_value_entry(key, before.as_deref());
             let noted = self.copy.get(&place)?;
             let in_store = noted.as_ref().map_or(&text, |noted| &noted.value);
             if !may_change_offline(key, is_put && in_store.is_empty()) {
@@ -73,20 +73,20 @@ fn may_change_offline(key: &[u8], is_new: bool) -> bool {
     if is_new {
         keys::is_index_key(key)
             || keys::parse_attachment(key).is_some()
-            || keys::is_host_link_address_key(key)
+            || keys::is_host_own_interface_ip_key(key)
     } else {
         !key.starts_with(&keys::networks_prefix())
     }
 }
 
 /// The values that the changed keys with a prefix have in the shared store.
-pub fn read_previous_values(copy: &dyn Kv, prefix: &[u8]) -> KvResult<KeyValueMap> {
+pub fn read_pre_outage_values(copy: &dyn Kv, prefix: &[u8]) -> KvResult<KeyValueMap> {
     let notes = copy
-        .get_prefix(&[PREVIOUS_VALUE_PREFIX, prefix].concat())?
+        .get_prefix(&[PRE_OUTAGE_VALUE_PREFIX, prefix].concat())?
         .into_iter();
     let pairs = notes.filter_map(|note| {
         let value = note.value.strip_prefix(b"=")?.to_vec();
-        Some((note.key[PREVIOUS_VALUE_PREFIX.len()..].to_vec(), value))
+        Some((note.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec(), value))
     });
     Ok(pairs.collect())
 }
@@ -99,7 +99,7 @@ impl Kv for OfflineStore {
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
         // Other containers may start concurrently and save their changes too.
         let _lock = lock_local_copy(&self.state_dir).map_err(KvError::from_storage_error)?;
-        let Some(notes) = self.build_previous_value_ops(txn)? else {
+        let Some(notes) = self.build_pre_outage_value_ops(txn)? else {
             // If the comparisons fail locally, the caller can name the holder on this host.
             let tried = Txn::when(txn.compares.clone());
             let answer = self.copy.txn(&tried)?;
@@ -135,7 +135,7 @@ pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
 }
 
 /// The key and value that save a record's previous value.
-pub fn build_previous_value_entry(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
+pub fn build_pre_outage_value_entry(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
     let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
-    ([PREVIOUS_VALUE_PREFIX, key].concat(), text)
+    ([PRE_OUTAGE_VALUE_PREFIX, key].concat(), text)
 }

@@ -44,7 +44,11 @@ impl RecordStore {
         let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
-            [keys::host_markers_prefix(), keys::agents_prefix()].map(KeyRange::from_prefix),
+            [
+                keys::all_hosts_marks_and_queries_prefix(),
+                keys::agents_prefix(),
+            ]
+            .map(KeyRange::from_prefix),
         )?;
         let ((tell, changes), end) = (mpsc::channel(), Instant::now() + PROPAGATION_TIMEOUT);
         cache.subscribe(move |_, _| tell.send(()).unwrap_or_default());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use super::local_copy::{LocalStoreCopy, has_offline_changes, put_or_delete_op};
-use super::offline::{PREVIOUS_VALUE_PREFIX, build_previous_value_entry, lock_local_copy};
+use super::offline::{PRE_OUTAGE_VALUE_PREFIX, build_pre_outage_value_entry, lock_local_copy};
 use netpipe_base::Result;
 use netpipe_registry::{Registry, attachment_list, host_records, keys};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -54,7 +54,7 @@ impl LocalStoreCopy {
             }
             let notes = changes
                 .iter()
-                .map(|change| Op::delete(build_previous_value_entry(&change.key, None).0));
+                .map(|change| Op::delete(build_pre_outage_value_entry(&change.key, None).0));
             kv.txn_unsynced(&Txn::unconditional(notes))?;
         }
         Ok(Some(refused))
@@ -64,8 +64,8 @@ impl LocalStoreCopy {
 /// The changes, grouped by the record that they belong to.
 fn read_offline_changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<OfflineChange>>> {
     let mut all: BTreeMap<_, Vec<OfflineChange>> = BTreeMap::new();
-    for pair in kv.get_prefix(PREVIOUS_VALUE_PREFIX)? {
-        let key = pair.key[PREVIOUS_VALUE_PREFIX.len()..].to_vec();
+    for pair in kv.get_prefix(PRE_OUTAGE_VALUE_PREFIX)? {
+        let key = pair.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec();
         let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
         let now = kv.get(&key)?.map(|pair| pair.value);
         let known = before.as_ref().or(now.as_ref());
@@ -151,7 +151,7 @@ fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<
 /// Their record with the fields that only this host changed; none if it was created or deleted.
 pub(super) fn three_way_merge(change: &OfflineChange, theirs: &[u8]) -> Option<Vec<u8>> {
     // An address has one holder: two records of it cannot be merged.
-    if keys::parse_address(&change.key).is_some() {
+    if keys::parse_network_and_ip(&change.key).is_some() {
         return None;
     }
     let read = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();

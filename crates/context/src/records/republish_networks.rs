@@ -10,7 +10,7 @@ use netpipe_plan::router::{allocation, renumber};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::host_republish::{self, LocalRecordSnapshot};
 use netpipe_registry::record::{NetworkRecord, decode, encode};
-use netpipe_registry::tenant_numbers::UsedTenantNumbers;
+use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_registry::{MAX_CAS_ATTEMPTS, Registry, keys, prefix_unchanged_since_guard};
 use netpipe_spec::NetworkName;
 use netpipe_store::state::MAX_TXN_OPS;
@@ -100,7 +100,8 @@ impl RepublishPlan {
                 plan.conflicts.push(line);
                 continue;
             }
-            let record = renumber::network_with_free_numbers(&name, record, &all, &numbers)?;
+            let record =
+                renumber::with_free_tenant_and_segment_numbers(&name, record, &all, &numbers)?;
             plan.changes
                 .push(Op::put(keys::network_key(&name), encode(&record)?));
             all.push((name, record));
@@ -112,8 +113,12 @@ impl RepublishPlan {
                 plan.changes.push(Op::delete(keys::network_key(&name)));
                 continue;
             }
-            let fitted =
-                renumber::network_with_free_numbers(&name, record.clone(), &all, &numbers)?;
+            let fitted = renumber::with_free_tenant_and_segment_numbers(
+                &name,
+                record.clone(),
+                &all,
+                &numbers,
+            )?;
             if fitted != record {
                 plan.changes
                     .push(Op::put(keys::network_key(&name), encode(&fitted)?));
@@ -159,7 +164,8 @@ impl RepublishPlan {
     /// The host's records as they fit the store's networks.
     fn renumbered_host_records(&self, pairs: &KeyValueMap) -> Result<KeyValueMap> {
         let is_foreign = |key: &[u8]| {
-            keys::parse_address(key).is_some_and(|(network, _)| self.foreign.contains(&network))
+            keys::parse_network_and_ip(key)
+                .is_some_and(|(network, _)| self.foreign.contains(&network))
         };
         let own = pairs.iter().filter(|(key, _)| !is_foreign(key));
         own.map(|(key, value)| {
@@ -173,11 +179,14 @@ impl RepublishPlan {
 fn compute_used_tenant_numbers(
     known: &LocalRecordSnapshot<'_>,
     stored: &[KeyValue],
-) -> (Option<UsedTenantNumbers>, UsedTenantNumbers) {
+) -> (
+    Option<UsedOrRetiredTenantNumbers>,
+    UsedOrRetiredTenantNumbers,
+) {
     let key = keys::tenant_numbers_key();
     let there = stored.iter().find(|pair| pair.key == key);
     let [there, own] = [there.map(|pair| &pair.value), known.pairs.get(&key)]
-        .map(|value| decode::<UsedTenantNumbers>(&key, value?).ok());
+        .map(|value| decode::<UsedOrRetiredTenantNumbers>(&key, value?).ok());
     let mut all = there.clone().unwrap_or_default();
     own.iter().for_each(|own| all.merge(own));
     let stored = stored.iter().map(|pair| (&pair.key, &pair.value));
@@ -185,7 +194,10 @@ fn compute_used_tenant_numbers(
     all.mark_used(
         networks.filter_map(|(key, value)| NetworkRecord::from_key_value(key, value)?.1.router),
     );
-    (there.or(own.map(|_| UsedTenantNumbers::default())), all)
+    (
+        there.or(own.map(|_| UsedOrRetiredTenantNumbers::default())),
+        all,
+    )
 }
 
 /// The addresses that the host knows in a network.
@@ -193,9 +205,9 @@ fn list_local_ips_in_network<'k>(
     known: &LocalRecordSnapshot<'k>,
     name: &NetworkName,
 ) -> impl Iterator<Item = std::net::IpAddr> + use<'k> {
-    let prefix = keys::addresses_prefix(name);
+    let prefix = keys::network_addresses_prefix(name);
     let all = known.pairs.range(prefix.clone()..prefix_range_end(&prefix));
-    all.filter_map(|(key, _)| Some(keys::parse_address(key)?.1))
+    all.filter_map(|(key, _)| Some(keys::parse_network_and_ip(key)?.1))
 }
 
 /// Whether the store gets a network as this host knows it.

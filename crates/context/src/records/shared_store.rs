@@ -9,15 +9,15 @@ use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, path::PathBuf};
 
-use super::journal_catch_up::JournalSyncedCopy;
+use super::journal_catch_up::OfflineStoreWithJournal;
 use super::local_copy::{LocalStoreCopy, has_offline_changes};
-use super::offline::{OfflineStore, outage_error, read_previous_values};
+use super::offline::{OfflineStore, outage_error, read_pre_outage_values};
 use super::removed_hosts::{self, RemovalFence};
 use super::store_full::{full_store_error, is_store_full};
 use super::{ELECTION_TIMEOUT, RecordStore, SharedStoreConfig, StoreAccessMode};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_exec::dry_run;
-use netpipe_registry::cache::{AddressIndex, RecordCache};
+use netpipe_registry::cache::{RecordCache, UsedIpsByNetwork};
 use netpipe_registry::host_records::{self, LocalCopyReader};
 use netpipe_registry::{Registry, keys};
 use netpipe_store::{KeyValue, Kv, LocalKv, Revision};
@@ -38,7 +38,7 @@ const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(7);
 const OUTAGE_LOCK: &str = "silence";
 
 /// The name of the agent's lock. A command with other options may use another store.
-fn format_outage_lock_name(remote: &SharedStoreConfig) -> String {
+fn outage_lock_name_from_store_urls(remote: &SharedStoreConfig) -> String {
     format!("{}{}", remote.format_member_urls(), remote.prefix)
 }
 
@@ -78,7 +78,7 @@ impl LocalCopyReader for RecordStore {
         let (kv, revision) = copy.filter(|(kv, _)| !has_offline_changes(kv))?;
         Some((
             revision,
-            kv.get_prefix(&keys::attachments_prefix(&self.config.host))
+            kv.get_prefix(&keys::one_host_attachments_prefix(&self.config.host))
                 .ok()?,
         ))
     }
@@ -87,7 +87,12 @@ impl LocalCopyReader for RecordStore {
 impl SharedStoreConfig {
     /// Whether the agent has found this store unreachable.
     pub fn has_known_outage(&self, state_dir: &std::path::Path) -> bool {
-        lock::read_pid_lock_holder(state_dir, OUTAGE_LOCK, &format_outage_lock_name(self)).is_some()
+        lock::read_pid_lock_holder(
+            state_dir,
+            OUTAGE_LOCK,
+            &outage_lock_name_from_store_urls(self),
+        )
+        .is_some()
     }
 }
 
@@ -127,7 +132,7 @@ impl RecordStore {
 
     /// The file with the id of the boot in which the store has last answered. An outage empties it.
     fn last_contact_file_path(&self) -> Option<PathBuf> {
-        let name = format_outage_lock_name(self.shared_store_config()?);
+        let name = outage_lock_name_from_store_urls(self.shared_store_config()?);
         Some(lock::pid_lock_path(
             &self.config.state_dir,
             "answered",
@@ -187,7 +192,7 @@ impl RecordStore {
 
     /// Tells other processes that the shared store is unreachable, until the lock is dropped.
     pub fn try_take_outage_lock(&self) -> Option<PidFileLock> {
-        let name = format_outage_lock_name(self.shared_store_config()?);
+        let name = outage_lock_name_from_store_urls(self.shared_store_config()?);
         lock::try_acquire_pid_lock(&self.config.state_dir, OUTAGE_LOCK, &name).ok()?
     }
 
@@ -292,7 +297,7 @@ impl RecordStore {
     pub fn read_pre_outage_values(&self, prefix: &[u8]) -> Result<host_records::KeyValueMap> {
         let kv = self.kv()?;
         if self.is_offline() {
-            return Ok(read_previous_values(kv, prefix)?);
+            return Ok(read_pre_outage_values(kv, prefix)?);
         }
         Ok(host_records::KeyValueMap::new())
     }
@@ -304,7 +309,7 @@ impl RecordStore {
             return;
         };
         let Some(noted) =
-            cache.with_address_index(&self.config.host, AddressIndex::own_reservation_keys)
+            cache.with_address_index(&self.config.host, UsedIpsByNetwork::own_reservation_keys)
         else {
             return;
         };
@@ -346,7 +351,7 @@ impl RecordStore {
         };
         let writes = !self.purpose.is_read_only() && !dry_run::is_enabled();
         Ok(match self.open_journal().filter(|_| writes) {
-            Some(journal) => Box::new(JournalSyncedCopy {
+            Some(journal) => Box::new(OfflineStoreWithJournal {
                 store,
                 journal,
                 compared: Mutex::default(),

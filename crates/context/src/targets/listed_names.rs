@@ -4,21 +4,21 @@ use super::aliases::matches_name_or_alias;
 use crate::Context;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{AttachmentLookupName, Target};
+use netpipe_spec::{AttachmentSearchTerm, Target};
 
 /// Whether the name is the attachment's address, MAC or end on the host. Those name one interface,
 /// while a link or a network names all that are connected to it.
 pub fn matches_ip_mac_or_host_ifname(
     record: &AttachmentRecord,
-    name: &AttachmentLookupName,
+    name: &AttachmentSearchTerm,
 ) -> bool {
     let mut ends = record.host_ifname.iter().chain(&record.router_port);
-    has_address(record, name)
+    attachment_has_ip(record, name)
         || ends.any(|end| end.as_str() == name.as_str())
         || name.as_str().parse().ok() == Some(record.mac)
 }
 
-fn has_address(record: &AttachmentRecord, name: &AttachmentLookupName) -> bool {
+fn attachment_has_ip(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
     let has_ip = |ip| {
         record
             .static_and_leased_addresses()
@@ -29,16 +29,19 @@ fn has_address(record: &AttachmentRecord, name: &AttachmentLookupName) -> bool {
 }
 
 /// Whether the name is one of those that mean the same on all hosts.
-fn matches_ip_network_or_tenant(record: &AttachmentRecord, name: &AttachmentLookupName) -> bool {
+fn matches_ip_network_or_tenant(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
     let text = name.as_str();
     let network = text.strip_prefix("net:").unwrap_or(text);
-    has_address(record, name)
+    attachment_has_ip(record, name)
         || record.network.iter().any(|own| own.as_str() == network)
         || record.tenant.iter().any(|own| own.as_str() == text)
 }
 
 /// Whether the attachment has this name, apart from the name of its target.
-fn matches_listed_name(record: &AttachmentRecord, name: &AttachmentLookupName) -> bool {
+fn matches_link_address_network_or_alias(
+    record: &AttachmentRecord,
+    name: &AttachmentSearchTerm,
+) -> bool {
     let text = name.as_str();
     let link = match &record.peer {
         Some(peer) => format!("{}:{}", record.kind, peer.target),
@@ -64,8 +67,8 @@ impl Context {
     pub fn unknown_target_as_listed_name(
         &self,
         target: &Target,
-    ) -> Result<Option<AttachmentLookupName>> {
-        let Some(name) = AttachmentLookupName::from_target(target) else {
+    ) -> Result<Option<AttachmentSearchTerm>> {
+        let Some(name) = AttachmentSearchTerm::from_target(target) else {
             return Ok(None);
         };
         if self
@@ -84,7 +87,7 @@ impl Context {
     /// Adds a hint to "target not found" if the word is a container's address, alias or service.
     pub fn add_owning_target_hint(&self, word: &Target, error: Error) -> Error {
         let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
-        let name = AttachmentLookupName::from_target(word);
+        let name = AttachmentSearchTerm::from_target(word);
         let Some(name) = name.filter(|_| is_unknown && self.records.store_exists()) else {
             return error;
         };
@@ -107,17 +110,19 @@ impl Context {
     /// The ends of this host's attachments that have the name.
     pub fn find_local_attachments(
         &self,
-        name: &AttachmentLookupName,
+        name: &AttachmentSearchTerm,
     ) -> Result<Vec<AttachmentRecord>> {
         let records = self.registry()?.attachments()?.records;
         let ends = records.into_iter().flat_map(record_to_both_end_views);
-        Ok(ends.filter(|end| matches_listed_name(end, name)).collect())
+        Ok(ends
+            .filter(|end| matches_link_address_network_or_alias(end, name))
+            .collect())
     }
 
     /// The ends of other hosts' attachments with this address, network or tenant. Reads all records.
     pub fn find_remote_attachments(
         &self,
-        name: &AttachmentLookupName,
+        name: &AttachmentSearchTerm,
     ) -> Result<Vec<AttachmentRecord>> {
         let mut records = self
             .registry()?
@@ -143,14 +148,14 @@ impl Context {
 }
 
 /// Keeps the interfaces of that name, or else the attachments that have it as another name.
-pub fn retain_records_matching_name(
+pub fn filter_by_ifname_else_other_fields(
     records: &mut Vec<AttachmentRecord>,
-    name: &AttachmentLookupName,
+    name: &AttachmentSearchTerm,
 ) {
     let is_interface = |record: &AttachmentRecord| record.owner.ifname.as_str() == name.as_str();
     if records.iter().any(is_interface) {
         records.retain(is_interface);
     } else {
-        records.retain(|record| matches_listed_name(record, name));
+        records.retain(|record| matches_link_address_network_or_alias(record, name));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::Context;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::EngineClient;
-use netpipe_lookup::target::canonicalize_target;
+use netpipe_lookup::target::canonicalize_netns_path;
 use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
@@ -138,7 +138,7 @@ impl Context {
     /// id prefix or new name. The target need not exist any more.
     pub fn recorded_target_name(&self, target: &Target) -> Result<Target> {
         let Target::Container(text) = target else {
-            return Ok(canonicalize_target(target));
+            return Ok(canonicalize_netns_path(target));
         };
         if self.registry()?.target_has_attachments(target)? {
             return Ok(target.clone());

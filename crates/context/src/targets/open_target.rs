@@ -68,7 +68,7 @@ impl<'a> OpenTarget<'a> {
         record: &AttachmentRecord,
     ) -> Result<Self> {
         Self::open(ctx, place, |inside| {
-            addressing::sysctl_keys_for_attachment(record, inside)
+            addressing::sysctl_keys_to_read_for_attachment(record, inside)
         })
     }
 
@@ -136,7 +136,7 @@ impl OpenVethPeerTarget {
             }
         };
         Self::open(*place, |inside| {
-            addressing::sysctl_keys_for_attachment(&far, inside)
+            addressing::sysctl_keys_to_read_for_attachment(&far, inside)
         })
         .map(Some)
     }

@@ -231,12 +231,12 @@ fn query_container_state(
         // Another engine may have a container of the same name.
         Some(directory) => starting::find_container_on_disk(directory, name),
         None => {
-            require_owning_engine(ctx, record, &engine)?;
+            reject_not_found_from_wrong_engine(ctx, record, &engine)?;
             inspect_container_cached(ctx, target, &mut engine, name)
         }
     };
     match heir? {
-        Some(heir) => query_recreated_container(ctx, record, &mut engine, heir),
+        Some(heir) => state_given_same_name_replacement(ctx, record, &mut engine, heir),
         None => {
             reject_if_engine_lost_data(ctx, record, &mut engine)?;
             Ok(TargetState::Gone(format!("there is no container `{name}`")))
@@ -317,7 +317,7 @@ fn query_existing_container(
 }
 
 /// The state of a record whose container is gone, given the container that has its name now.
-fn query_recreated_container(
+fn state_given_same_name_replacement(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut EngineClient,
@@ -359,7 +359,7 @@ fn query_recreated_container(
 
 /// Accepts "no such container" only from the container's own engine. If the record names no engine,
 /// the kernel must confirm it: the link disappears with the container's namespace, and at a reboot.
-fn require_owning_engine(
+fn reject_not_found_from_wrong_engine(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &EngineClient,
@@ -405,10 +405,10 @@ pub fn is_record_abandoned(
     record: &AttachmentRecord,
     state: &TargetState,
 ) -> Result<bool> {
-    is_abandoned_for_caller(ctx, record, state, ctx.origin.is_from_engine())
+    is_target_provably_gone(ctx, record, state, ctx.origin.is_from_engine())
 }
 
-fn is_abandoned_for_caller(
+fn is_target_provably_gone(
     ctx: &Context,
     record: &AttachmentRecord,
     state: &TargetState,
@@ -435,8 +435,8 @@ fn is_abandoned_for_caller(
 }
 
 /// Whether an engine's call could take a record's addresses now.
-pub fn may_engine_reclaim_addresses(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    is_abandoned_for_caller(ctx, record, &query_for_record(ctx, record)?, true)
+pub fn may_plugin_reuse_gone_targets_ips(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    is_target_provably_gone(ctx, record, &query_for_record(ctx, record)?, true)
 }
 
 fn query_netns_state(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {

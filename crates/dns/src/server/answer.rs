@@ -11,8 +11,9 @@ use super::query_histories::read_host_search_domains;
 use super::restricted_query::OutboundFilteredQuery;
 use super::serve::{ListenerNetns, ListenerNetnsAndAddress};
 use crate::{
-    AnswerOrForwardDecision, ClientQuotaKey, ContainerDnsAttachments, DnsClient, DnsMessage,
-    NamePolicyVerdict, NameTable, NamesVisibleToClient, OutboundDnsPolicy, response,
+    AnswerOrForwardDecision, ClientQuotaKey, ContainerDnsAttachments, DnsMessage,
+    NamePolicyVerdict, NameTable, NamesVisibleToClient, OutboundDnsPolicy,
+    QueryAddressesAndTransport, response,
 };
 use netpipe_base::lock_ignoring_poison;
 use netpipe_spec::TenantName;
@@ -34,13 +35,13 @@ impl DnsServer {
     pub(super) async fn answer_query(
         &self,
         question: &[u8],
-        asker: DnsClient,
+        asker: QueryAddressesAndTransport,
         at: &ListenerNetnsAndAddress,
     ) -> Option<Vec<u8>> {
         self.names.reload_local_copy_if_offline().await;
         // A container's start waits for the probe, and the names may not have that container yet.
         let is_admitted = matches!(at.place, ListenerNetns::Container(_))
-            || crate::is_netpipe_probe_query(question);
+            || crate::is_netpipe_detection_query(question);
         if !is_admitted
             && !self
                 .names
@@ -83,7 +84,7 @@ impl DnsServer {
     pub(super) async fn resolve_via_etc_hosts_or_upstream(
         &self,
         query: &DnsMessage<'_>,
-        asker: DnsClient,
+        asker: QueryAddressesAndTransport,
         client: &ClientUpstreamRoute,
         own: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
@@ -103,7 +104,7 @@ impl DnsServer {
     fn choose_query_action(
         &self,
         question: &[u8],
-        asker: DnsClient,
+        asker: QueryAddressesAndTransport,
         at: &ListenerNetnsAndAddress,
     ) -> Option<QueryAction> {
         let (known, address) = (self.names.read_lock(), asker.address);
@@ -201,7 +202,7 @@ impl DnsServer {
         view: &NamesVisibleToClient<'_>,
         container: Option<&ContainerDnsAttachments>,
         question: &[u8],
-        asker: DnsClient,
+        asker: QueryAddressesAndTransport,
     ) -> AnswerOrForwardDecision {
         let (reply, name) = (
             crate::answer_from_local_names(view, question, asker),
@@ -244,7 +245,11 @@ impl DnsServer {
         }
     }
 
-    fn answer_from_hosts_file(&self, query: &DnsMessage<'_>, asker: DnsClient) -> Option<Vec<u8>> {
+    fn answer_from_hosts_file(
+        &self,
+        query: &DnsMessage<'_>,
+        asker: QueryAddressesAndTransport,
+    ) -> Option<Vec<u8>> {
         let mut hosts = lock_ignoring_poison(&self.hosts);
         hosts.reload_if_changed();
         crate::build_hosts_file_response(&hosts, query, asker)

@@ -17,10 +17,10 @@ use super::serve::{ListenerHandle, ListenerNetns, ListenerNetnsAndAddress};
 use super::sockets::{
     SYSTEMD_FD_CLOSE_DELAY, UdpAndTcpSockets, close_in_background, close_unused_inherited_sockets,
 };
-use crate::netns_upstreams::{ManagedResolvConf, NetnsUpstreamServers};
+use crate::netns_upstreams::{EngineDnsServerLocator, ServersQueriedInsideNetns};
 use crate::{ContainerChangeNotice, NamesVisibleToClient};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::agent::{AgentProblem, replace_active_warnings};
+use netpipe_context::agent::{UnrepairedProblemReport, replace_active_warnings};
 use netpipe_exec::dns::divert::{self, DOCKER_DNS_IP};
 use netpipe_exec::dns::docker;
 use netpipe_exec::dns::port_redirect::NETPIPE_DNS_PORT;
@@ -44,7 +44,7 @@ struct ContainerListener {
 pub(super) struct ContainerListeners {
     served: BTreeMap<u64, ContainerListener>,
     /// Those whose rules of Docker's are to be removed when no container waits.
-    tracked: BTreeMap<u64, NetnsUpstreamServers>,
+    tracked: BTreeMap<u64, ServersQueriedInsideNetns>,
 }
 
 impl Drop for ContainerListeners {
@@ -95,7 +95,7 @@ pub(super) async fn maintain_listeners(
         let outcome = start_or_stop_listener(server, inside, cookie, wanted()).await;
         let is_served = matches!(outcome, Ok(true));
         // A client whose queries are not forwarded needs its other servers.
-        let hides = |_: &&ManagedResolvConf| {
+        let hides = |_: &&EngineDnsServerLocator| {
             !is_served
                 && NamesVisibleToClient::for_container(&server.names.read_lock(), &container)
                     .may_use_host_resolvers()
@@ -103,7 +103,7 @@ pub(super) async fn maintain_listeners(
         let file = container
             .managed_resolv_conf()
             .filter(hides)
-            .and_then(ManagedResolvConf::find_path);
+            .and_then(EngineDnsServerLocator::find_path);
         server
             .fallbacks
             .set_other_nameservers_hidden(cookie, file.as_deref());
@@ -126,7 +126,7 @@ pub(super) async fn maintain_listeners(
             let (name, hint) = (&link.target, "remove the cause, and restart the container");
             let detail =
                 format!("cannot serve DNS at {DOCKER_DNS_IP} in container `{name}`: {error}");
-            AgentProblem::new("container", name, detail, hint)
+            UnrepairedProblemReport::new("container", name, detail, hint)
         });
         replace_active_warnings(&format!("netns {cookie}"), found)
             .inspect(|text| tracing::warn!("{text}"));
@@ -138,9 +138,9 @@ async fn start_or_stop_listener(
     server: &Arc<DnsServer>,
     inside: &mut ContainerListeners,
     cookie: u64,
-    wanted: Option<NetnsUpstreamServers>,
+    wanted: Option<ServersQueriedInsideNetns>,
 ) -> Result<bool> {
-    let process = wanted.as_ref().and_then(NetnsUpstreamServers::pid);
+    let process = wanted.as_ref().and_then(ServersQueriedInsideNetns::pid);
     // Opened before the sandbox is checked, so that it is not of a later process with the same id.
     let end = process.map(watch::open_pidfd).transpose();
     let cannot = || "cannot follow a container".to_owned();
@@ -189,7 +189,7 @@ async fn start_or_stop_listener(
 async fn start_listener(
     server: &Arc<DnsServer>,
     cookie: u64,
-    sandbox: NetnsUpstreamServers,
+    sandbox: ServersQueriedInsideNetns,
 ) -> Result<Option<ContainerListener>> {
     let (own, name) = (
         SocketAddr::new(DOCKER_DNS_IP, NETPIPE_DNS_PORT),
@@ -201,7 +201,7 @@ async fn start_listener(
     let opened = spawn_blocking(move || {
         let close_docker = |_: &OwnedFd| {
             fallbacks.track_netns(cookie, &sandbox.path);
-            fallbacks.run_in_netns(cookie, docker::block_embedded_dns);
+            fallbacks.run_in_netns(cookie, docker::make_embedded_dns_fail_fast);
         };
         sandbox.run_in_netns(|| {
             let sockets = UdpAndTcpSockets::inherit_or_bind(&name, own).or_fail_with(cannot)?;

@@ -65,7 +65,7 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
         DnsControlRequest::Lookups => serde_json::to_vec(
             &server
                 .histories
-                .build_lookup_reports(&server.names.read_lock()),
+                .list_resolved_and_refused_names(&server.names.read_lock()),
         ),
         DnsControlRequest::Ended => serde_json::to_vec(&Vec::from_iter(
             server.names.read_lock().ended.iter().map(|it| it.1),

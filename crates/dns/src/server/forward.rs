@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::limits;
 use super::upstream_query::{UpstreamResponse, UpstreamServer};
-use crate::netns_upstreams::NetnsUpstreamServers;
+use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::quota::PerClientQuota;
 use crate::{ClientQuotaKey, DnsMessage, UpstreamDnsConfig, UpstreamResponseQuality};
 use netpipe_base::lock_ignoring_poison;
@@ -42,11 +42,11 @@ pub struct ClientUpstreamRoute {
     pub is_tenants: bool,
     pub account: ClientQuotaKey,
     /// Where its engine's server, or its own, answer for it.
-    pub sandbox: Option<NetnsUpstreamServers>,
+    pub sandbox: Option<ServersQueriedInsideNetns>,
     /// Whether the host's servers are for it: it has none of its own, and a way outside through this host.
     pub asks_host: bool,
     /// The router from which the host's servers are asked, if its tenant has an exit.
-    pub router: Option<NetnsUpstreamServers>,
+    pub router: Option<ServersQueriedInsideNetns>,
 }
 
 /// The servers that get a question; Docker's comes first.

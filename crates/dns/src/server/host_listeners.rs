@@ -11,9 +11,11 @@ use ipnetwork::IpNetwork;
 use super::DnsServer;
 use super::serve::{ListenerHandle, ListenerNetns, ListenerNetnsAndAddress};
 use super::sockets::{SYSTEMD_FD_CLOSE_DELAY, UdpAndTcpSockets, close_unused_inherited_sockets};
-use netpipe_context::agent::{AgentProblem, replace_active_warnings, set_failure_warning};
+use netpipe_context::agent::{
+    UnrepairedProblemReport, raise_or_clear_failure_warning, replace_active_warnings,
+};
 use netpipe_exec::dns::port_redirect::{
-    DNS_PORT, DnsRedirectAddresses, DnsRedirectTable, NETPIPE_DNS_PORT,
+    DNS_PORT, DnsRedirectTable, NETPIPE_DNS_PORT, RedirectedServerAndClientIps,
 };
 
 const RESTART_HINT: &str = "systemctl restart netpipe-dns";
@@ -22,7 +24,7 @@ const RESTART_HINT: &str = "systemctl restart netpipe-dns";
 pub(super) struct HostListeners {
     served: HashMap<IpNetwork, (u16, ListenerHandle)>,
     /// The addresses at which the last attempt to listen has failed.
-    refused: Vec<AgentProblem>,
+    refused: Vec<UnrepairedProblemReport>,
     /// None while no address is served, and on a kernel without such tables.
     redirect: Option<DnsRedirectTable>,
     /// Whether the table lacks a change.
@@ -115,7 +117,7 @@ impl HostListeners {
         let Some(redirect) = &mut self.redirect else {
             return;
         };
-        let mut wanted = DnsRedirectAddresses::default();
+        let mut wanted = RedirectedServerAndClientIps::default();
         for (address, _) in self
             .served
             .iter()
@@ -136,14 +138,17 @@ impl HostListeners {
             redirect.write_addresses(wanted),
         );
         self.is_behind = done.is_err();
-        set_failure_warning(what, done.err(), RESTART_HINT)
+        raise_or_clear_failure_warning(what, done.err(), RESTART_HINT)
             .inspect(|text| tracing::warn!("{text}"));
     }
 }
 
-pub(super) fn listen_failure_warning(name: impl Display, error: impl Display) -> AgentProblem {
+pub(super) fn listen_failure_warning(
+    name: impl Display,
+    error: impl Display,
+) -> UnrepairedProblemReport {
     let detail = format!("cannot serve DNS at {name}: {error}");
-    AgentProblem::new("dns", name, detail, "stop any other DNS server there")
+    UnrepairedProblemReport::new("dns", name, detail, "stop any other DNS server there")
 }
 
 fn port_53_address(address: IpNetwork) -> SocketAddr {

@@ -13,13 +13,13 @@ use netpipe_sys::{watch, watchdog};
 
 /// Runs `serve` on another thread, because /proc shows a process in the namespace of its first thread. The agent
 /// watches that first thread, so the runtime wakes it regularly.
-pub(super) fn run_with_watchdog<T: Send>(
+pub(super) fn run_on_thread_with_heartbeats<T: Send>(
     runtime: Runtime,
     serve: impl Future<Output = T> + Send,
 ) -> Option<T> {
     let (pulse, pulses) = std::sync::mpsc::channel();
     runtime.spawn(async move {
-        tokio::spawn(watchdog::start_if_supervised(true));
+        tokio::spawn(watchdog::start_hang_killer_if_supervised(true));
         while pulse.send(()).is_ok() {
             tokio::time::sleep(watchdog::HEARTBEAT_INTERVAL).await;
         }

@@ -26,7 +26,7 @@ use tokio::net::UnixListener;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::name_owners::NameOwnerHistory;
-use crate::netns_upstreams::NetnsUpstreamServers;
+use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::quota::PerClientQuota;
 use crate::reserved_names::NeverForwardedNames;
 use crate::{DockerEndpointFiles, JoinedDockerEndpoints};
@@ -38,7 +38,7 @@ use netpipe_base::{Error, Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_context::{ResolvedHostOptions, StoreAccessMode};
 use netpipe_exec::dns::docker;
-use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_spec::TenantName;
 use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::signal::Interrupt;
@@ -64,8 +64,8 @@ struct DnsServer {
     hosts: std::sync::Mutex<crate::HostsFileCache>,
     others: DnsForwarder,
     /// The namespaces of the routers in which it listens.
-    routers: std::sync::Mutex<BTreeMap<TenantName, NetnsUpstreamServers>>,
-    fallbacks: FallbackDnsBlocker,
+    routers: std::sync::Mutex<BTreeMap<TenantName, ServersQueriedInsideNetns>>,
+    fallbacks: FallbackDnsBlockSymlinkDir,
     reserved: std::sync::Mutex<NeverForwardedNames>,
     addresses: std::sync::Mutex<ResolvConfUpdater>,
     identity: Vec<u8>,
@@ -87,7 +87,7 @@ pub fn run(
     let state_dir = settings.state_dir.clone();
     let only = lock::try_acquire_pid_lock(&state_dir, agent::DNS_LOCK, "")?
         .ok_or_else(|| Error::conflict("another DNS server of netpipe's runs on this host"))?;
-    let fallbacks = FallbackDnsBlocker::new(&state_dir);
+    let fallbacks = FallbackDnsBlockSymlinkDir::new(&state_dir);
     fallbacks.create_state_dir()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -154,7 +154,7 @@ pub fn run(
         }
     };
     drop(entered);
-    let ended = lifecycle::run_with_watchdog(
+    let ended = lifecycle::run_on_thread_with_heartbeats(
         runtime,
         server.serve_until_shutdown(end, changes, notices, requests),
     );
@@ -224,7 +224,7 @@ impl DnsServer {
             None => {
                 for cookie in self.fallbacks.tracked_netns_cookies() {
                     self.fallbacks.run_in_netns(cookie, || {
-                        docker::block_embedded_dns()
+                        docker::make_embedded_dns_fail_fast()
                             .and_then(|()| docker::restore_docker_nat_rules())
                     });
                     tokio::task::yield_now().await;
@@ -233,7 +233,7 @@ impl DnsServer {
         }
         self.is_ending.send_replace(true);
         let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, self.is_ending.closed()).await;
-        fd_store::retain_all_for_restart();
+        fd_store::disable_fd_removal_on_drop();
         match order {
             Some(DnsControlRequest::Restart) => Err(fd_store::reexec_with_stored_fds()),
             _ => Ok(()),

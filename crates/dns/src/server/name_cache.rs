@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, Notify, mpsc};
 
 use crate::joined_endpoints::MAX_REMEMBERED_STOPPED;
 use crate::name_owners::NameOwnerHistory;
-use crate::netns_upstreams::NetnsUpstreamServers;
+use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::{
     AttachmentsByNetns, BoundedMap, ClientQuotaKey, ContainerDnsAttachments, ExcludedBackendHosts,
     HostLiveness, JoinedDockerEndpoints, MapEditKind, NameTable, NameTablesByTenant,
@@ -113,7 +113,7 @@ impl CachedNamesAndAttachments {
     }
 
     /// A container's sandbox, if netpipe is to answer there in the place of Docker's server.
-    pub fn docker_upstream_to_replace(&self, cookie: u64) -> Option<NetnsUpstreamServers> {
+    pub fn docker_upstream_to_replace(&self, cookie: u64) -> Option<ServersQueriedInsideNetns> {
         let container = self.container_by_netns_cookie(cookie);
         container.docker_upstream_to_replace(
             OutboundDnsPolicy::for_container(self, &container).needs_netpipe_dns(),
@@ -151,7 +151,7 @@ impl CachedNamesAndAttachments {
             }
             RecordChange::Network(name, record) => self.apply_network_change(name, record),
             RecordChange::Service(id, record) => {
-                for (edit, record) in record_versions_to_edits(record) {
+                for (edit, record) in remove_old_then_add_new_edits(record) {
                     self.names.add_or_remove_service(edit, id, record);
                 }
             }
@@ -169,7 +169,7 @@ impl CachedNamesAndAttachments {
     }
 
     fn apply_attachment_change(&mut self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
-        for (edit, record) in record_versions_to_edits(record) {
+        for (edit, record) in remove_old_then_add_new_edits(record) {
             self.names
                 .add_or_remove_attachment(edit, record, &self.host);
             self.owners.record_attachment_names(edit, record);
@@ -206,7 +206,7 @@ impl CachedNamesAndAttachments {
         name: &NetworkName,
         record: &RecordBeforeAndAfter<'_, NetworkRecord>,
     ) {
-        for (edit, NetworkRecord { spec, .. }) in record_versions_to_edits(record) {
+        for (edit, NetworkRecord { spec, .. }) in remove_old_then_add_new_edits(record) {
             if let Some(tenant) = &spec.tenant {
                 self.tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
@@ -251,7 +251,7 @@ impl CachedNamesAndAttachments {
         listed.has_networks = true;
         for prefix in [
             keys::networks_prefix(),
-            keys::service_data_prefix(),
+            keys::services_ports_and_drains_prefix(),
             keys::all_attachments_prefix(),
         ] {
             contents
@@ -384,7 +384,7 @@ impl NameCache {
             if copied.take().is_some() {
                 self.cache.read_contents(|contents| {
                     let mut known = write_lock(&self.names);
-                    let prefix = keys::attachments_prefix(&known.host);
+                    let prefix = keys::one_host_attachments_prefix(&known.host);
                     let own = contents.iter_prefix(&prefix);
                     let own = own.map(|(key, value)| (key.to_vec(), value.to_vec()));
                     known.replace_local_attachments(&own.collect());
@@ -398,10 +398,15 @@ impl NameCache {
                     .build_context(StoreAccessMode::Claim, Interrupt::default())
                     .ok()?;
                 let copy = ctx.records.open_local_copy()?;
-                let own = copy.get_prefix(&keys::attachments_prefix(&ctx.host)).ok();
+                let own = copy
+                    .get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
+                    .ok();
                 let mut shared = Vec::new();
                 if !has_networks {
-                    for prefix in [keys::networks_prefix(), keys::service_data_prefix()] {
+                    for prefix in [
+                        keys::networks_prefix(),
+                        keys::services_ports_and_drains_prefix(),
+                    ] {
                         shared.extend(
                             copy.get_prefix(&prefix)
                                 .ok()?
@@ -409,7 +414,7 @@ impl NameCache {
                                 .map(|it| (it.key, it.value)),
                         );
                     }
-                    let far = mesh::read_saved_attachments(&ctx.state_dir).into_iter();
+                    let far = mesh::read_cached_remote_attachments(&ctx.state_dir).into_iter();
                     shared.extend(far.map(|(key, value)| (key.into_bytes(), value.into_bytes())));
                 }
                 own.zip(Some(shared))
@@ -476,7 +481,7 @@ impl NameCache {
 }
 
 /// Removes the record as it was, then adds it as it is.
-fn record_versions_to_edits<'v, T>(
+fn remove_old_then_add_new_edits<'v, T>(
     record: &'v RecordBeforeAndAfter<'_, T>,
 ) -> impl Iterator<Item = (MapEditKind, &'v T)> {
     let both = [MapEditKind::Remove, MapEditKind::Add]

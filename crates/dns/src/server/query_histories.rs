@@ -8,14 +8,14 @@ use std::sync::Mutex;
 use ipnetwork::IpNetwork;
 
 use super::name_cache::CachedNamesAndAttachments;
-use crate::lookup_report::DnsLookupReport;
+use crate::lookup_report::ClientResolvedAndRefusedNames;
 use crate::outbound_policy::{build_resolved_ip_entries, domain_matches_query};
 use crate::{DnsQueryHistory, NamePolicyVerdict, OutboundDnsPolicy};
 use netpipe_base::lock_ignoring_poison;
 use netpipe_exec::dns::resolv_conf;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{OutboundList, TenantName};
-use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrTargetName};
+use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
 
 /// A link by its tenant and its addresses.
 type AttachmentKey = (TenantName, Vec<IpAddr>);
@@ -39,7 +39,7 @@ fn find_netns_cookie(
     names.netns_cookie_by_address(*clients.first()?, &known.joined)
 }
 
-fn find_removed_attachment<'k>(
+fn find_last_owner_of_freed_ip<'k>(
     known: &'k CachedNamesAndAttachments,
     (tenant, clients): &AttachmentKey,
 ) -> Option<&'k AttachmentRecord> {
@@ -53,7 +53,7 @@ fn is_latest_address_owner(
     cookie: Option<u64>,
 ) -> bool {
     match cookie {
-        _ if find_removed_attachment(known, key).is_some_and(|it| {
+        _ if find_last_owner_of_freed_ip(known, key).is_some_and(|it| {
             cookie.is_none_or(|own| own == known.joined.last_known_netns_cookie(it))
         }) =>
         {
@@ -122,7 +122,7 @@ impl DnsQueryHistories {
                         list.domains()
                             .filter(|it| domain_matches_query(it, name.as_str())),
                         clients,
-                        &[ResolvedIpOrTargetName::Address(*to)],
+                        &[ResolvedIpOrCnameTarget::Address(*to)],
                     )
                 })
                 .collect()
@@ -130,13 +130,13 @@ impl DnsQueryHistories {
         each.collect()
     }
 
-    pub(super) fn build_lookup_reports(
+    pub(super) fn list_resolved_and_refused_names(
         &self,
         known: &CachedNamesAndAttachments,
-    ) -> Vec<DnsLookupReport> {
+    ) -> Vec<ClientResolvedAndRefusedNames> {
         let all = lock_ignoring_poison(&self.0);
         let each = all.iter().filter_map(|(key, (cookie, history))| {
-            let policy = match find_removed_attachment(known, key) {
+            let policy = match find_last_owner_of_freed_ip(known, key) {
                 Some(record) => OutboundDnsPolicy::for_removed_attachment(known, record),
                 None => OutboundDnsPolicy::for_client_address(known, Some(&key.0), *key.1.first()?),
             };
@@ -152,7 +152,7 @@ impl DnsQueryHistories {
             for ((address, name), ()) in history.resolved.iter() {
                 resolved.entry(*address).or_default().insert(name.clone());
             }
-            Some(DnsLookupReport {
+            Some(ClientResolvedAndRefusedNames {
                 tenant: key.0.clone(),
                 clients: key.1.clone(),
                 refused: refused

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::ContainerDnsAttachments;
-use crate::netns_upstreams::ManagedResolvConf;
+use crate::netns_upstreams::EngineDnsServerLocator;
 use netpipe_containers::starting;
 use netpipe_exec::dns::resolv_conf::{self, NetpipeNameserver, ResolvConf};
 use netpipe_spec::IfName;
@@ -48,7 +48,7 @@ impl ResolvConfUpdater {
             // A container may have gone, or have made its file its own.
             if let Some(file) = container
                 .managed_resolv_conf()
-                .and_then(ManagedResolvConf::find_path)
+                .and_then(EngineDnsServerLocator::find_path)
             {
                 let _ = ResolvConf::edit_file(&file, |conf| {
                     if self.update_nameserver_entry(conf, *cookie, container, servers) {

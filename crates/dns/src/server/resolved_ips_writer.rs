@@ -15,7 +15,7 @@ use netpipe_spec::access::DomainPattern;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::access::desired::{AllowedDnsAnswer, RESOLVED_IP_TIMEOUT};
-use netpipe_tenants::access::{find_in_resolved_ips_set, update_resolved_ips};
+use netpipe_tenants::access::{filter_dns_answers_in_nft_set, update_resolved_ips};
 
 /// The most unused addresses of one listed name, for one address of a container. docs/access.md states this number.
 const MAX_ADDRESSES_PER_DOMAIN: usize = 1024;
@@ -102,7 +102,7 @@ impl ResolvedIpsNftWriter {
         let (state, own) = (Arc::clone(&self.0), tenant.clone());
         let found = spawn_blocking(move || {
             let router = lock_ignoring_poison(&state).router_netns_name(&own)?;
-            find_in_resolved_ips_set(&router, all)
+            filter_dns_answers_in_nft_set(&router, all)
         });
         found.await.ok().and_then(Result::ok).unwrap_or_default()
     }
@@ -137,7 +137,7 @@ mod tests {
         let learnt = |client: u8, nth: usize| AllowedDnsAnswer {
             domain: list.domains().next().unwrap().clone(),
             client: [10, 0, 0, client].into(),
-            told: netpipe_tenants::access::desired::ResolvedIpOrTargetName::Address(
+            told: netpipe_tenants::access::desired::ResolvedIpOrCnameTarget::Address(
                 Ipv4Addr::from(nth as u32).into(),
             ),
         };

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use super::DnsServer;
 use super::forward::ClientUpstreamRoute;
-use crate::netns_upstreams::NetnsUpstreamServers;
+use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::outbound_policy::{build_resolved_ip_entries, domain_matches_query};
 use crate::{
-    ContainerDnsAttachments, DnsClient, DnsMessage, DnsQueryKind, NamePolicyVerdict,
-    OutboundDnsPolicy, UpstreamResponseQuality,
+    ContainerDnsAttachments, DnsMessage, DnsQueryKind, NamePolicyVerdict, OutboundDnsPolicy,
+    QueryAddressesAndTransport, UpstreamResponseQuality,
 };
-use netpipe_tenants::access::desired::ResolvedIpOrTargetName;
+use netpipe_tenants::access::desired::ResolvedIpOrCnameTarget;
 use netpipe_tenants::access::read_host_lan;
 
 /// A query that netpipe has no own answer for.
@@ -35,7 +35,7 @@ impl OutboundFilteredQuery {
         let is_dockers = client
             .sandbox
             .as_ref()
-            .is_some_and(NetnsUpstreamServers::uses_docker_dns);
+            .is_some_and(ServersQueriedInsideNetns::uses_docker_dns);
         let is_outside = || {
             name.contains('.') && container.is_some_and(|it| it.cached_foreign_subnets().is_empty())
         };
@@ -78,7 +78,7 @@ impl DnsServer {
         &self,
         outside: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
-        asker: DnsClient,
+        asker: QueryAddressesAndTransport,
     ) -> Option<Vec<u8>> {
         let OutboundFilteredQuery { policy, name, .. } = outside;
         let refuse = |may_exist: bool| {
@@ -86,7 +86,10 @@ impl DnsServer {
                 .record_query(&self.names.read_lock(), policy, name, !may_exist);
             Some(crate::build_blocked_name_response(query, may_exist))
         };
-        let (subject, mut resolves) = (crate::classify_query(query), outside.resolves);
+        let (subject, mut resolves) = (
+            crate::classify_query_by_record_type(query),
+            outside.resolves,
+        );
         // For each list, the domains that cover the name, or whose answers have led the client to it.
         let mut domains = Vec::new();
         for exit in &policy.exits {
@@ -97,7 +100,7 @@ impl DnsServer {
             let asked = build_resolved_ip_entries(
                 others,
                 &exit.clients,
-                &[ResolvedIpOrTargetName::Name(name.clone())],
+                &[ResolvedIpOrCnameTarget::Name(name.clone())],
             );
             let leading = self
                 .learner
@@ -143,19 +146,19 @@ impl DnsServer {
         {
             return refuse(may_exist);
         }
-        let targets = crate::response::extract_target_names(&answer);
+        let targets = crate::response::extract_cname_srv_mx_targets(&answer);
         // A client that asks only for a target keeps the right to.
         let led = (resolves != outside.resolves).then_some(name);
         let names = targets
             .iter()
             .chain(led)
             .cloned()
-            .map(ResolvedIpOrTargetName::Name);
+            .map(ResolvedIpOrCnameTarget::Name);
         let told = Vec::from_iter(
             addresses
                 .iter()
                 .copied()
-                .map(ResolvedIpOrTargetName::Address)
+                .map(ResolvedIpOrCnameTarget::Address)
                 .chain(names),
         );
         for (exit, domains) in policy.exits.iter().zip(&domains) {

@@ -18,7 +18,7 @@ use tokio::io::unix::AsyncFd;
 use super::serve::{ListenerHandle, ListenerNetns, ListenerNetnsAndAddress};
 use super::sockets::{UdpAndTcpSockets, close_unused_inherited_sockets};
 use super::{DnsServer, host_listeners::listen_failure_warning};
-use crate::netns_upstreams::NetnsUpstreamServers;
+use crate::netns_upstreams::ServersQueriedInsideNetns;
 use netpipe_base::{ErrorKind, Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::{StoreAccessMode, agent::replace_active_warnings};
 use netpipe_exec::dns::port_redirect::DNS_PORT;
@@ -159,7 +159,7 @@ impl RouterListeners {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             netns => netns?,
         };
-        let sandbox = NetnsUpstreamServers::for_tenant_router(path, netns.cookie()?);
+        let sandbox = ServersQueriedInsideNetns::for_tenant_router(path, netns.cookie()?);
         lock_ignoring_poison(&server.routers).insert(tenant.clone(), sandbox);
         let inode = fstat(&netns)
             .or_fail_with(|| "cannot look at the router".into())?

@@ -16,7 +16,7 @@ use super::DnsServer;
 use super::limits::FairDatagramQueue;
 use super::sockets::UdpAndTcpSockets;
 use super::upstream_query::{read_tcp_message, write_tcp_message};
-use crate::{ClientQuotaKey, DnsClient, MAX_EDNS_UDP_BYTES};
+use crate::{ClientQuotaKey, MAX_EDNS_UDP_BYTES, QueryAddressesAndTransport};
 use netpipe_spec::TenantName;
 use netpipe_sys::fd_store::StoredFdGuard;
 
@@ -123,7 +123,7 @@ impl DnsServer {
             }
             for (account, (from, question)) in backlog.pop_batch() {
                 let (this, socket, at) = (Arc::clone(self), Arc::clone(&socket), Arc::clone(at));
-                let asker = DnsClient {
+                let asker = QueryAddressesAndTransport {
                     address: from.ip(),
                     server: at.address,
                     by_tcp: false,
@@ -177,7 +177,7 @@ impl DnsServer {
                     continue;
                 }
             };
-            let asker = DnsClient {
+            let asker = QueryAddressesAndTransport {
                 address: from.ip(),
                 server: at.address,
                 by_tcp: true,
@@ -202,7 +202,7 @@ impl DnsServer {
     async fn serve_tcp_connection(
         self: Arc<Self>,
         mut stream: TcpStream,
-        asker: DnsClient,
+        asker: QueryAddressesAndTransport,
         account: ClientQuotaKey,
         at: Arc<ListenerNetnsAndAddress>,
     ) -> io::Result<()> {

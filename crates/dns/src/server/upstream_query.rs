@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 
-use crate::netns_upstreams::NetnsUpstreamServers;
+use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::{
     DnsMessage, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES, UpstreamDnsConfig, UpstreamResponseQuality,
 };
@@ -28,7 +28,7 @@ pub type UpstreamResponse = (UpstreamResponseQuality, Vec<u8>);
 pub struct UpstreamServer<'s> {
     pub address: SocketAddr,
     /// Where that address is, unless on the host.
-    pub sandbox: Option<&'s NetnsUpstreamServers>,
+    pub sandbox: Option<&'s ServersQueriedInsideNetns>,
 }
 
 impl UpstreamServer<'_> {
@@ -101,7 +101,7 @@ impl UpstreamServer<'_> {
     /// Docker's server is asked at its own port, because its rules for port 53 may be removed.
     fn destination_address(self, by_tcp: bool) -> SocketAddr {
         let dockers = self.sandbox.filter(|_| self.address.ip() == DOCKER_DNS_IP);
-        let ports = dockers.and_then(NetnsUpstreamServers::repair_nat_or_get_docker_ports);
+        let ports = dockers.and_then(ServersQueriedInsideNetns::repair_nat_or_get_docker_ports);
         ports.map_or(self.address, |it| {
             (DOCKER_DNS_IP, it[usize::from(by_tcp)]).into()
         })

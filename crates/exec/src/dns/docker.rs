@@ -4,7 +4,7 @@
 use crate::dns::divert::{self, DISCOVERY_API_ADDR, DOCKER_DNS_IP, DOCKER_DNS_IPV4};
 use crate::dns::port_redirect::{DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT};
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_sys::firewall::docker_dns::{self, DockerDnsRulesState};
+use netpipe_sys::firewall::docker_dns::{self, DockerDnsNatRemovalState};
 use netpipe_sys::firewall::{L4Protocol, NfHook, NftChain, NftExpr, NftTable, PacketSide};
 use netpipe_sys::listeners;
 
@@ -12,7 +12,7 @@ const NO_FALLBACK_TABLE: &str = "netpipe-no-fallback";
 
 /// Closes the server behind [`divert`]'s table. A NAT chain sees no untracked packet, and its drop fails a
 /// query at once.
-pub fn block_embedded_dns() -> Result<()> {
+pub fn make_embedded_dns_fail_fast() -> Result<()> {
     write_block_table(divert::build_query_nat_chain(
         PRIORITY_BEFORE_ENGINE_NAT,
         &NftExpr::Drop,
@@ -20,7 +20,7 @@ pub fn block_embedded_dns() -> Result<()> {
 }
 
 /// Closes the server until netpipe's comes. Queries get no error, so that clients repeat them.
-pub fn blackhole_embedded_dns() -> Result<()> {
+pub fn silently_drop_embedded_dns_queries() -> Result<()> {
     let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
     let rules = vec![
         divert::build_forwarder_accept_rule(),
@@ -46,15 +46,15 @@ pub fn unblock_embedded_dns() -> Result<()> {
 
 /// The ports at which to ask the server; none for port 53, which the container's own rules may lead elsewhere.
 pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
-    match docker_dns::read_rules_state().ok()? {
-        DockerDnsRulesState::Missed
-            if block_embedded_dns()
+    match docker_dns::read_nat_removal_state().ok()? {
+        DockerDnsNatRemovalState::Missed
+            if make_embedded_dns_fail_fast()
                 .and_then(|()| restore_docker_nat_rules())
                 .is_ok() =>
         {
             None
         }
-        DockerDnsRulesState::Unknown => None,
+        DockerDnsNatRemovalState::Unknown => None,
         _ => find_embedded_dns_ports(),
     }
 }

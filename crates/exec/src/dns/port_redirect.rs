@@ -34,7 +34,7 @@ const CLIENTS_SET: &str = "askers";
 
 /// The addresses at which netpipe listens, and each container with the one that it asks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DnsRedirectAddresses {
+pub struct RedirectedServerAndClientIps {
     pub servers: BTreeSet<IpAddr>,
     pub askers: BTreeSet<(IpAddr, IpAddr)>,
 }
@@ -42,7 +42,7 @@ pub struct DnsRedirectAddresses {
 pub struct DnsRedirectTable {
     _kept: StoredFdGuard,
     table: SocketOwnedTable,
-    now: DnsRedirectAddresses,
+    now: RedirectedServerAndClientIps,
 }
 
 impl DnsRedirectTable {
@@ -54,11 +54,11 @@ impl DnsRedirectTable {
         Ok(Self {
             _kept: kept,
             table: SocketOwnedTable::from_socket("dns", socket).or_fail_with(cannot)?,
-            now: DnsRedirectAddresses::default(),
+            now: RedirectedServerAndClientIps::default(),
         })
     }
 
-    pub fn write_addresses(&mut self, wanted: DnsRedirectAddresses) -> Result<()> {
+    pub fn write_addresses(&mut self, wanted: RedirectedServerAndClientIps) -> Result<()> {
         if wanted == self.now {
             return Ok(());
         }
@@ -120,15 +120,16 @@ fn build_chains(probe: &[u8]) -> [NftChain; 4] {
             );
             let mut own = vec![vec![asks.clone(), is_asker]];
             if transport == L4Protocol::Udp {
-                own.push(build_rule_from_matches(
+                own.push(concat_matches_and_final_expr(
                     &to_server,
                     NftExpr::Datagram(probe.to_vec()),
                 ));
             }
             // Otherwise `docker run -p 53:53` would take them.
             keep.extend(
-                own.iter()
-                    .map(|rule| build_rule_from_matches(rule, NftExpr::KeepDestination(family))),
+                own.iter().map(|rule| {
+                    concat_matches_and_final_expr(rule, NftExpr::KeepDestination(family))
+                }),
             );
             take.extend(own.iter().flat_map(to_agent));
             rest.extend(to_agent(&to_server));
@@ -173,10 +174,10 @@ pub(super) fn build_port_rewrite_rules(
     let all = bare
         .into_iter()
         .chain([NftExpr::SetPort(transport, end, port)]);
-    all.map(|last| build_rule_from_matches(matches, last))
+    all.map(|last| concat_matches_and_final_expr(matches, last))
         .collect()
 }
 
-fn build_rule_from_matches(matches: &[NftExpr], last: NftExpr) -> Vec<NftExpr> {
+fn concat_matches_and_final_expr(matches: &[NftExpr], last: NftExpr) -> Vec<NftExpr> {
     [matches, &[last]].concat()
 }

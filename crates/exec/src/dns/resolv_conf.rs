@@ -120,7 +120,7 @@ impl ResolvConf {
             }
             text += line;
         }
-        match search_list_with_internal_domain(engines).as_slice() {
+        match search_list_with_netpipe_domain_first(engines).as_slice() {
             [] => text,
             // Resolvers take the last such line.
             all => format!(
@@ -173,7 +173,7 @@ pub fn parse_search_domains(text: &str) -> Vec<&str> {
 /// The search list of a file with [`INTERNAL_DOMAIN`] first, so that no wildcard in another domain hides a
 /// container; empty if short names are asked first as they are. `ndots:0` would do that too, but
 /// makes musl ignore the list.
-pub fn search_list_with_internal_domain(text: &str) -> Vec<&str> {
+pub fn search_list_with_netpipe_domain_first(text: &str) -> Vec<&str> {
     let mut options = parse_directive_args(text, &["options"])
         .into_iter()
         .flatten();
@@ -189,7 +189,8 @@ pub fn search_list_with_internal_domain(text: &str) -> Vec<&str> {
 #[cfg(test)]
 mod tests {
     use super::{
-        NETPIPE_MARKER_COMMENT, NetpipeNameserver, ResolvConf, search_list_with_internal_domain,
+        NETPIPE_MARKER_COMMENT, NetpipeNameserver, ResolvConf,
+        search_list_with_netpipe_domain_first,
     };
 
     #[test]
@@ -235,7 +236,7 @@ mod tests {
             ("search a\noptions ndots:2 ndots:0", ""),
         ] {
             assert_eq!(
-                search_list_with_internal_domain(text).join(" "),
+                search_list_with_netpipe_domain_first(text).join(" "),
                 wanted,
                 "{text}"
             );

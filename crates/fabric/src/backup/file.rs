@@ -97,7 +97,7 @@ impl FabricBackup {
     pub fn read(path: &Path) -> Result<Self> {
         let read = || {
             let file = fs::File::open(path)?;
-            let mut bytes = file::read_with_byte_limit(&file, MAGIC.len() as u64)?;
+            let mut bytes = file::read_stream_truncated(&file, MAGIC.len() as u64)?;
             if bytes == MAGIC.as_bytes() {
                 file.take(MAX_BACKUP_BYTES).read_to_end(&mut bytes)?;
             }

@@ -24,7 +24,7 @@ use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_registry::trust::RemovedHosts;
 use netpipe_spec::{HexBytes32, escape_truncated, is_valid_name};
 use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
-use netpipe_tenants::mesh::restore_pending::SavedMesh;
+use netpipe_tenants::mesh::restore_pending::MeshStateFileContents;
 
 /// How many seconds an epoch may be ahead of this host's clock.
 const MAX_EPOCH_LEAD_SECS: u64 = 365 * 24 * 60 * 60;
@@ -47,7 +47,7 @@ pub struct HostListSnapshot {
 
 impl HostListSnapshot {
     pub fn read(state_dir: &Path, own: &FabricMembership) -> Self {
-        let saved = SavedMesh::read(state_dir).unwrap_or_default();
+        let saved = MeshStateFileContents::read(state_dir).unwrap_or_default();
         Self {
             fabric: own.fabric.clone(),
             moment: saved.moment.unwrap_or_default(),
@@ -58,15 +58,15 @@ impl HostListSnapshot {
 }
 
 /// The answers of the hosts, by their keys. A host of an earlier release gives none.
-pub type HostListResponses = BTreeMap<HexBytes32, HostListSnapshot>;
+pub type HostListsByRespondingHost = BTreeMap<HexBytes32, HostListSnapshot>;
 
 /// Asks all hosts that the backup or another host knows. `stage` has a manager's certificate of `ca`.
 pub fn fetch_all_host_lists(
     stage: &Path,
     ca: &FabricCa,
     backup: &HostListSnapshot,
-    mut answers: HostListResponses,
-) -> Result<HostListResponses> {
+    mut answers: HostListsByRespondingHost,
+) -> Result<HostListsByRespondingHost> {
     let mut asked = BTreeSet::new();
     while asked.len() < MAX_QUERIED_HOSTS {
         // Also ask hosts that another host reports as removed, because that report may be false.
@@ -133,8 +133,8 @@ pub fn ca_replaced_error() -> Error {
 /// and only the administrator knows which one is.
 fn filter_out_removed_responders(
     backup: &HostListSnapshot,
-    mut answers: HostListResponses,
-) -> Result<HostListResponses> {
+    mut answers: HostListsByRespondingHost,
+) -> Result<HostListsByRespondingHost> {
     answers.retain(|key, _| !backup.removed.0.contains_key(key));
     let mut accused = BTreeSet::new();
     for (accuser, answer) in &answers {
@@ -160,9 +160,9 @@ fn filter_out_removed_responders(
 }
 
 /// The hosts of the restored fabric, and those that were removed. Of two records of one host, the later counts.
-pub fn merge_host_lists(
+pub fn merge_backup_and_peer_host_lists(
     backup: &HostListSnapshot,
-    answers: &HostListResponses,
+    answers: &HostListsByRespondingHost,
 ) -> (FabricHosts, RemovedHosts) {
     let mut removed = backup.removed.clone();
     for answer in answers.values() {
@@ -176,7 +176,8 @@ pub fn merge_host_lists(
     sources.sort_by_key(|source| std::cmp::Reverse(source.moment));
     let mut hosts = FabricHosts::default();
     for (name, (node, vtep)) in sources.into_iter().flat_map(|source| &source.hosts.0) {
-        if !removed.0.contains_key(&node.key) && is_host_identity_free(&hosts, name, node) {
+        if !removed.0.contains_key(&node.key) && are_name_number_and_key_unused(&hosts, name, node)
+        {
             hosts
                 .0
                 .insert(name.clone(), without_manager_role(node, vtep));
@@ -186,7 +187,7 @@ pub fn merge_host_lists(
 }
 
 /// Whether a host's name, number and key are valid and unused.
-fn is_host_identity_free(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
+fn are_name_number_and_key_unused(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
     let clashes =
         |(other, _): &(NodeRecord, _)| other.number == node.number || other.key == node.key;
     is_valid_name(name, 253, "._-", "._-")
@@ -208,7 +209,7 @@ pub(super) fn build_host_put_ops(
     node: &NodeRecord,
     vtep: &VtepRecord,
 ) -> Result<[Op; 2]> {
-    let node = Op::put(keys::node_key(name), encode(node)?);
+    let node = Op::put(keys::node_enrolment_key(name), encode(node)?);
     Ok([node, Op::put(keys::vtep_key(name), encode(vtep)?)])
 }
 
@@ -220,7 +221,7 @@ impl FabricAdminClient {
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {
         let records = build_host_put_ops(name, node, vtep)?;
-        let txn = Txn::when([Compare::key_missing(keys::node_key(name))]).then(records);
+        let txn = Txn::when([Compare::key_missing(keys::node_enrolment_key(name))]).then(records);
         if self.kv.txn(&txn)?.succeeded {
             self.grant_host_access(name, node.key)?;
         }
@@ -244,7 +245,7 @@ impl FabricAdminClient {
             return Err(removed_hosts::host_removed_error());
         }
         let restored: Option<RestoreRecord> =
-            fabric::read_record(&self.kv, &keys::last_restore_key())?;
+            fabric::get_and_decode_by_key(&self.kv, &keys::last_restore_key())?;
         let is_issued_since = |time| pki::was_issued_since(certificate, &ca, time);
         let is_between = |restored: RestoreRecord| {
             is_issued_since(restored.backup_at.saturating_sub(MAX_CLOCK_SKEW_SECS))
@@ -259,7 +260,7 @@ impl FabricAdminClient {
             // An earlier attempt may have ended between the two steps.
             return self.grant_host_access(name, node.key);
         }
-        if !is_host_identity_free(&hosts, name, node) {
+        if !are_name_number_and_key_unused(&hosts, name, node) {
             return Err(removed_hosts::host_removed_error());
         }
         self.add_host_if_missing(name, &without_manager_role(node, vtep))
@@ -317,7 +318,7 @@ mod tests {
             let answers =
                 filter_out_removed_responders(&backup, answers.iter().map(answer).collect());
             let (hosts, _) = match answers {
-                Ok(answers) => merge_host_lists(&backup, &answers),
+                Ok(answers) => merge_backup_and_peer_host_lists(&backup, &answers),
                 Err(error) => return error.to_string(),
             };
             assert_eq!(hosts.managers().count(), 0);

@@ -18,7 +18,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
 
 /// What the restored store gets.
-pub struct RestoreContents<'b> {
+pub struct BackupWithCurrentHostsAndCa<'b> {
     pub backup: &'b FabricBackup,
     /// The hosts as they are now, the restoring one included.
     pub hosts: FabricHosts,
@@ -35,10 +35,10 @@ impl FabricAdminClient {
     /// interrupted one.
     pub(super) fn import_backup(
         &self,
-        contents: &RestoreContents<'_>,
+        contents: &BackupWithCurrentHostsAndCa<'_>,
         own: &FabricMembership,
     ) -> Result<()> {
-        let RestoreContents {
+        let BackupWithCurrentHostsAndCa {
             backup,
             hosts,
             removed,
@@ -62,7 +62,7 @@ impl FabricAdminClient {
         }
         if let Some((application, key)) = contents.newcomer.as_ref().zip(own_key) {
             // The entry names the machine that had this name before.
-            self.kv.delete(&keys::host_key(&own.name))?;
+            self.kv.delete(&keys::host_machine_id_key(&own.name))?;
             let applicant = JoiningHost {
                 name: &own.name,
                 key,
@@ -94,7 +94,7 @@ impl FabricAdminClient {
 
     /// Registers the hosts, and frees the records of those that were removed after the backup, even if a later host has
     /// the same name. A new machine that restores under a host's name takes over that host's records.
-    fn restore_hosts(&self, contents: &RestoreContents<'_>, own: &str) -> Result<()> {
+    fn restore_hosts(&self, contents: &BackupWithCurrentHostsAndCa<'_>, own: &str) -> Result<()> {
         for (name, records) in &contents.hosts.0 {
             self.add_host_if_missing(name, records)?;
         }
@@ -103,7 +103,7 @@ impl FabricAdminClient {
             let is_taken_over = name == own && contents.newcomer.is_some();
             if contents.hosts.find_by_key_digest(node.key).is_none() && !is_taken_over {
                 self.delete_host_records(&registry, name)?;
-                self.kv.delete(&keys::host_key(name))?;
+                self.kv.delete(&keys::host_machine_id_key(name))?;
             }
         }
         Ok(())

@@ -73,7 +73,8 @@ pub fn save(ctx: &Context, path: &Path) -> Result<BackupSummary> {
 /// Whether a key is of use in a restored store. A token may be used up or revoked by then, and marks hold revisions
 /// of this store.
 fn should_back_up_key(key: &[u8]) -> bool {
-    !key.starts_with(&keys::tokens_prefix()) && !key.starts_with(&keys::host_markers_prefix())
+    !key.starts_with(&keys::tokens_prefix())
+        && !key.starts_with(&keys::all_hosts_marks_and_queries_prefix())
 }
 
 /// Reads the store at one revision: all of the fabric's own, and netpipe's keys in an etcd that others may share.

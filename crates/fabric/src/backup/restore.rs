@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::file::FabricBackup;
-use super::host_survey::{self, HostListResponses, HostListSnapshot};
-use super::import::RestoreContents;
+use super::host_survey::{self, HostListSnapshot, HostListsByRespondingHost};
+use super::import::BackupWithCurrentHostsAndCa;
 use crate::admin::{self, FabricAdminClient};
 use crate::ca::{self, FabricCa, LockedCaFiles};
 use crate::enrolment::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
@@ -113,7 +113,7 @@ impl Drop for RestoreStagingDir<'_> {
 impl<'a> RestoreStagingDir<'a> {
     fn create(host: &'a LockedLocalHost<'a>, backup: &'a FabricBackup) -> Result<Self> {
         let (ca, directory) = (
-            choose_trusted_ca(host, backup)?,
+            choose_backup_or_newer_local_ca(host, backup)?,
             host.state_dir().join("restore"),
         );
         membership::remove_dir_with_retries(&directory)?;
@@ -161,7 +161,7 @@ impl<'a> RestoreStagingDir<'a> {
         });
         let answers =
             host_survey::fetch_all_host_lists(&self.directory, &self.ca, &known, own.collect())?;
-        let (hosts, removed) = host_survey::merge_host_lists(&known, &answers);
+        let (hosts, removed) = host_survey::merge_backup_and_peer_host_lists(&known, &answers);
         let answered = answers
             .keys()
             .filter_map(|key| hosts.find_by_key_digest(*key));
@@ -178,7 +178,7 @@ impl<'a> RestoreStagingDir<'a> {
         own.fabric.generation = generations.fold(own.fabric.generation, u64::max);
         own.fabric.begin_epoch(own.address, unix_now_secs());
         own.votes = own.etcd.is_none();
-        let mut contents = RestoreContents {
+        let mut contents = BackupWithCurrentHostsAndCa {
             backup,
             hosts,
             removed,
@@ -290,7 +290,7 @@ impl<'a> RestoreStagingDir<'a> {
         &self,
         own: &FabricMembership,
         answered: &BTreeSet<String>,
-        contents: &mut RestoreContents<'_>,
+        contents: &mut BackupWithCurrentHostsAndCa<'_>,
     ) -> Result<Option<HexBytes32>> {
         let (name, key) = (&own.name, self.host_key_digest());
         let node = NodeRecord {
@@ -333,7 +333,8 @@ impl<'a> RestoreStagingDir<'a> {
             };
             contents.removed.0.insert(before.key, removal);
         }
-        let (vtep, wireguard) = enrolment::check_host_and_build_vtep(&self.host.alone, own)?;
+        let (vtep, wireguard) =
+            enrolment::probe_ports_and_kernel_and_build_vtep(&self.host.alone, own)?;
         contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
         contents.newcomer = Some(JoinRequest {
             vtep,
@@ -346,7 +347,7 @@ impl<'a> RestoreStagingDir<'a> {
     fn import_into_staged_member(
         &self,
         own: &FabricMembership,
-        contents: &RestoreContents<'_>,
+        contents: &BackupWithCurrentHostsAndCa<'_>,
     ) -> Result<()> {
         let mut staged = own.clone();
         staged.address = own.loopback_address();
@@ -363,8 +364,8 @@ impl<'a> RestoreStagingDir<'a> {
     fn import_into_external_etcd(
         &self,
         own: &FabricMembership,
-        contents: &RestoreContents<'_>,
-        answers: &HostListResponses,
+        contents: &BackupWithCurrentHostsAndCa<'_>,
+        answers: &HostListsByRespondingHost,
     ) -> Result<()> {
         // A host of the fabric may have later credentials than the backup.
         let files = match self.host.membership {
@@ -434,7 +435,7 @@ impl<'a> RestoreStagingDir<'a> {
         controller_process::start(state_dir)?;
         let deadline = Interrupt::default().retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
         while !has_switched()? && deadline.sleep_before_retry()? {}
-        join::resume_enrolment(self.host, own, UnderlayOptions::default())
+        join::apply_options_and_finish_enrolment(self.host, own, UnderlayOptions::default())
             .map_err(|error| error.with_hint(FINISH_RESTORE_HINT))
     }
 
@@ -482,7 +483,10 @@ fn store_still_works_error() -> Error {
 }
 
 /// The CA that the other hosts trust: a manager's own, which may be later than the backup's.
-fn choose_trusted_ca(host: &LockedLocalHost<'_>, backup: &FabricBackup) -> Result<FabricCa> {
+fn choose_backup_or_newer_local_ca(
+    host: &LockedLocalHost<'_>,
+    backup: &FabricBackup,
+) -> Result<FabricCa> {
     let Some(own) = &host.membership else {
         return Ok(backup.ca.clone());
     };

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::admin::FabricAdminClient;
 use crate::controller::manager_candidates::UnreachableCandidates;
-use crate::controller::member_startup::{MemberStartupLateness, MemberStartupTimers};
+use crate::controller::member_startup::{MemberStartupTimers, NewRaftMemberStartupLateness};
 use crate::controller::role_planner::{self, HostRoleState, RaftMemberStatus, RoleStep};
 use crate::member_process::peer_url;
 use crate::protocol::{self, ControlChannel, ControlRequest};
@@ -26,7 +26,7 @@ const NOTIFY_INTERVAL_AND_LIMIT: (Duration, usize) = (Duration::from_secs(5), 16
 
 /// The acting manager's timers. They start from zero when another manager takes over.
 #[derive(Default)]
-pub struct ActingManagerTimers {
+pub struct HostOutageAndStartupTimers {
     unreachable_since: BTreeMap<String, Instant>,
     notified: BTreeMap<String, Instant>,
     starts: MemberStartupTimers,
@@ -40,7 +40,7 @@ pub fn is_acting_manager(own: &str, hosts: &FabricHosts, live: &BTreeSet<String>
     first.is_some_and(|(name, _)| name == own)
 }
 
-impl ActingManagerTimers {
+impl HostOutageAndStartupTimers {
     /// Forgets since when hosts are unreachable. A manager that does not act does not see them return.
     pub fn reset_unreachable_timers(&mut self) {
         self.unreachable_since.clear();
@@ -67,7 +67,8 @@ impl ActingManagerTimers {
                 url: member.peer_ur_ls.join(","),
                 votes: !member.is_learner,
                 has_started: !member.name.is_empty()
-                    && (!member.is_learner || are_member_ports_open(&fabric, &records, member.id)),
+                    && (!member.is_learner
+                        || are_control_and_client_ports_open(&fabric, &records, member.id)),
             };
             all.into_iter().map(member).collect()
         });
@@ -96,7 +97,7 @@ impl ActingManagerTimers {
             return Ok(true);
         }
         tracing::info!(?step, "the managers change");
-        apply_role_step(admin, step, &records).map(|()| true)
+        apply_manager_or_raft_member_change(admin, step, &records).map(|()| true)
     }
 
     /// The state of each host, sorted by number. A host whose member does not work counts as lost.
@@ -125,7 +126,7 @@ impl ActingManagerTimers {
             // The only voter answers this manager, so it has recovered. A replacement would be no safer.
             let is_sole_voter = voters == 1 && member.is_some_and(|member| member.votes);
             let is_broken =
-                start != MemberStartupLateness::Fine || vtep.member_fails && !is_sole_voter;
+                start != NewRaftMemberStartupLateness::Fine || vtep.member_fails && !is_sole_voter;
             hosts.push(HostRoleState {
                 name: name.clone(),
                 number: node.number,
@@ -134,7 +135,7 @@ impl ActingManagerTimers {
                 is_live: is_live && !is_broken,
                 is_lost: is_lost || is_broken,
                 member_fails: vtep.member_fails,
-                is_overdue: is_live && start == MemberStartupLateness::Overdue,
+                is_overdue: is_live && start == NewRaftMemberStartupLateness::Overdue,
                 member: node.member,
                 url: peer_url(fabric, vtep.address),
             });
@@ -179,7 +180,7 @@ impl ActingManagerTimers {
 }
 
 /// Whether a member's host accepts connections on the control port and the client port.
-fn are_member_ports_open(fabric: &FabricRecord, hosts: &FabricHosts, id: u64) -> bool {
+fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts, id: u64) -> bool {
     let mut all = hosts.0.values();
     all.find(|(node, _)| node.member == Some(id))
         .is_some_and(|(_, vtep)| {
@@ -215,10 +216,14 @@ fn manager_addresses(hosts: &FabricHosts, members: Option<&[RaftMemberStatus]>) 
 
 /// Dismisses a manager, unless the managers have changed since they were `seen`. Two managers act at once while an
 /// agent restarts, and if each dismissed the other, nobody would be left to appoint a new one.
-fn demote_manager(admin: &FabricAdminClient, name: &str, seen: &FabricHosts) -> Result<()> {
+fn clear_manager_flag_if_unchanged(
+    admin: &FabricAdminClient,
+    name: &str,
+    seen: &FabricHosts,
+) -> Result<()> {
     let (mut unchanged, mut dismissal) = (Vec::new(), None);
     for (host, (node, _)) in seen.0.iter().filter(|(_, (node, _))| node.manager) {
-        let key = keys::node_key(host);
+        let key = keys::node_enrolment_key(host);
         let Some(pair) = admin.kv.get(&key)? else {
             return Ok(());
         };
@@ -236,15 +241,19 @@ fn demote_manager(admin: &FabricAdminClient, name: &str, seen: &FabricHosts) -> 
     Ok(())
 }
 
-fn apply_role_step(admin: &FabricAdminClient, step: RoleStep, seen: &FabricHosts) -> Result<()> {
+fn apply_manager_or_raft_member_change(
+    admin: &FabricAdminClient,
+    step: RoleStep,
+    seen: &FabricHosts,
+) -> Result<()> {
     let change = |name: &str, change: &dyn Fn(&mut NodeRecord)| {
-        admin.update_record(&keys::node_key(name), change)
+        admin.update_record(&keys::node_enrolment_key(name), change)
     };
     match step {
         RoleStep::Appoint(all) => all
             .iter()
             .try_for_each(|name| change(name, &|node| node.manager = true)),
-        RoleStep::Dismiss(name) => demote_manager(admin, &name, seen),
+        RoleStep::Dismiss(name) => clear_manager_flag_if_unchanged(admin, &name, seen),
         RoleStep::Forget(name) => change(&name, &|node| node.member = None),
         RoleStep::AddMember(name, url) => {
             let id = admin.add_learner(url)?;

@@ -7,7 +7,7 @@ use netpipe_context::records::membership::FabricMembership;
 
 impl Controller {
     pub(super) fn update_address_and_mtu(&mut self, own: &mut FabricMembership) -> Result<()> {
-        let link = underlay::choose_private_link(own, &self.hosts)?;
+        let link = underlay::choose_pinned_vpn_or_secondary_link(own, &self.hosts)?;
         if link != own.fixed.link {
             self.update_membership(own, |own| own.fixed.link = link)?;
         }

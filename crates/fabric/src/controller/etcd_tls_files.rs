@@ -21,7 +21,7 @@ pub(super) struct RejectedTlsFiles {
 
 /// Copies changed files only if etcd accepts them: the key may not be written yet, and on a host that has joined, the
 /// same path may have another purpose.
-pub(super) fn copy_renewed_files(
+pub(super) fn copy_renewed_client_certs_if_accepted(
     state_dir: &Path,
     own: &FabricMembership,
     refused: &mut Option<RejectedTlsFiles>,

@@ -14,7 +14,7 @@ const START_TIMEOUT_AND_COOLDOWN: (Duration, Duration) =
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberStartupLateness {
+pub enum NewRaftMemberStartupLateness {
     Fine,
     /// Another host should take this one's place.
     Stuck,
@@ -43,14 +43,16 @@ impl MemberStartupTimers {
         is_manager: bool,
         member: Option<&RaftMemberStatus>,
         now: Instant,
-    ) -> MemberStartupLateness {
+    ) -> NewRaftMemberStartupLateness {
         let given_up = self.given_up.get(&host).copied().unwrap_or(0);
         let limit = START_TIMEOUT_AND_COOLDOWN.0 * (1 << given_up.min(MAX_TIMEOUT_DOUBLINGS));
         if member.is_some_and(|member| !member.has_started) {
             return match now - *self.since.entry(host).or_insert(now) {
-                waited if waited >= limit => MemberStartupLateness::Overdue,
-                waited if waited >= START_TIMEOUT_AND_COOLDOWN.0 => MemberStartupLateness::Stuck,
-                _ => MemberStartupLateness::Fine,
+                waited if waited >= limit => NewRaftMemberStartupLateness::Overdue,
+                waited if waited >= START_TIMEOUT_AND_COOLDOWN.0 => {
+                    NewRaftMemberStartupLateness::Stuck
+                }
+                _ => NewRaftMemberStartupLateness::Fine,
             };
         }
         let since = self.since.remove(&host);
@@ -66,20 +68,20 @@ impl MemberStartupTimers {
         }) {
             Some(since) => {
                 self.since.insert(host, since);
-                MemberStartupLateness::Stuck
+                NewRaftMemberStartupLateness::Stuck
             }
-            None => MemberStartupLateness::Fine,
+            None => NewRaftMemberStartupLateness::Fine,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::MemberStartupLateness::{Fine, Overdue, Stuck};
+    use super::NewRaftMemberStartupLateness::{Fine, Overdue, Stuck};
     use super::*;
 
     /// Each row has the seconds, the host's key, whether it manages, and whether its member has started.
-    fn assert_startup_states(rows: &[(u64, u8, bool, Option<bool>, MemberStartupLateness)]) {
+    fn assert_startup_states(rows: &[(u64, u8, bool, Option<bool>, NewRaftMemberStartupLateness)]) {
         let (mut starts, begin) = (MemberStartupTimers::default(), Instant::now());
         for &(seconds, key, is_manager, has_started, wanted) in rows {
             let member = has_started.map(|has_started| RaftMemberStatus {

@@ -213,9 +213,12 @@ impl Controller {
         admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
             fabric.clone_from(&own.fabric);
         })?;
-        admin.update_record(&keys::node_key(&own.name), |node: &mut NodeRecord| {
-            (node.manager, node.member) = (true, Some(id));
-        })?;
+        admin.update_record(
+            &keys::node_enrolment_key(&own.name),
+            |node: &mut NodeRecord| {
+                (node.manager, node.member) = (true, Some(id));
+            },
+        )?;
         FabricFileName::Recover.remove(&state_dir).map(|()| true)
     }
 

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use crate::admin::{self, FabricAdminClient};
 use crate::backup::daily::{self, DailyBackupScheduler};
-use crate::locate_store::StoreLocator;
+use crate::locate_store::MovedStoreAddressPoller;
 use crate::member_process::{self, MemberProcess};
 use crate::membership_check::RemovalAndCaPoller;
 use crate::underlay::VtepPublisher;
@@ -70,11 +70,11 @@ struct Controller {
     health: member_supervisor::LocalMemberHealth,
     admin: Option<FabricAdminClient>,
     publisher: VtepPublisher,
-    seeker: StoreLocator,
+    seeker: MovedStoreAddressPoller,
     daily: DailyBackupScheduler,
     inquirer: RemovalAndCaPoller,
     hearing: nat_reachability::NatPeerProber,
-    timers: acting_manager::ActingManagerTimers,
+    timers: acting_manager::HostOutageAndStartupTimers,
 }
 
 /// Runs until a signal arrives, or the host is in no fabric any more.
@@ -97,7 +97,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         wake: Box::new(move || _ = waker.try_send(())),
     };
     listener::serve(listener, move |tcp| handler.serve_connection(tcp));
-    spawn_wakeup_watchers(&state_dir, &own, interrupt.clone(), wake.clone())?;
+    spawn_route_file_and_clock_watchers(&state_dir, &own, interrupt.clone(), wake.clone())?;
     let hosts = mesh::read_saved_mesh(&state_dir)
         .map(|mesh| mesh.hosts)
         .unwrap_or_default();
@@ -113,10 +113,10 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         health: member_supervisor::LocalMemberHealth::default(),
         admin: None,
         publisher: VtepPublisher::default(),
-        seeker: StoreLocator::default(),
+        seeker: MovedStoreAddressPoller::default(),
         daily: DailyBackupScheduler::default(),
         hearing: nat_reachability::NatPeerProber::default(),
-        timers: acting_manager::ActingManagerTimers::default(),
+        timers: acting_manager::HostOutageAndStartupTimers::default(),
     };
     if member_process::has_data(&controller.state_dir) {
         controller.discover_newer_store(&own, &BTreeSet::new(), FAILURE_RETRY_INTERVAL);
@@ -149,7 +149,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
 
 /// Wakes the controller on a signal, and when the host's addresses, its routes, its clock, the fabric's files or
 /// etcd's certificates change.
-fn spawn_wakeup_watchers(
+fn spawn_route_file_and_clock_watchers(
     state_dir: &std::path::Path,
     own: &FabricMembership,
     interrupt: Interrupt,
@@ -217,8 +217,12 @@ impl Controller {
         let mut errors = Vec::new();
         errors.extend(self.update_address_and_mtu(&mut own).err());
         errors.extend(
-            etcd_tls_files::copy_renewed_files(&self.state_dir, &own, &mut self.refused_files)
-                .err(),
+            etcd_tls_files::copy_renewed_client_certs_if_accepted(
+                &self.state_dir,
+                &own,
+                &mut self.refused_files,
+            )
+            .err(),
         );
         errors.extend(self.renew_certificates_if_due(&own).err());
         errors.extend(self.supervise_member(&mut own).err());
@@ -427,7 +431,7 @@ impl Controller {
         if is_obsolete {
             // The cache may be stale, so confirm before giving anything up.
             cache.wait_until_current()?;
-            let key = keys::node_key(&own.name);
+            let key = keys::node_enrolment_key(&own.name);
             let stored: Option<NodeRecord> =
                 cache.read_contents(|all| decode(&key, &all.get(&key)?).ok());
             if stored.as_ref() != Some(node) {
@@ -450,7 +454,7 @@ impl Controller {
         if has_key && !is_obsolete && self.hosts.managers().next().is_none() {
             let appoint = |node: &mut NodeRecord| node.manager = true;
             self.open_admin(own)?
-                .update_record(&keys::node_key(&own.name), appoint)?;
+                .update_record(&keys::node_enrolment_key(&own.name), appoint)?;
             return Ok(BUSY_ROUND_INTERVAL);
         }
         if !node.manager {

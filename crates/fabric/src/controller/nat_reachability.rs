@@ -47,9 +47,10 @@ impl NatPeerProber {
         let store =
             store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
         let hub = store.map_or(Ok(None), |store| {
-            router::find_netns(&names::hub_netns_name(store))
+            router::find_netns(&names::fabric_hub_netns_name(store))
         })?;
-        let answering = hub.map(|hub| wireguard_sync::ping_peers_directly(&hub, &watched));
+        let answering =
+            hub.map(|hub| wireguard_sync::ping_peers_in_tunnel_without_relay(&hub, &watched));
         let answering = answering.transpose()?.unwrap_or_default();
         let missed = BTreeSet::from_iter(watched.into_keys().filter(|it| !answering.contains(it)));
         let spared = missed.difference(&self.missed);

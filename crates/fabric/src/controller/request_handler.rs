@@ -10,7 +10,7 @@ use crate::ca::{self, CaRotationHistory, FabricCa};
 use crate::etcd_credentials::EtcdCredentials;
 use crate::pki::{CaSigner, PublicKey};
 use crate::protocol::{
-    self, CertRenewalResponse, ControlChannel, ControlRequest, JoinConfirmation, JoinHello,
+    self, CertRenewalResponse, ControlChannel, ControlRequest, JoinCommitOrRollback, JoinHello,
     JoinOffer, JoinResponse, RemovalOrCaChangeReply,
 };
 use crate::tls;
@@ -277,7 +277,7 @@ impl ManagerSession {
         // Without a verdict the host may have joined, so it stays. If it has not, it can repeat the join with the
         // same key.
         match (channel.receive()?, admitted) {
-            (JoinConfirmation::Undo, Some(admitted)) => {
+            (JoinCommitOrRollback::Undo, Some(admitted)) => {
                 channel.reply(self.admin.roll_back_admission(&applicant, &admitted))
             }
             _ => Ok(()),

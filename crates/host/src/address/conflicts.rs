@@ -1,6 +1,6 @@
 //! The recorded holders that stand in the way of a request for addresses.
 
-use super::{AddressCheckStage, AddressConflictQuery, AddressRequester};
+use super::{AddressConflictQuery, AddressRequesterKind, HostLinkIpAssignmentStage};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -37,26 +37,26 @@ pub(super) fn reject_or_reclaim_used_ips(
     wanted: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     let mut all = find_owners_and_prune_stale(ctx, wanted)?;
-    if let AddressRequester::Link(link, _) = wanted.taker {
-        all.extend(find_owners_outside_address_spaces(ctx, wanted, link)?);
+    if let AddressRequesterKind::Link(link, _) = wanted.taker {
+        all.extend(find_unregistered_ip_users_on_link(ctx, wanted, link)?);
     }
     for taken in all {
         match wanted.taker {
-            AddressRequester::Container(note) if taken.held.note.as_deref() == Some(note) => {}
-            AddressRequester::Reservation if taken.held.holder.is_some() => {}
-            AddressRequester::Attachment(_)
-            | AddressRequester::Container(_)
-            | AddressRequester::Reservation
-            | AddressRequester::Service => {
+            AddressRequesterKind::Container(note) if taken.held.note.as_deref() == Some(note) => {}
+            AddressRequesterKind::Reservation if taken.held.holder.is_some() => {}
+            AddressRequesterKind::Attachment(_)
+            | AddressRequesterKind::Container(_)
+            | AddressRequesterKind::Reservation
+            | AddressRequesterKind::Service => {
                 return Err(taken.into());
             }
-            AddressRequester::Gateway => reject_gateway_in_use(ctx, &taken)?,
-            AddressRequester::Link(link, stage)
+            AddressRequesterKind::Gateway => reject_gateway_in_use(ctx, &taken)?,
+            AddressRequesterKind::Link(link, stage)
                 if detect_conflict_or_reclaim(ctx, &taken, link, stage)? =>
             {
-                return Err(host_link_conflict_error(taken));
+                return Err(host_link_ip_held_by_other_error(taken));
             }
-            AddressRequester::Link(..) => {}
+            AddressRequesterKind::Link(..) => {}
         }
     }
     Ok(())
@@ -64,7 +64,7 @@ pub(super) fn reject_or_reclaim_used_ips(
 
 /// The attachments on a link whose addresses are in none of its address spaces: this host's with
 /// `--no-register`, and those of other hosts in a network that names no bridge.
-fn find_owners_outside_address_spaces(
+fn find_unregistered_ip_users_on_link(
     ctx: &Context,
     wanted: &AddressConflictQuery<'_>,
     link: &HostLinkId,
@@ -143,18 +143,22 @@ fn detect_conflict_or_reclaim(
     ctx: &Context,
     taken: &AddressConflict,
     link: &HostLinkId,
-    stage: AddressCheckStage,
+    stage: HostLinkIpAssignmentStage,
 ) -> Result<bool> {
     let held = &taken.held;
     match (&held.holder, &held.owner) {
         // A link keeps what it has on record, unless that would disturb a running container.
-        (_, Some(owner)) if stage == AddressCheckStage::Restoring => is_owner_running(ctx, owner),
-        _ if stage == AddressCheckStage::Restoring || held.is_manual_reservation() => Ok(false),
+        (_, Some(owner)) if stage == HostLinkIpAssignmentStage::Restoring => {
+            is_owner_running(ctx, owner)
+        }
+        _ if stage == HostLinkIpAssignmentStage::Restoring || held.is_manual_reservation() => {
+            Ok(false)
+        }
         (Some(other), _) => {
             Ok(other.host != link.host && ctx.registry()?.are_connected_by_tunnel(link, other)?)
         }
         (None, Some(owner)) if !held.reserved && is_owner_gone(ctx, owner)? => {
-            if stage == AddressCheckStage::Recorded {
+            if stage == HostLinkIpAssignmentStage::Recorded {
                 // A record without its address could never be repaired.
                 if let Some(record) = ctx.registry()?.attachment(owner)? {
                     ctx.registry()?.delete_attachment(&record)?;
@@ -167,7 +171,7 @@ fn detect_conflict_or_reclaim(
     }
 }
 
-fn host_link_conflict_error(taken: AddressConflict) -> Error {
+fn host_link_ip_held_by_other_error(taken: AddressConflict) -> Error {
     let Some(AttachmentId {
         host,
         target,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{conflicts, list_address_spaces};
+use super::{conflicts, list_segment_address_spaces};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_registry::host_address::{HostAddress, HostLinkId, HostLinkKind};
@@ -30,7 +30,7 @@ pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<Duplicat
     let networks = registry.readable_networks()?;
     let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
     for (segment, here) in segments {
-        let spaces = list_address_spaces(ctx, &networks, Some(&segment), None)?;
+        let spaces = list_segment_address_spaces(ctx, &networks, Some(&segment), None)?;
         let ips = here.keys();
         let places = ips.flat_map(|ip| spaces.iter().map(move |space| (space, *ip)));
         let mut recorded: BTreeMap<IpAddr, Vec<AddressRecord>> = BTreeMap::new();

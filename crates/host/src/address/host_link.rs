@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-pub use super::AddressCheckStage;
+pub use super::HostLinkIpAssignmentStage;
 use super::{
-    AddressConflictQuery, AddressRequester, conflicts, list_address_spaces, neighbour_probe,
-    reclaim_probe_and_check_free,
+    AddressConflictQuery, AddressRequesterKind, conflicts, list_segment_address_spaces,
+    neighbour_probe, reclaim_probe_and_check_free,
 };
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
@@ -19,7 +19,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 pub fn reclaim_and_check_addresses(
     ctx: &Context,
     link: &HostLinkId,
-    stage: AddressCheckStage,
+    stage: HostLinkIpAssignmentStage,
     ips: &[IpAddr],
     ports: &[IfName],
 ) -> Result<()> {
@@ -32,13 +32,13 @@ pub fn reclaim_and_check_addresses(
         .iter()
         .for_each(|found| ctx.records.link_names.insert_link(found));
     let networks = ctx.registry()?.readable_networks()?;
-    let spaces = list_address_spaces(ctx, &networks, Some(&link.segment()), None)?;
+    let spaces = list_segment_address_spaces(ctx, &networks, Some(&link.segment()), None)?;
     let wanted = AddressConflictQuery {
         networks: &networks,
-        ..AddressConflictQuery::new(AddressRequester::Link(link, stage), ips, &spaces)
+        ..AddressConflictQuery::new(AddressRequesterKind::Link(link, stage), ips, &spaces)
     };
     let asked_by = match stage {
-        AddressCheckStage::Planned => Vec::new(),
+        HostLinkIpAssignmentStage::Planned => Vec::new(),
         _ => find_probe_links(ctx, &mut host, &wanted, found, ports)?,
     };
     let asked_by = &asked_by;
@@ -46,10 +46,10 @@ pub fn reclaim_and_check_addresses(
 }
 
 /// The same for the addresses that one record lists.
-pub fn reclaim_and_check_record_ips(
+pub fn free_stale_claims_and_check_link_ips(
     ctx: &Context,
     listed: &[HostAddress],
-    stage: AddressCheckStage,
+    stage: HostLinkIpAssignmentStage,
 ) -> Result<()> {
     let Some(HostAddress { holder, .. }) = listed.first() else {
         return Ok(());

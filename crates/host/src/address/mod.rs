@@ -27,7 +27,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 
 /// Who asks for an address.
 #[derive(Debug, Clone, Copy)]
-pub enum AddressRequester<'a> {
+pub enum AddressRequesterKind<'a> {
     /// An attachment, which may use these addresses although they are reserved or a gateway.
     Attachment(&'a [IpAddr]),
     /// A container whose engine asks for the address alone, with the note of its reservation.
@@ -38,12 +38,12 @@ pub enum AddressRequester<'a> {
     Service,
     /// A network, for its router: a link of a host, or any machine without a record.
     Gateway,
-    Link(&'a HostLinkId, AddressCheckStage),
+    Link(&'a HostLinkId, HostLinkIpAssignmentStage),
 }
 
 /// How far a link of the host has come with its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AddressCheckStage {
+pub enum HostLinkIpAssignmentStage {
     /// Nothing is recorded yet, and no probe is sent.
     Planned,
     /// The record lists the addresses, and the kernel is about to get them.
@@ -54,7 +54,7 @@ pub enum AddressCheckStage {
 
 /// A request for addresses.
 pub struct AddressConflictQuery<'a> {
-    pub taker: AddressRequester<'a>,
+    pub taker: AddressRequesterKind<'a>,
     pub ips: &'a [IpAddr],
     /// The address spaces in which a holder would be recorded.
     pub spaces: &'a [NetworkName],
@@ -67,7 +67,11 @@ pub struct AddressConflictQuery<'a> {
 
 impl<'a> AddressConflictQuery<'a> {
     /// A request that only the records decide.
-    pub fn new(taker: AddressRequester<'a>, ips: &'a [IpAddr], spaces: &'a [NetworkName]) -> Self {
+    pub fn new(
+        taker: AddressRequesterKind<'a>,
+        ips: &'a [IpAddr],
+        spaces: &'a [NetworkName],
+    ) -> Self {
         Self {
             taker,
             ips,
@@ -87,7 +91,7 @@ impl<'a> AddressConflictQuery<'a> {
 }
 
 /// The address spaces of a segment, and that of a network which is used on it.
-pub fn list_address_spaces(
+pub fn list_segment_address_spaces(
     ctx: &Context,
     networks: &NamedNetworkSpecs,
     segment: Option<&Segment>,
@@ -115,7 +119,7 @@ pub fn reclaim_check_and_queue_probes(
     }
     migration::backfill_host_addresses_once(ctx)?;
     // The transaction of an attachment asks the registry, which saves a read.
-    if !matches!(wanted.taker, AddressRequester::Attachment(_)) {
+    if !matches!(wanted.taker, AddressRequesterKind::Attachment(_)) {
         conflicts::reject_or_reclaim_used_ips(ctx, wanted)?;
     }
     unrecorded_use::reject_host_or_gateway_ip(ctx, host, wanted)?;
@@ -149,7 +153,7 @@ pub fn check_attachment_ips_for_dry_run(
     let Some(network) = &record.network else {
         return Ok(());
     };
-    let spaces = list_address_spaces(
+    let spaces = list_segment_address_spaces(
         ctx,
         networks,
         Segment::from_attachment(record).as_ref(),
@@ -161,7 +165,7 @@ pub fn check_attachment_ips_for_dry_run(
         .map(|own| own.ip())
         .collect();
     let wanted = AddressConflictQuery::new(
-        AddressRequester::Attachment(&record.reserved),
+        AddressRequesterKind::Attachment(&record.reserved),
         &ips,
         &spaces,
     );
@@ -185,12 +189,12 @@ pub fn check_attachment_ips_for_dry_run(
 
 fn reject_gateway_addresses(wanted: &AddressConflictQuery<'_>) -> Result<()> {
     let meant: &[IpAddr] = match wanted.taker {
-        AddressRequester::Attachment(reserved) => reserved,
-        AddressRequester::Container(_) => &[],
-        AddressRequester::Reservation
-        | AddressRequester::Service
-        | AddressRequester::Gateway
-        | AddressRequester::Link(..) => return Ok(()),
+        AddressRequesterKind::Attachment(reserved) => reserved,
+        AddressRequesterKind::Container(_) => &[],
+        AddressRequesterKind::Reservation
+        | AddressRequesterKind::Service
+        | AddressRequesterKind::Gateway
+        | AddressRequesterKind::Link(..) => return Ok(()),
     };
     let mut gateways = wanted.segment_gateways();
     let found = gateways.find(|(_, ip)| wanted.ips.contains(ip) && !meant.contains(ip));
@@ -200,7 +204,7 @@ fn reject_gateway_addresses(wanted: &AddressConflictQuery<'_>) -> Result<()> {
     let error = Error::conflict(format!("{ip} is the gateway of network `{network}`"))
         .with_hint("specify another address");
     Err(match wanted.taker {
-        AddressRequester::Attachment(_) => error.with_hint(
+        AddressRequesterKind::Attachment(_) => error.with_hint(
             "if this is the network's router, pass --reserved, or `reserved: true` in a topology",
         ),
         _ => error,

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{AddressConflictQuery, AddressRequester, conflicts};
+use super::{AddressConflictQuery, AddressRequesterKind, conflicts};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
@@ -137,7 +137,7 @@ pub fn find_link_in_subnets(
 
 /// The gateway of the host's default route over a link.
 fn find_default_gateway(host: &mut NetlinkSocket, link: u32) -> Option<IpAddr> {
-    let mut all = route::list(host).ok()?.into_iter();
+    let mut all = route::list_main_table(host).ok()?.into_iter();
     let route = all.find(|route| route.link == link && route.is_default())?;
     route.gateway
 }
@@ -157,7 +157,7 @@ pub(super) fn reject_used_or_queue_probes(
                 continue;
             };
             let error = address_in_use_error(*ip, holder, link);
-            let AddressRequester::Attachment(reserved) = wanted.taker else {
+            let AddressRequesterKind::Attachment(reserved) = wanted.taker else {
                 return Err(error.with_hint("specify another address"));
             };
             // For a recorded holder, the reservation fails later with a better message than a MAC.

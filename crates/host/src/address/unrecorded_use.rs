@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use super::neighbour_probe::is_host_in_vlan;
-use super::{AddressConflictQuery, AddressRequester, conflicts};
+use super::{AddressConflictQuery, AddressRequesterKind, conflicts};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
@@ -43,7 +43,8 @@ pub fn list_host_and_gateway_ips<'c>(
         return Ok(known);
     }
     let held = links::list_addresses(host)?.into_iter();
-    let routes = route::list(host).or_fail_with(|| "cannot read the host's routes".into())?;
+    let routes =
+        route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
     let gateways = routes.into_iter().filter_map(|route| route.gateway);
     let all = held.map(|held| held.ip.ip()).chain(gateways).collect();
     Ok(ctx.probes.host.get_or_init(|| all))
@@ -74,7 +75,7 @@ pub(super) fn reject_host_or_gateway_ip(
             false => continue,
         };
         let error = Error::conflict(format!("{ip} is an address {whose}"));
-        if !matches!(wanted.taker, AddressRequester::Attachment(_)) {
+        if !matches!(wanted.taker, AddressRequesterKind::Attachment(_)) {
             return Err(error.with_hint("specify another address"));
         }
         let error = error.with_hint("specify another address, or `auto`");
@@ -89,7 +90,8 @@ pub(super) fn reject_host_or_gateway_ip(
 }
 
 fn is_default_gateway(host: &mut NetlinkSocket, near: &Link, ip: IpAddr) -> Result<bool> {
-    let all = route::list(host).or_fail_with(|| "cannot read the host's routes".into())?;
+    let all =
+        route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
     let mut defaults = all.iter().filter(|route| route.is_default());
     Ok(defaults.any(|route| route.link == near.index && route.gateway == Some(ip)))
 }

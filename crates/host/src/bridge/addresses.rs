@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{DesiredBridgeConfig, bridge_record};
-use crate::address::host_link::{self, AddressCheckStage};
+use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use netpipe_base::Result;
 use netpipe_context::messages::with_error_context;
 use netpipe_context::undo::run_steps_or_roll_back;
@@ -53,7 +53,7 @@ pub(super) fn reclaim_and_check_addresses(
     ctx: &Context,
     bridge: &DesiredBridgeConfig,
     ips: &[IpAddr],
-    stage: AddressCheckStage,
+    stage: HostLinkIpAssignmentStage,
 ) -> Result<()> {
     let link = HostLinkId::new(&ctx.host, HostLinkKind::Bridge, &bridge.name);
     host_link::reclaim_and_check_addresses(ctx, &link, stage, ips, &bridge.ports)

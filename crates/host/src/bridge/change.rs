@@ -7,7 +7,7 @@ use super::{
     BridgeAddOutcome, DesiredBridgeConfig, addresses, bridge_record, change_steps, loop_detection,
     ovs_bridge, port, recorded_vlans, repair,
 };
-use crate::address::host_link::AddressCheckStage;
+use crate::address::host_link::HostLinkIpAssignmentStage;
 use crate::lifecycle::require_same_host_netns;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
@@ -15,7 +15,7 @@ use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, fault_injection};
 use netpipe_plan::Step;
-use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig, ReplacedBridgeSettings};
+use netpipe_registry::bridge::{BridgeRecord, BridgeSettingsPendingRemoval, RecordedBridgeConfig};
 use netpipe_spec::IfName;
 
 /// A checked change of a bridge.
@@ -72,7 +72,7 @@ pub fn apply_exact_options_then(
                 ctx,
                 wanted,
                 &new_addresses,
-                AddressCheckStage::Recorded,
+                HostLinkIpAssignmentStage::Recorded,
             )
         })
         .and_then(|()| executor.run_steps(first_steps))
@@ -151,8 +151,8 @@ pub fn reclaim_ips_and_plan_change(
         require_same_host_netns(ctx, &present.boot_id, present.host_cookie)?;
 
         let asked = bridge_record::build_settings(ctx, wanted)?;
-        let replaced = find_replaced_settings(ctx, name, &present, &asked)?;
-        let reasons = describe_changes(&present, &asked, &replaced);
+        let replaced = find_settings_lost_by_change(ctx, name, &present, &asked)?;
+        let reasons = describe_differences_from_request(&present, &asked, &replaced);
         if reasons.is_empty() {
             return Ok(None);
         }
@@ -169,7 +169,7 @@ pub fn reclaim_ips_and_plan_change(
             ctx,
             wanted,
             &addresses::find_new_addresses(ctx, wanted, &steps)?,
-            AddressCheckStage::Planned,
+            HostLinkIpAssignmentStage::Planned,
         )?;
 
         let mut commands = steps_to_shell_commands(&steps, "");
@@ -193,7 +193,7 @@ pub fn warn_of_kept_options(ctx: &Context, wanted: &DesiredBridgeConfig) -> Resu
     let Some(made) = bridge_record::find(ctx, &wanted.name)?.and_then(|record| record.made) else {
         return Ok(());
     };
-    super::warn_of_kept_settings(
+    super::warn_that_omitted_settings_stay(
         ctx,
         &format!("bridge `{}`", wanted.name),
         &list_kept_options(&made, wanted),
@@ -264,12 +264,12 @@ fn read_recorded_settings_and_stp(
 }
 
 /// What the bridge loses, including what a killed change has left.
-fn find_replaced_settings(
+fn find_settings_lost_by_change(
     ctx: &Context,
     name: &IfName,
     present: &RecordedBridgeConfig,
     asked: &RecordedBridgeConfig,
-) -> Result<ReplacedBridgeSettings> {
+) -> Result<BridgeSettingsPendingRemoval> {
     let mut replaced = present.replaces.clone().unwrap_or_default();
     replaced.mac = asked.mac.is_none() && (replaced.mac || present.mac.is_some());
     replaced.vlan_filtering =
@@ -316,10 +316,10 @@ fn find_replaced_settings(
     Ok(replaced)
 }
 
-fn describe_changes(
+fn describe_differences_from_request(
     present: &RecordedBridgeConfig,
     asked: &RecordedBridgeConfig,
-    replaced: &ReplacedBridgeSettings,
+    replaced: &BridgeSettingsPendingRemoval,
 ) -> Vec<String> {
     fn describe_option<T: PartialEq + std::fmt::Display>(
         what: &str,
@@ -473,7 +473,7 @@ impl PlannedBridgeChange {
         if self.after.ports.iter().any(is_new)
             || before.is_some_and(|made| made.stp && !self.after.stp)
         {
-            loop_detection::check_no_loop(ctx, name)?;
+            loop_detection::send_probe_and_reject_loop(ctx, name)?;
         }
         Ok(())
     }
@@ -495,8 +495,8 @@ impl PlannedBridgeChange {
 #[cfg(test)]
 mod tests {
     use super::{
-        DesiredBridgeConfig, RecordedBridgeConfig, ReplacedBridgeSettings, describe_changes,
-        list_kept_options,
+        BridgeSettingsPendingRemoval, DesiredBridgeConfig, RecordedBridgeConfig,
+        describe_differences_from_request, list_kept_options,
     };
 
     fn parse_settings(fields: &str) -> RecordedBridgeConfig {
@@ -520,10 +520,10 @@ mod tests {
     fn only_a_difference_or_a_killed_command_needs_a_change() {
         let asked = parse_settings(r#""mtu":1400"#);
         let describe = |fields| {
-            describe_changes(
+            describe_differences_from_request(
                 &parse_settings(fields),
                 &asked,
-                &ReplacedBridgeSettings::default(),
+                &BridgeSettingsPendingRemoval::default(),
             )
         };
         assert!(describe(r#""mtu":1400"#).is_empty());

@@ -14,7 +14,7 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_plan::link_kind::DEFAULT_MTU;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, VlanStep};
-use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig, ReplacedBridgeSettings};
+use netpipe_registry::bridge::{BridgeRecord, BridgeSettingsPendingRemoval, RecordedBridgeConfig};
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::ovsdb::OvsBridgeSetting;
 
@@ -101,7 +101,7 @@ struct DesiredBridge<'a> {
     /// The options that a plain `bridge add` can give it.
     parts: &'a DesiredBridgeConfig,
     made: &'a RecordedBridgeConfig,
-    replaced: &'a ReplacedBridgeSettings,
+    replaced: &'a BridgeSettingsPendingRemoval,
     /// The new MAC and the present one, if they differ.
     macs: Option<(Mac, Mac)>,
 }
@@ -271,7 +271,7 @@ pub(super) fn commit_change(
         recorded_vlans::remove_port(ctx, name, nic)?;
     }
     if replaced.mtu.is_some() {
-        mtu::clear_saved_bridge_mtus(ctx, name)?;
+        mtu::clear_bridge_mtu_in_tunnel_records(ctx, name)?;
     }
     bridge_record::update_options(ctx, name, |now| now.replaces = None)
 }

@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 
 use super::{DesiredBridgeConfig, addresses};
-use crate::address::AddressCheckStage;
+use crate::address::HostLinkIpAssignmentStage;
 use netpipe_base::{Error, Result};
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
@@ -89,7 +89,12 @@ fn add_bridge_addresses(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -
     }
     let _lock = ctx.lock_bridge(name)?;
     let ips: Vec<_> = wanted.addresses.iter().map(IpNetwork::ip).collect();
-    addresses::reclaim_and_check_addresses(ctx, &wanted, &ips, AddressCheckStage::Recorded)?;
+    addresses::reclaim_and_check_addresses(
+        ctx,
+        &wanted,
+        &ips,
+        HostLinkIpAssignmentStage::Recorded,
+    )?;
     // Another container's call may have been faster.
     let mut held = links::list_addresses(&mut netlink)?;
     held.retain(|held| held.link == bridge.index);

@@ -4,7 +4,7 @@ use super::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::may_be_internal_port;
-use netpipe_spec::{BridgeFlag, IfName, PortVlans, VlanId, VlanSet, escape_truncated};
+use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, VlanId, VlanSet, escape_truncated};
 use netpipe_sys::link::{self, BR_STATE_DISABLED, BR_STATE_FORWARDING, Link};
 use netpipe_sys::segment_probe::{self, ProbeLinkAndVlanTag};
 use netpipe_sys::signal::Interrupt;
@@ -24,11 +24,11 @@ const BR_STATE_BLOCKING: u8 = 4;
 pub struct LiveBridge {
     /// Of Open vSwitch, the bridge's own interface, with the switch's `stp`.
     pub link: Link,
-    pub ports: Vec<LivePort>,
+    pub ports: Vec<PortWithVlansAndIsolation>,
 }
 
 #[derive(Default)]
-pub struct LivePort {
+pub struct PortWithVlansAndIsolation {
     pub name: String,
     /// None in Open vSwitch.
     pub link: Option<Link>,
@@ -38,7 +38,7 @@ pub struct LivePort {
     pub is_container: bool,
 }
 
-impl LivePort {
+impl PortWithVlansAndIsolation {
     /// Whether it is in a VLAN. None stands for the frames that are in no VLAN.
     pub fn carries_vlan(&self, vlan: Option<VlanId>) -> bool {
         let has = |own: &PortVlans| vlan.is_some_and(|id| own.contains(id));
@@ -55,7 +55,7 @@ impl LivePort {
 }
 
 /// Fails with a conflict if broadcasts circle through the bridge. A bridge that cannot be probed passes.
-pub fn check_no_loop(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub fn send_probe_and_reject_loop(ctx: &Context, bridge: &IfName) -> Result<()> {
     let live = LiveBridge::read(ctx, bridge.as_str()).filter(|it| !it.link.stp);
     match live.and_then(|it| it.probe_for_loop(false, &ctx.interrupt)) {
         Some(proof) => {
@@ -88,16 +88,21 @@ impl LiveBridge {
             let all = ovsdb::list_bridges(&mut ctx.connect_ovsdb().ok()?).ok()?;
             let bridge = all.iter().find(|it| it.name == name)?;
             link.stp = bridge.stp;
-            let ports = Vec::from_iter(bridge.ports_except_local().map(|port| LivePort {
-                name: port.name.clone(),
-                link: None,
-                vlans: port.to_linux_bridge_vlans(),
-                is_isolated: port.protected,
-                is_container: !matches!(
-                    OvsPortOwner::from_port(port),
-                    OvsPortOwner::Netpipe | OvsPortOwner::Unknown
-                ),
-            }));
+            let ports =
+                Vec::from_iter(
+                    bridge
+                        .ports_except_local()
+                        .map(|port| PortWithVlansAndIsolation {
+                            name: port.name.clone(),
+                            link: None,
+                            vlans: port.to_linux_bridge_vlans(),
+                            is_isolated: port.protected,
+                            is_container: !matches!(
+                                OvsPortOwner::from_port(port),
+                                OvsPortOwner::Netpipe | OvsPortOwner::Unknown
+                            ),
+                        }),
+                );
             return Some(Self { link, ports });
         }
         let vlans = link.vlan_filtering.then(|| bridge_vlan::list(&mut netlink));
@@ -107,10 +112,10 @@ impl LiveBridge {
             .into_iter();
         let ports = Vec::from_iter(ports.map(|port| {
             let own = vlans.iter().find(|it| it.index == port.index);
-            LivePort {
+            PortWithVlansAndIsolation {
                 name: port.name.clone(),
                 vlans: own.map(|it| it.vlans.clone()),
-                is_isolated: port.flags.contains(&BridgeFlag::Isolated),
+                is_isolated: port.flags.contains(&BridgeOrPortFlag::Isolated),
                 // The NIC of a host that is a container itself is a veth too.
                 is_container: port.peer_elsewhere
                     && (links::has_owner_mark(&port) || port.name.starts_with("veth")),
@@ -121,12 +126,15 @@ impl LiveBridge {
     }
 
     /// The ports that may lead to other hosts.
-    pub fn uplinks(&self) -> impl Iterator<Item = &LivePort> + Clone {
+    pub fn uplinks(&self) -> impl Iterator<Item = &PortWithVlansAndIsolation> + Clone {
         self.ports.iter().filter(|port| !port.is_container)
     }
 
     /// The uplinks that pass a VLAN's frames now.
-    pub fn uplinks_forwarding_vlan(&self, vlan: Option<VlanId>) -> impl Iterator<Item = &LivePort> {
+    pub fn uplinks_forwarding_vlan(
+        &self,
+        vlan: Option<VlanId>,
+    ) -> impl Iterator<Item = &PortWithVlansAndIsolation> {
         self.uplinks()
             .filter(move |port| port.may_forward() && port.carries_vlan(vlan))
     }
@@ -134,7 +142,7 @@ impl LiveBridge {
     /// How a broadcast of a VLAN gets out by a port. Open vSwitch floods it from its own interface.
     pub fn probe_egress<'a>(
         &'a self,
-        port: &'a LivePort,
+        port: &'a PortWithVlansAndIsolation,
         vlan: Option<VlanId>,
     ) -> ProbeLinkAndVlanTag<'a> {
         let own = port.link.as_ref().and(port.vlans.as_ref());
@@ -146,7 +154,7 @@ impl LiveBridge {
     }
 
     /// Each uplink with the VLANs in which another one forwards to it.
-    fn ports_and_vlans_to_probe(&self) -> Vec<(&LivePort, Option<VlanId>)> {
+    fn ports_and_vlans_to_probe(&self) -> Vec<(&PortWithVlansAndIsolation, Option<VlanId>)> {
         let sets = self.ports.iter().flat_map(|port| &port.vlans);
         let sets = sets.flat_map(|it| [&it.untagged, &it.tagged]);
         // Of a wide trunk, the VLANs that some port names come first.
@@ -154,8 +162,9 @@ impl LiveBridge {
         let rest = VlanSet::from_iter(sets.flat_map(VlanSet::ids)).without(&named);
         let mut all = Vec::new();
         for port in self.uplinks().filter(|port| port.may_forward()) {
-            let feeds =
-                |it: &LivePort| it.name != port.name && !(it.is_isolated && port.is_isolated);
+            let feeds = |it: &PortWithVlansAndIsolation| {
+                it.name != port.name && !(it.is_isolated && port.is_isolated)
+            };
             let vlans = [None]
                 .into_iter()
                 .chain(named.ids().chain(rest.ids()).map(Some));
@@ -188,22 +197,23 @@ impl LiveBridge {
 
 #[cfg(test)]
 mod tests {
-    use super::{LiveBridge, LivePort, MAX_PROBED_VLANS, PortVlans};
+    use super::{LiveBridge, MAX_PROBED_VLANS, PortVlans, PortWithVlansAndIsolation};
 
     /// The VLANs that are probed on ports with these trunks and isolation.
     fn list_probed_vlans(ports: &[(&str, bool)]) -> Vec<u16> {
-        let ports = ports
-            .iter()
-            .enumerate()
-            .map(|(nth, (trunk, is_isolated))| LivePort {
-                name: nth.to_string(),
-                vlans: Some(PortVlans {
-                    tagged: trunk.parse().unwrap(),
-                    ..PortVlans::default()
-                }),
-                is_isolated: *is_isolated,
-                ..LivePort::default()
-            });
+        let ports =
+            ports
+                .iter()
+                .enumerate()
+                .map(|(nth, (trunk, is_isolated))| PortWithVlansAndIsolation {
+                    name: nth.to_string(),
+                    vlans: Some(PortVlans {
+                        tagged: trunk.parse().unwrap(),
+                        ..PortVlans::default()
+                    }),
+                    is_isolated: *is_isolated,
+                    ..PortWithVlansAndIsolation::default()
+                });
         let bridge = LiveBridge {
             ports: ports.collect(),
             ..LiveBridge::default()

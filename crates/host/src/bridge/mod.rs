@@ -19,7 +19,7 @@ pub use linux_bridge::{LinuxBridge, find, list};
 
 use ipnetwork::IpNetwork;
 
-use crate::address::host_link::AddressCheckStage;
+use crate::address::host_link::HostLinkIpAssignmentStage;
 use crate::network_manager;
 use linux_bridge::{default_mac, read_default_accept_ra};
 use netpipe_base::{Error, Result};
@@ -108,10 +108,20 @@ pub fn add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<BridgeAddOutco
         let _lock = ctx.lock_bridge(&wanted.name)?;
         let (mark, steps) = plan_add(ctx, wanted)?;
         let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
-        addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Planned)?;
+        addresses::reclaim_and_check_addresses(
+            ctx,
+            wanted,
+            &new,
+            HostLinkIpAssignmentStage::Planned,
+        )?;
         // An automatic bridge that becomes permanent counts as new, and so joins this topology.
         bridge_record::record_then_create(ctx, wanted, !has_permanent_bridge_mark(&mark), || {
-            addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Recorded)?;
+            addresses::reclaim_and_check_addresses(
+                ctx,
+                wanted,
+                &new,
+                HostLinkIpAssignmentStage::Recorded,
+            )?;
             apply_bridge_steps(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
         })?;
         crate::direct_route::enable_forwarding_on_new_link(ctx, &wanted.name);
@@ -152,7 +162,8 @@ fn warn_of_network_managers(ctx: &Context, wanted: &DesiredBridgeConfig, is_new:
         .then(|| network_manager::find_catch_all_config(&own))
         .flatten();
     let ports = wanted.ports.iter();
-    let ports = ports.filter_map(|nic| port::build_unrecorded_port_advice(ctx, &wanted.name, nic));
+    let ports =
+        ports.filter_map(|nic| port::build_unmanage_advice_by_nic_name(ctx, &wanted.name, nic));
     for advice in own.into_iter().chain(ports) {
         ctx.warn(advice.to_string());
     }
@@ -172,7 +183,12 @@ pub fn dry_run_add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<Vec<St
     let steps = plan_add(ctx, wanted)?.1;
     with_error_context(&format!("cannot add bridge `{}`", wanted.name), || {
         let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
-        addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Planned)
+        addresses::reclaim_and_check_addresses(
+            ctx,
+            wanted,
+            &new,
+            HostLinkIpAssignmentStage::Planned,
+        )
     })?;
     Ok(steps_to_shell_commands(&steps, ""))
 }
@@ -188,13 +204,13 @@ fn plan_add(
         let mark = found.map(|found| found.bridge.owner_mark().map(str::to_owned));
         return Ok((mark, steps));
     }
-    let found = find_existing_bridge(ctx, wanted)?;
+    let found = find_existing_linux_bridge(ctx, wanted)?;
     let steps = plan_linux_bridge_add(ctx, found.as_ref(), wanted)?;
     Ok((found.map(|found| found.link.alias), steps))
 }
 
 /// Looks up the bridge, with as much detail as `plan_add` needs.
-pub fn find_existing_bridge(
+pub fn find_existing_linux_bridge(
     ctx: &Context,
     wanted: &DesiredBridgeConfig,
 ) -> Result<Option<LinuxBridge>> {
@@ -231,7 +247,7 @@ pub(crate) fn reject_differing_options(differs: &[String]) -> Result<()> {
 }
 
 /// Tells what a repeated command has left in place.
-pub(crate) fn warn_of_kept_settings(ctx: &Context, object: &str, kept: &[String]) {
+pub(crate) fn warn_that_omitted_settings_stay(ctx: &Context, object: &str, kept: &[String]) {
     if !kept.is_empty() {
         ctx.warn(format!(
             "{object} keeps {}; to remove what the command does not name, pass --exact",

@@ -48,7 +48,7 @@ pub(crate) fn update_bridge_and_port_mtus(
         return Ok(());
     };
     limits.update_port_mtus(ctx, earlier, |_| true)?;
-    update_bridge_mtu(ctx, bridge)?;
+    recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
     disable_accept_ra_again(ctx, bridge, earlier)
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn check_mtu_allows_ipv6(
 
 /// Sets the MTU of a Linux bridge of netpipe's. The kernel does that itself only until somebody has set one
 /// (`br_mtu_auto_adjust` in net/bridge/br_if.c).
-pub fn update_bridge_mtu(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Result<()> {
     let _lock = ctx.lock_bridge(bridge)?;
     let Some(limits) =
         BridgeAndPortMtus::read(ctx, bridge)?.filter(BridgeAndPortMtus::is_own_linux_bridge)
@@ -130,7 +130,7 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
 
 /// Drops the MTU that the removal of a tunnel would give back to the bridge, which a change has outdated. The caller
 /// holds the bridge's lock.
-pub(crate) fn clear_saved_bridge_mtus(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub(crate) fn clear_bridge_mtu_in_tunnel_records(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     for tunnel in registry.tunnels()? {
         if tunnel.bridge.as_ref() == Some(bridge)
@@ -203,8 +203,13 @@ impl BridgeAndPortMtus {
 
         let mut resized = Vec::new();
         for record in ctx.registry()?.attachments_on_link(&self.name)? {
-            let mtu =
-                choose_attachment_mtu(record.own_mtu, record.mtu, record.asked_mtu, earlier, limit);
+            let mtu = attachment_mtu_after_bridge_change(
+                record.own_mtu,
+                record.mtu,
+                record.asked_mtu,
+                earlier,
+                limit,
+            );
             // The kernel does not tell whether an administrator has fixed the bridge at this port's MTU.
             let may_exceed_bridge = is_foreign && mtu > record.mtu && record.mtu != earlier;
             if mtu != record.mtu
@@ -325,7 +330,7 @@ fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Li
 
 /// The MTU of an attachment after its bridge's limit has gone from `earlier` to `limit`. `asked` is the MTU that it
 /// had before netpipe lowered it.
-fn choose_attachment_mtu(
+fn attachment_mtu_after_bridge_change(
     is_own: Option<bool>,
     now: u32,
     asked: Option<u32>,
@@ -432,11 +437,12 @@ fn plan_veth_pair_mtu(
 
 #[cfg(test)]
 mod tests {
-    use super::choose_attachment_mtu;
+    use super::attachment_mtu_after_bridge_change;
 
     #[test]
     fn only_an_mtu_that_came_from_the_bridge_follows_it() {
-        let raise = |is_own, now, asked| choose_attachment_mtu(is_own, now, asked, 1400, 9000);
+        let raise =
+            |is_own, now, asked| attachment_mtu_after_bridge_change(is_own, now, asked, 1400, 9000);
         assert_eq!(raise(Some(false), 1400, Some(1500)), 9000);
         assert_eq!(raise(Some(true), 1400, None), 1400);
         assert_eq!(raise(Some(true), 1400, Some(1450)), 1450);

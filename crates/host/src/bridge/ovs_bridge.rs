@@ -285,9 +285,9 @@ pub fn list_all_kernel_link_names(netlink: &mut NetlinkSocket) -> Result<HashSet
 
 /// A snapshot of the Open vSwitch bridges that some attachments use.
 #[derive(Debug, Default)]
-pub struct OvsBridgesSnapshot(Vec<OvsBridgeRow>);
+pub struct AttachmentOvsBridgesSnapshot(Vec<OvsBridgeRow>);
 
-impl OvsBridgesSnapshot {
+impl AttachmentOvsBridgesSnapshot {
     /// Reads the databases that the records name, if any.
     pub fn read(ctx: &Context, records: &[AttachmentRecord]) -> Result<Self> {
         let mut databases: Vec<_> = records.iter().filter_map(|r| r.ovs_db.as_ref()).collect();

@@ -112,7 +112,7 @@ pub(crate) fn apply_and_check_loops(
         executor.run_steps(&plan_port_vlans(ctx, &record, None)?)?;
     }
     match probes {
-        true => loop_detection::check_no_loop(ctx, bridge),
+        true => loop_detection::send_probe_and_reject_loop(ctx, bridge),
         false => Ok(()),
     }
 }

@@ -8,7 +8,7 @@ use super::{
     DesiredBridgeConfig, bridge_record, change_steps, ovs_bridge, plan_linux_bridge_add, port,
     recorded_vlans,
 };
-use crate::address::host_link::{self, AddressCheckStage};
+use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::lifecycle::require_same_host_netns;
 use crate::{address_drift, bridge};
 use netpipe_base::{Error, ErrorKind, Result};
@@ -127,7 +127,7 @@ impl BridgeRepairPlan {
             host_link::reclaim_and_check_addresses(
                 ctx,
                 &link,
-                AddressCheckStage::Restoring,
+                HostLinkIpAssignmentStage::Restoring,
                 ips,
                 &[],
             )
@@ -265,7 +265,7 @@ fn plan_ovs_repair(ctx: &Context, mut wanted: DesiredBridgeConfig) -> Result<Vec
 }
 
 fn plan_linux_repair(ctx: &Context, mut wanted: DesiredBridgeConfig) -> Result<Vec<Step>> {
-    let Some(mut found) = bridge::find_existing_bridge(ctx, &wanted)? else {
+    let Some(mut found) = bridge::find_existing_linux_bridge(ctx, &wanted)? else {
         return plan_linux_bridge_add(ctx, None, &wanted);
     };
     let mut steps = Vec::new();

@@ -7,7 +7,7 @@ use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, IfName, PortVlans, VlanId, VlanProtocol};
-use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
+use netpipe_sys::bridge_vlan::{self, BridgePortWithVlans};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
@@ -45,7 +45,7 @@ pub fn plan_enable(
 fn check_no_port_cut_off(
     bridge: &Link,
     ports: &[Link],
-    members: &[PortVlanMembership],
+    members: &[BridgePortWithVlans],
 ) -> Result<()> {
     let common = |vlans: &PortVlans| {
         let untagged = |pvid: &VlanId| vlans.untagged.contains(*pvid);
@@ -84,7 +84,7 @@ pub(crate) fn require_enabled_if_foreign(bridge: &Link) -> Result<()> {
     )))
 }
 
-pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<PortVlanMembership>> {
+pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<BridgePortWithVlans>> {
     bridge_vlan::list(netlink).or_fail_with(|| "cannot read the VLANs of bridges".into())
 }
 

@@ -43,7 +43,7 @@ impl<'a> RouteUplinkAndSavedSysctls<'a> {
     }
 }
 
-fn plan_sysctl_write(key: &str, value: &str, before: &str) -> Step {
+fn set_host_sysctl_step(key: &str, value: &str, before: &str) -> Step {
     Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, value), before)
 }
 
@@ -63,7 +63,7 @@ impl ForwardingPlanner<'_> {
 
     fn plan_sysctl_change(&self, key: &str, value: &str) -> Option<Step> {
         let now = (self.get)(key).filter(|now| now != value)?;
-        Some(plan_sysctl_write(key, value, &now))
+        Some(set_host_sysctl_step(key, value, &now))
     }
 
     fn is_enabled_globally(&self) -> bool {
@@ -243,16 +243,20 @@ impl ForwardingPlanner<'_> {
             .collect();
         let mut steps: Vec<_> = listening
             .iter()
-            .map(|key| plan_sysctl_write(key, "2", "1"))
+            .map(|key| set_host_sysctl_step(key, "2", "1"))
             .collect();
-        steps.push(plan_sysctl_write(global_sysctl_key(true), "1", "0"));
+        steps.push(set_host_sysctl_step(global_sysctl_key(true), "1", "0"));
         // An undo leaves them hosts.
         steps.extend(
             hosts
                 .iter()
-                .map(|name| plan_sysctl_write(&link_ipv6_forwarding_sysctl_key(name), "0", "0")),
+                .map(|name| set_host_sysctl_step(&link_ipv6_forwarding_sysctl_key(name), "0", "0")),
         );
-        steps.extend(listening.iter().map(|key| plan_sysctl_write(key, "1", "2")));
+        steps.extend(
+            listening
+                .iter()
+                .map(|key| set_host_sysctl_step(key, "1", "2")),
+        );
         steps
     }
 
@@ -330,7 +334,7 @@ impl ForwardingPlanner<'_> {
             return Vec::new();
         }
         let step = |one: &Sysctl| {
-            Some(plan_sysctl_write(
+            Some(set_host_sysctl_step(
                 &one.key,
                 &one.value,
                 &(self.get)(&one.key)?,

@@ -44,18 +44,18 @@ pub fn add_route_to_host_subnet(
     ctx: &Context,
     request: &DirectRouteRequest,
 ) -> Result<(bool, DirectRouteRecord)> {
-    let doing = format_error_context(request);
+    let doing = cannot_route_error_prefix(request);
     let (made, record) = lock_and_add(ctx, request).map_err(|error| error.with_prefix(&doing))?;
     if record.firewall {
         crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_routed_subnet(record.dev.as_str(), record.subnet)
         });
     }
-    crate::firewall_check::warn_nat_blocks_routed_traffic(ctx);
+    crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
     Ok((made, record))
 }
 
-fn format_error_context(request: &DirectRouteRequest) -> String {
+fn cannot_route_error_prefix(request: &DirectRouteRequest) -> String {
     format!("cannot route {} via `{}`", request.subnet, request.via)
 }
 
@@ -106,10 +106,10 @@ fn check_matches_request(request: &DirectRouteRequest, known: &DirectRouteRecord
 }
 
 pub fn dry_run_add(ctx: &Context, request: &DirectRouteRequest) -> Result<Vec<String>> {
-    plan_to_shell_commands(&format_error_context(request), || {
+    plan_to_shell_commands(&cannot_route_error_prefix(request), || {
         let facts = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
         match find_record(ctx, request.subnet)? {
-            Some(known) if lifecycle::is_active_in_this_boot(ctx, &known)? => {
+            Some(known) if lifecycle::is_record_active_in_this_boot(ctx, &known)? => {
                 check_matches_request(request, &known)?;
                 plan_add(&known, &facts)
             }
@@ -155,7 +155,7 @@ pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
             let step = facts
                 .forwarding_planner(record.subnet)
                 .plan_enable_on_link(route, link.as_str());
-            if lifecycle::is_active_in_this_boot(ctx, &record)? {
+            if lifecycle::is_record_active_in_this_boot(ctx, &record)? {
                 run_steps_or_roll_back(ctx, &mut netlink, step.as_slice())?;
             }
         }

@@ -41,7 +41,7 @@ impl HostRoutingSnapshot {
         Ok(Self {
             bridges: bridges.map(|bridge| bridge.name).collect(),
             addresses: addr::list(netlink).or_fail_with(cannot)?,
-            routes: raw_ip_config::list_routes(netlink).or_fail_with(cannot)?,
+            routes: raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(cannot)?,
             // Read links last, so that every route's link is known even if it has just appeared.
             links: link::list(netlink).or_fail_with(cannot)?,
         })

@@ -88,7 +88,7 @@ pub fn find_drift(
 
 /// Has the DNS server learn the earlier answers of these clients for the names of a list that they are about to get.
 /// Otherwise the change would end their connections to those names.
-fn preload_resolved_ips_for_list(
+fn preallow_resolved_ips_of_acl_domains(
     ctx: &Context,
     tenant: Option<&TenantName>,
     clients: Vec<IpNetwork>,
@@ -116,12 +116,12 @@ pub fn apply_access_list_change(
         .as_ref()
         .and_then(|it| record.effective_outbound_list(it));
     let clients = record.addresses.iter().map(|own| own.ip().into()).collect();
-    preload_resolved_ips_for_list(ctx, record.tenant.as_ref(), clients, list.as_ref());
+    preallow_resolved_ips_of_acl_domains(ctx, record.tenant.as_ref(), clients, list.as_ref());
     router()?;
     if let TargetState::Here(place) = target_state::query_for_record(ctx, record)? {
         sync_docker_dns_block(ctx, record, &place.netns)?;
         hide_or_show_resolv_conf_servers(ctx, record);
-        agent::sync_dns_for_container(&ctx.state_dir, record.netns_cookie);
+        agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
     Ok(())
 }
@@ -134,7 +134,7 @@ pub fn apply_network_access_change(
     router: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let (tenant, list) = (network.tenant.as_ref(), network.outbound.as_ref());
-    preload_resolved_ips_for_list(ctx, tenant, network.subnets.clone(), list);
+    preallow_resolved_ips_of_acl_domains(ctx, tenant, network.subnets.clone(), list);
     router()?;
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| {
@@ -145,17 +145,20 @@ pub fn apply_network_access_change(
                 .outbound
                 .is_none()
     });
-    update_container_guards(ctx, &records)
+    sync_docker_dns_block_and_resolv_conf(ctx, &records)
 }
 
 /// Follows a recorded change of a tenant's exit in its containers on this host.
 pub fn apply_tenant_exit_change(ctx: &Context, tenant: &TenantName) -> Result<()> {
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| record.tenant.as_ref() == Some(tenant));
-    update_container_guards(ctx, &records)
+    sync_docker_dns_block_and_resolv_conf(ctx, &records)
 }
 
-fn update_container_guards(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
+fn sync_docker_dns_block_and_resolv_conf(
+    ctx: &Context,
+    records: &[AttachmentRecord],
+) -> Result<()> {
     for record in records {
         match target_state::query_for_record(ctx, record) {
             Ok(TargetState::Here(place)) => {
@@ -171,7 +174,7 @@ fn update_container_guards(ctx: &Context, records: &[AttachmentRecord]) -> Resul
         }
     }
     if let Some(record) = records.last() {
-        agent::sync_dns_for_container(&ctx.state_dir, record.netns_cookie);
+        agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
     Ok(())
 }

@@ -15,9 +15,9 @@ use netpipe_sys::netns::{self, Netns};
 
 /// A directory of symbolic links: `COOKIE.net` leads to a network namespace, and `COOKIE.conf` to a resolv.conf.
 #[derive(Clone)]
-pub struct FallbackDnsBlocker(PathBuf);
+pub struct FallbackDnsBlockSymlinkDir(PathBuf);
 
-impl FallbackDnsBlocker {
+impl FallbackDnsBlockSymlinkDir {
     pub fn new(state_dir: &Path) -> Self {
         Self(agent::per_boot_state_dir_path(state_dir, "dns"))
     }
@@ -65,7 +65,7 @@ impl FallbackDnsBlocker {
         static BLOCK_MUTEX: std::sync::Mutex<()> = std::sync::Mutex::new(());
         let _turn = lock_ignoring_poison(&BLOCK_MUTEX);
         if !self.state_file_path(cookie, "net").is_symlink() && self.track_netns(cookie, netns) {
-            self.run_in_netns(cookie, docker::blackhole_embedded_dns);
+            self.run_in_netns(cookie, docker::silently_drop_embedded_dns_queries);
         }
     }
 
@@ -77,7 +77,7 @@ impl FallbackDnsBlocker {
                 NftTableSnapshot::read(NftFamily::Inet, "netpipe-resolver ", false),
             )
         };
-        for path in other_netns::list_netns_paths() {
+        for path in other_netns::list_netns_paths_except_current() {
             if let Ok((cookie, Ok(Some(_)))) = Netns::open(&path).and_then(|it| it.run_inside(read))
                 && self.create_state_dir().is_ok()
             {
@@ -130,5 +130,5 @@ impl FallbackDnsBlocker {
 /// Ends netpipe's DNS on this host, whether its server runs or not.
 pub fn stop_dns_and_unblock_fallbacks(state_dir: &Path) {
     agent::call_dns_server(state_dir, &DnsControlRequest::Retire);
-    FallbackDnsBlocker::new(state_dir).unblock_all();
+    FallbackDnsBlockSymlinkDir::new(state_dir).unblock_all();
 }

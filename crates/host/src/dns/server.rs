@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, TYPE};
 
-use crate::dns::fallback::FallbackDnsBlocker;
+use crate::dns::fallback::FallbackDnsBlockSymlinkDir;
 use crate::firewall_check;
 use netpipe_base::Result;
 use netpipe_context::{Context, agent, links};
@@ -112,7 +112,7 @@ pub fn find_attachment_gateway(ctx: &Context, record: &AttachmentRecord) -> Opti
 }
 
 /// The address at which netpipe would answer an attachment.
-fn find_server_address(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
+fn find_server_ip_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     match record.tenant {
         Some(_) => find_attachment_gateway(ctx, record),
         None => find_server_in_same_subnet(record, &read_bridge_addresses(ctx, &record.link)),
@@ -121,7 +121,7 @@ fn find_server_address(ctx: &Context, record: &AttachmentRecord) -> Option<IpAdd
 
 /// netpipe's address, if the attachment can reach it, or has to use it once the server runs.
 pub fn choose_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
-    let server = find_server_address(ctx, record)?;
+    let server = find_server_ip_for_attachment(ctx, record)?;
     let place = ctx.resolve_target(&record.owner.target, None).ok()?;
     (probe_from_container(ctx, record, server, &place.netns) || needs_netpipe_dns(ctx, record))
         .then_some(server)
@@ -133,7 +133,7 @@ pub fn find_server_answering_in_netns(
     record: &AttachmentRecord,
     netns: &Netns,
 ) -> Option<IpAddr> {
-    find_server_address(ctx, record)
+    find_server_ip_for_attachment(ctx, record)
         .filter(|server| probe_from_container(ctx, record, *server, netns))
 }
 
@@ -163,7 +163,7 @@ fn probe_from_container(
     let is_meant = || {
         list_listen_addresses(ctx).is_ok_and(|all| all.iter().any(|(_, own)| own.ip() == server))
     };
-    let anybody_answers = || probe_server_identity(server).is_some();
+    let anybody_answers = || probe_whether_server_is_netpipe(server).is_some();
     if !anybody_answers() && is_dns_enabled_on_host(ctx) && is_meant() {
         wait_until_responding(ctx, server, anybody_answers);
     }
@@ -189,7 +189,7 @@ fn probe_from_container(
 /// Whether netpipe serves DNS on this host. Its server may be restarting.
 pub fn is_dns_enabled_on_host(ctx: &Context) -> bool {
     let is_builtin = || agent::query_status(&ctx.state_dir).is_ok_and(|status| status.dns);
-    FallbackDnsBlocker::new(&ctx.state_dir).is_active()
+    FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active()
         || agent::is_old_agent_serving_dns(&ctx.state_dir) && is_builtin()
 }
 
@@ -223,11 +223,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Whether netpipe's server answers at an address.
 pub fn is_netpipe_dns_at(server: IpAddr) -> bool {
-    probe_server_identity(server) == Some(true)
+    probe_whether_server_is_netpipe(server) == Some(true)
 }
 
 /// Whether the server at an address is netpipe's server; none if nothing answers.
-fn probe_server_identity(server: IpAddr) -> Option<bool> {
+fn probe_whether_server_is_netpipe(server: IpAddr) -> Option<bool> {
     let ask = || {
         let socket = UdpSocket::bind((default_route_prefix(server).ip(), 0))?;
         socket.connect((server, 53))?;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::config_files::{self, shell_join, shell_quote};
-use super::{LinkManagementState, LinkManagerConfig, NicToBridgeAddressMove};
+use super::{LinkManagementState, LinkManagerConfig, ProposedManagerBridgeConfig};
 use netpipe_spec::IfName;
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
@@ -126,9 +126,9 @@ impl IfupdownLinkFiles {
     /// The commands are a group, so that a remote shell has read all before the first cuts it off.
     pub(super) fn format_bridge_commands(
         &self,
-        wanted: &NicToBridgeAddressMove<'_>,
+        wanted: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
-        let NicToBridgeAddressMove {
+        let ProposedManagerBridgeConfig {
             bridge, nic, mac, ..
         } = wanted;
         // Stanzas of one link run in their order, so this one comes before all others.
@@ -164,7 +164,7 @@ impl IfupdownLinkFiles {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Link, LinkManagerConfig, format_commands_for_test_bridge};
+    use super::super::{Link, LinkManagerConfig, format_commands_for_fixture_br0};
     use super::{IfupdownLinkFiles, ParsedLinkConfig, parse_link_from_interfaces_file};
 
     #[test]
@@ -196,7 +196,7 @@ mod tests {
             };
             let paths = vec!["/etc/network/interfaces.d/a".into()];
             let manager = LinkManagerConfig::Ifupdown(IfupdownLinkFiles { paths, is_plain });
-            format_commands_for_test_bridge(|wanted| manager.format_bridge_commands(&link, wanted))
+            format_commands_for_fixture_br0(|wanted| manager.format_bridge_commands(&link, wanted))
         };
         let saved = "interfaces.d/a /etc/network/interfaces /var/backups &&\n(ifdown eth0\n";
         assert!(commands("veth", true).contains(saved));

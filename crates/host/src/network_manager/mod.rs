@@ -71,7 +71,7 @@ pub enum LinkManagerConfig {
 
 /// A bridge that is to get the addresses of its port from a manager.
 #[derive(Debug)]
-pub struct NicToBridgeAddressMove<'a> {
+pub struct ProposedManagerBridgeConfig<'a> {
     pub bridge: &'a IfName,
     pub nic: &'a IfName,
     pub mac: Mac,
@@ -157,7 +157,7 @@ impl LinkManagerConfig {
     pub fn format_bridge_commands(
         &self,
         link: &Link,
-        wanted: &NicToBridgeAddressMove<'_>,
+        wanted: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
         if !self.can_suggest_commands(link) {
             return Vec::new();
@@ -178,7 +178,7 @@ impl LinkManagerConfig {
             return Vec::new();
         }
         if let Some(entry) = self.netplan_id() {
-            return netplan::format_unmanage_commands(entry);
+            return netplan::format_drop_ips_and_apply_commands(entry);
         }
         match self {
             Self::Networkd(network) => {
@@ -191,10 +191,10 @@ impl LinkManagerConfig {
 }
 
 #[cfg(test)]
-fn format_commands_for_test_bridge(
-    lines: impl FnOnce(&NicToBridgeAddressMove<'_>) -> Vec<String>,
+fn format_commands_for_fixture_br0(
+    lines: impl FnOnce(&ProposedManagerBridgeConfig<'_>) -> Vec<String>,
 ) -> String {
-    let all = lines(&NicToBridgeAddressMove {
+    let all = lines(&ProposedManagerBridgeConfig {
         bridge: &"br0".parse().unwrap(),
         nic: &"eth0".parse().unwrap(),
         mac: "02:00:00:00:00:10".parse().unwrap(),

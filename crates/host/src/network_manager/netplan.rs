@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::NicToBridgeAddressMove;
+use super::ProposedManagerBridgeConfig;
 use super::config_files::{self, shell_join, shell_quote};
 
 /// The keys that move from a link to its bridge.
@@ -47,8 +47,11 @@ fn format_clear_addressing_command(entry: &str) -> String {
     ])
 }
 
-pub fn format_bridge_commands(entry: &str, wanted: &NicToBridgeAddressMove<'_>) -> Vec<String> {
-    let NicToBridgeAddressMove { bridge, mac, .. } = wanted;
+pub fn format_bridge_commands(
+    entry: &str,
+    wanted: &ProposedManagerBridgeConfig<'_>,
+) -> Vec<String> {
+    let ProposedManagerBridgeConfig { bridge, mac, .. } = wanted;
     let path = format!("/etc/netplan/90-netpipe-{bridge}.yaml");
     let lines = [
         "network:".to_owned(),
@@ -75,7 +78,7 @@ pub fn format_bridge_commands(entry: &str, wanted: &NicToBridgeAddressMove<'_>) 
     ]
 }
 
-pub fn format_unmanage_commands(entry: &str) -> Vec<String> {
+pub fn format_drop_ips_and_apply_commands(entry: &str) -> Vec<String> {
     vec![
         format_clear_addressing_command(entry),
         "netplan apply".into(),

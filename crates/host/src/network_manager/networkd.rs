@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::config_files::{self, IniFile, format_write_file_command, shell_quote};
-use super::{LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, NicToBridgeAddressMove};
+use super::{
+    LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
+};
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
 
@@ -69,9 +71,9 @@ fn has_address_config(settings: &IniFile) -> bool {
 impl NetworkdConfig {
     pub(super) fn format_bridge_commands(
         &self,
-        wanted: &NicToBridgeAddressMove<'_>,
+        wanted: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
-        let NicToBridgeAddressMove {
+        let ProposedManagerBridgeConfig {
             bridge, nic, mac, ..
         } = wanted;
         let Some(start) = path_prefix_sorting_before(&self.path) else {
@@ -224,7 +226,7 @@ fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Link, LinkManagerConfig, format_commands_for_test_bridge};
+    use super::super::{Link, LinkManagerConfig, format_commands_for_fixture_br0};
     use super::{
         IniFile, NetworkdConfig, has_address_config, match_section_applies,
         path_prefix_sorting_before,
@@ -270,7 +272,7 @@ mod tests {
                 hardware: libc::ARPHRD_ETHER,
                 ..Link::default()
             };
-            let lines = format_commands_for_test_bridge(|wanted| {
+            let lines = format_commands_for_fixture_br0(|wanted| {
                 manager.format_bridge_commands(&link, wanted)
             });
             assert_eq!(lines.is_empty(), has_none, "{kind}");
@@ -310,7 +312,7 @@ mod tests {
             settings: IniFile::parse(text),
         };
         let lines =
-            format_commands_for_test_bridge(|wanted| network.format_bridge_commands(wanted));
+            format_commands_for_fixture_br0(|wanted| network.format_bridge_commands(wanted));
         let own = "'[Match]' Name=br0 '[Route]' Gateway=a '[Route]' Gateway=b >";
         assert!(lines.contains(own), "{lines}");
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::config_files::{self, IniFile, format_write_file_command, shell_join};
-use super::{LinkManagementState, LinkManagerConfig, NicToBridgeAddressMove};
+use super::{LinkManagementState, LinkManagerConfig, ProposedManagerBridgeConfig};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
@@ -117,7 +117,7 @@ impl NmProfile {
 
     pub(super) fn format_bridge_commands(
         &self,
-        wanted: &NicToBridgeAddressMove<'_>,
+        wanted: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
         let (bridge, nic) = (wanted.bridge.as_str(), wanted.nic.as_str());
         let mut own = [self.nmcli_ip_args("ipv4"), self.nmcli_ip_args("ipv6")].concat();
@@ -171,7 +171,7 @@ pub fn format_unmanage_commands(nic: &IfName) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::format_commands_for_test_bridge;
+    use super::super::format_commands_for_fixture_br0;
     use super::{IniFile, NmProfile};
 
     fn parse_profile(text: &str) -> NmProfile {
@@ -194,7 +194,7 @@ mod tests {
     fn the_bridge_gets_the_settings_of_the_profile() {
         let text = "[ipv4]\naddress1=10.0.0.2/24,10.0.0.1\ndns=1.1.1.1;9.9.9.9;\n\
                     route1=10.1.0.0/16,10.0.0.9,5\nroute1_options=table=7\n";
-        let lines = format_commands_for_test_bridge(|wanted| {
+        let lines = format_commands_for_fixture_br0(|wanted| {
             parse_profile(text).format_bridge_commands(wanted)
         });
         let own = "+ipv4.addresses 10.0.0.2/24 ipv4.gateway 10.0.0.1 ipv4.dns 1.1.1.1,9.9.9.9 \

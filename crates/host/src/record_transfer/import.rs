@@ -47,8 +47,8 @@ impl ImportUndoLog {
                 |value| Op::put(key.clone(), value.clone()),
             );
             // Another host may have an address in a new network by now.
-            let network = keys::parse_network(key).filter(|_| value.is_none());
-            let unused = network.map(|name| keys::addresses_prefix(&name));
+            let network = keys::parse_network_name(key).filter(|_| value.is_none());
+            let unused = network.map(|name| keys::network_addresses_prefix(&name));
             let unused = unused.map(|prefix| {
                 Compare::key_missing(prefix.clone()).with_range_end(prefix_range_end(&prefix))
             });
@@ -78,7 +78,7 @@ fn read_records_with_revisions(
     own: &KeyValueMap,
 ) -> Result<(Revision, VersionedKeyValues)> {
     let networks = kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
-    let own = host_records::read_keys(kv, &Vec::from_iter(own.keys().cloned()))?;
+    let own = host_records::get_given_keys_in_batches(kv, &Vec::from_iter(own.keys().cloned()))?;
     let all = own.into_iter().chain(networks.kvs);
     let all = all.map(|pair| (pair.key, (pair.mod_revision, pair.value)));
     Ok((networks.revision, all.collect()))
@@ -124,7 +124,7 @@ pub fn import_records(
             for (key, _) in part {
                 let before = stored.get(key).map(|entry| entry.1.clone());
                 let is_shared =
-                    keys::parse_network(key).is_some() || *key == keys::fabric_ports_key();
+                    keys::parse_network_name(key).is_some() || *key == keys::fabric_ports_key();
                 if is_shared && before.is_some() {
                     log.merged.insert(key.clone(), revision);
                 }

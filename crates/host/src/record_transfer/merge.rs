@@ -8,7 +8,7 @@ use netpipe_plan::router::{allocation, renumber};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
-use netpipe_registry::tenant_numbers::UsedTenantNumbers;
+use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_spec::{NetworkName, escape_truncated};
 
 /// The maximum number of conflicts that an error lists.
@@ -53,11 +53,11 @@ pub fn plan_merge(
 ) -> Result<KeyValueMap> {
     let (mut all, mut conflicts) = (decode_networks(stored), Vec::new());
     let spent = stored.get_key_value(&keys::tenant_numbers_key());
-    let spent = spent.map(|(key, value)| decode::<UsedTenantNumbers>(key, value));
+    let spent = spent.map(|(key, value)| decode::<UsedOrRetiredTenantNumbers>(key, value));
     let (numbers, mut changed) = (spent.transpose()?.unwrap_or_default(), BTreeMap::new());
     for (name, record) in decode_networks(own) {
         let before = record.router;
-        match add_or_merge_network(&mut all, &name, record, &numbers, place) {
+        match merge_network_into_list(&mut all, &name, record, &numbers, place) {
             Ok(after) => changed.extend(before.zip(after)),
             Err(error) => conflicts.push(format!("network `{name}`: {error}")),
         }
@@ -65,7 +65,8 @@ pub fn plan_merge(
     let mut written = KeyValueMap::new();
     for nth in 0..all.len() {
         // A network of an earlier release has no number yet.
-        all[nth].1.segment = allocation::choose_segment_number(&all[nth].0, &all[nth].1.spec, &all);
+        all[nth].1.segment =
+            allocation::choose_layer2_segment_number(&all[nth].0, &all[nth].1.spec, &all);
         let (key, record) = (keys::network_key(&all[nth].0), &all[nth].1);
         let existing = stored
             .get(&key)
@@ -85,7 +86,9 @@ pub fn plan_merge(
             )));
         }
         let existing = stored.get(key);
-        if let Some(existing) = existing.filter(|_| key.starts_with(&keys::service_data_prefix())) {
+        if let Some(existing) =
+            existing.filter(|_| key.starts_with(&keys::services_ports_and_drains_prefix()))
+        {
             let both = services::build_merged_value(key, value, existing, place, &mut conflicts)?;
             written.extend((both != *existing).then(|| (key.clone(), both)));
             continue;
@@ -113,11 +116,11 @@ pub fn plan_merge(
 }
 
 /// Adds a network to `all`, or merges it with the one of the same name. Returns its tenant's number.
-fn add_or_merge_network(
+fn merge_network_into_list(
     all: &mut NamedNetworkRecords,
     name: &NetworkName,
     mut record: NetworkRecord,
-    numbers: &UsedTenantNumbers,
+    numbers: &UsedOrRetiredTenantNumbers,
     place: &str,
 ) -> Result<Option<u16>> {
     if let Some((_, existing)) = all.iter_mut().find(|(other, _)| other == name) {
@@ -163,7 +166,7 @@ fn add_or_merge_network(
     )?;
     // A host of the fabric may still have a removed tenant of that number.
     record.router = record.router.filter(|number| !numbers.is_used(*number));
-    let record = renumber::network_with_free_numbers(name, record, all, numbers)?;
+    let record = renumber::with_free_tenant_and_segment_numbers(name, record, all, numbers)?;
     all.push((name.clone(), record));
     Ok(all.last().and_then(|(_, network)| network.router))
 }
@@ -176,7 +179,7 @@ fn describe_address_conflict(
     existing: &[u8],
     place: &str,
 ) -> Option<String> {
-    let (network, ip) = keys::parse_address(key).filter(|_| own != existing)?;
+    let (network, ip) = keys::parse_network_and_ip(key).filter(|_| own != existing)?;
     let described = |value| {
         decode(key, value).map_or(
             "a record that cannot be read".into(),

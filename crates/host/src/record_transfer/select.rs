@@ -20,26 +20,26 @@ pub fn filter_to_own_records(
     let holder = |key: &[u8], value: &[u8]| {
         decode::<AddressRecord>(key, value)
             .ok()
-            .filter(|_| keys::parse_address(key).is_some())
+            .filter(|_| keys::parse_network_and_ip(key).is_some())
     };
     let of_services = services::filter_to_own_services(pairs, all_networks)?;
     let own = pairs.iter().filter(|(key, value)| {
         holder(key, value).is_some_and(|address| address.has_owner_on_host(host))
     });
     let used: BTreeSet<_> = own
-        .filter_map(|(key, _)| Some(keys::network_key(&keys::parse_address(key)?.0)))
+        .filter_map(|(key, _)| Some(keys::network_key(&keys::parse_network_and_ip(key)?.0)))
         .chain(of_services)
         .collect();
 
     let stays =
         |network: &Vec<u8>| all_networks || used.contains(network) || before.contains(network);
     pairs.retain(
-        |key, value| match (keys::parse_address(key), holder(key, value)) {
+        |key, value| match (keys::parse_network_and_ip(key), holder(key, value)) {
             (Some((network, _)), Some(held)) if held.owner_host().is_none() => {
                 stays(&keys::network_key(&network)) || before.contains(key)
             }
             (Some(_), held) => held.is_some_and(|address| address.has_owner_on_host(host)),
-            _ if keys::parse_network(key).is_some() => stays(key),
+            _ if keys::parse_network_name(key).is_some() => stays(key),
             _ => is_transferable_key(host, key),
         },
     );

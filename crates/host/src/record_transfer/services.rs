@@ -96,8 +96,9 @@ pub(super) fn filter_to_own_services(
     });
     let services = Vec::from_iter(services);
     pairs.retain(|key, value| {
-        let held = keys::parse_address(key).and_then(|_| decode::<AddressRecord>(key, value).ok());
-        !key.starts_with(&keys::service_data_prefix())
+        let held =
+            keys::parse_network_and_ip(key).and_then(|_| decode::<AddressRecord>(key, value).ok());
+        !key.starts_with(&keys::services_ports_and_drains_prefix())
             && held.is_none_or(|it| it.service_name().is_none())
     });
     // The local copy of a store has the services, but not their reservations.

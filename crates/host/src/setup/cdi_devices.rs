@@ -67,8 +67,8 @@ fn is_valid_device_name(name: &NetworkName) -> bool {
 }
 
 /// Says how containers ask for a network that has no device, on a host that has devices.
-pub fn warn_if_network_has_no_device(ctx: &Context, name: &NetworkName) {
-    if is_valid_device_name(name) || find_spec_path(ctx).is_none() {
+pub fn warn_if_network_name_invalid_for_cdi(ctx: &Context, name: &NetworkName) {
+    if is_valid_device_name(name) || spec_path_under_saved_setup_root(ctx).is_none() {
         return;
     }
     let why = match name.as_str() {
@@ -83,7 +83,7 @@ pub fn warn_if_network_has_no_device(ctx: &Context, name: &NetworkName) {
     ));
 }
 
-pub(super) fn render_podman_hook(program: &Path, options: &[String]) -> String {
+pub(super) fn render_podman_annotation_hook_json(program: &Path, options: &[String]) -> String {
     let file = json!({
         "version": "1.0.0",
         "hook": build_hook_json(program, None, options),
@@ -99,12 +99,12 @@ pub fn spec_symlink_path(state_dir: &Path) -> PathBuf {
 
 /// The file of devices that this host keeps current. One that was set up for another system's root
 /// counts only while that root is there.
-pub fn find_spec_path(ctx: &Context) -> Option<PathBuf> {
+pub fn spec_path_under_saved_setup_root(ctx: &Context) -> Option<PathBuf> {
     read_saved_setup_root(&ctx.state_dir).map(|root| SetupPaths::under_root(&root).cdi_spec_file())
 }
 
 /// The Podman beside those devices.
-pub fn find_podman_install(ctx: &Context) -> Option<PodmanNetworkDirs> {
+pub fn find_podman_network_dirs(ctx: &Context) -> Option<PodmanNetworkDirs> {
     read_saved_setup_root(&ctx.state_dir).map(|root| PodmanNetworkDirs::detect_under_root(&root))
 }
 
@@ -138,8 +138,8 @@ pub(super) fn update_spec_symlink_and_copy(ctx: &Context, places: &SetupPaths) -
 }
 
 /// Updates the devices to the current networks, if this host has devices.
-pub fn sync_devices_or_warn(ctx: &Context) {
-    if let Err(error) = sync_devices(ctx) {
+pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
+    if let Err(error) = sync_cdi_and_podman_networks(ctx) {
         ctx.warn(format!(
             "the devices of containers are as before: {error}; see `netpipe setup`"
         ));
@@ -178,32 +178,34 @@ fn read_hook_command(ctx: &Context, now: Option<&str>) -> Result<Option<(PathBuf
 }
 
 /// The files of Podman's networks that are not as they should be.
-pub fn list_outdated_podman_network_files(ctx: &Context) -> Result<Vec<PathBuf>> {
-    let changes = find_podman_install(ctx).map(|podman| podman.plan_network_file_changes(ctx));
+pub fn list_out_of_sync_podman_network_files(ctx: &Context) -> Result<Vec<PathBuf>> {
+    let changes = find_podman_network_dirs(ctx).map(|podman| podman.plan_network_file_changes(ctx));
     let changes = changes.transpose()?.into_iter().flatten();
     Ok(changes.map(|(path, _)| path).collect())
 }
 
-pub fn sync_devices(ctx: &Context) -> Result<()> {
-    if find_spec_path(ctx).is_none() {
+pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
+    if spec_path_under_saved_setup_root(ctx).is_none() {
         return Ok(());
     }
     let _lock = lock_spec_file(ctx)?;
-    let Some(path) = find_spec_path(ctx) else {
+    let Some(path) = spec_path_under_saved_setup_root(ctx) else {
         return Ok(());
     };
     let wanted = render_spec_if_outdated(ctx, &path)?;
     wanted.map_or(Ok(()), |wanted| write_atomically(&path, &wanted))?;
-    match find_podman_install(ctx).zip(read_hook_command(ctx, read_if_exists(&path)?.as_deref())?) {
+    match find_podman_network_dirs(ctx)
+        .zip(read_hook_command(ctx, read_if_exists(&path)?.as_deref())?)
+    {
         Some((podman, (program, _))) => podman.sync_network_files(ctx, &program),
         None => Ok(()),
     }
 }
 
 /// Makes the copy on a host that an earlier release has set up.
-pub fn ensure_spec_copy(ctx: &Context) -> Result<()> {
+pub fn ensure_spec_backup_in_state_dir(ctx: &Context) -> Result<()> {
     let copy = ctx.state_dir.join(CDI_SPEC_COPY_FILE);
-    let Some(path) = find_spec_path(ctx).filter(|_| !copy.exists()) else {
+    let Some(path) = spec_path_under_saved_setup_root(ctx).filter(|_| !copy.exists()) else {
         return Ok(());
     };
     let _lock = lock_spec_file(ctx)?;

@@ -36,7 +36,7 @@ pub(super) fn plan_removal_if_unused(ctx: &Context, places: &SetupPaths) -> Opti
 }
 
 /// The step that writes it, if Docker has networks that need netpipe.
-pub(super) fn plan_install_if_needed(
+pub(super) fn plan_write_if_docker_networks_remain(
     ctx: &Context,
     places: &SetupPaths,
 ) -> Result<Option<SetupFileStep>> {

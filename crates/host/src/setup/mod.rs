@@ -17,11 +17,11 @@ mod store_move;
 pub mod systemd;
 pub mod units;
 
-pub use cdi_devices::sync_devices_or_warn;
+pub use cdi_devices::sync_cdi_and_podman_networks_or_warn;
 pub use docker_daemon_json::{DockerRuntimeEntry, RUNTIME_NAME};
 pub use paths::{SetupPaths, read_configured_program};
-pub use plan::{SetupPlan, write_missing_setup_files};
-pub use snapshot::SetupSnapshot;
+pub use plan::{SetupPlan, ensure_settings_file_and_cdi_symlink};
+pub use snapshot::SetupRollbackSnapshot;
 
 use std::path::PathBuf;
 

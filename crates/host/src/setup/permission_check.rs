@@ -23,7 +23,7 @@ fn non_root_has_permission(path: &Path, right: u32) -> bool {
 }
 
 /// The keys that others can read, and the programs and directories that they can write.
-pub fn find_insecure_files(
+pub fn find_readable_keys_and_writable_paths(
     file: &SettingsFile,
     places: &SetupPaths,
     program: &Path,

@@ -14,7 +14,7 @@ use super::{
     compose_sidecar, docker_daemon_json, docker_plugin_stub, permission_check, runc_wrapper,
     settings,
 };
-use crate::dns::fallback::{self, FallbackDnsBlocker};
+use crate::dns::fallback::{self, FallbackDnsBlockSymlinkDir};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::engine_socket;
 use netpipe_context::settings_file::{self, KvServeSettings, SettingsFile};
@@ -48,7 +48,7 @@ impl SetupPlan {
         interrupt: Interrupt,
     ) -> Result<Self> {
         let file = SettingsFile::load_from_root(&places.root)?;
-        let chosen = engine_socket::find_non_default_socket()
+        let chosen = engine_socket::find_custom_socket_in_docker_config()
             .map(|socket| format!("unix://{}", socket.display()));
         let mut options = given
             .with_defaults_from(&file.options)
@@ -91,10 +91,10 @@ impl SetupPlan {
             )?,
             SetupFileStep::plan_write(
                 places.oci_hook_file(),
-                cdi_devices::render_podman_hook(&program, &words),
+                cdi_devices::render_podman_annotation_hook_json(&program, &words),
             )?,
         ];
-        steps.extend(units::plan_install(&places, &program, &words)?);
+        steps.extend(units::plan_unit_file_writes(&places, &program, &words)?);
         steps.extend(compose_sidecar::plan_install(
             &ctx,
             &options,
@@ -112,7 +112,9 @@ impl SetupPlan {
             let with = with.map_err(|error| add_fix_file_hint(error, &daemon))?;
             steps.push(SetupFileStep::plan_write(daemon, with)?);
         }
-        for exposed in permission_check::find_insecure_files(&written, &places, &program) {
+        for exposed in
+            permission_check::find_readable_keys_and_writable_paths(&written, &places, &program)
+        {
             ctx.warn(format!("{}: {}", exposed.what, exposed.fix));
         }
         let mut outdated = Vec::new();
@@ -174,9 +176,11 @@ impl SetupPlan {
                 .filter(is_idle)
                 .map(SetupFileStep::plan_remove),
         );
-        steps.extend(units::plan_removal(&places)?);
+        steps.extend(units::plan_unit_file_removal(&places)?);
         steps.extend(compose_sidecar::plan_removal(&places));
-        steps.extend(docker_plugin_stub::plan_install_if_needed(&ctx, &places)?);
+        steps.extend(docker_plugin_stub::plan_write_if_docker_networks_remain(
+            &ctx, &places,
+        )?);
         let daemon = places.docker_daemon_json();
         if let Some(text) = read_if_exists(&daemon)? {
             let without = docker_daemon_json::render_without_runtime(&text)
@@ -237,7 +241,7 @@ impl SetupPlan {
     /// failure rolls all of it back.
     pub fn run(&self, starts: bool) -> Result<Vec<&'static str>> {
         let (state_dir, is_host) = (&self.ctx.state_dir, self.places.is_host);
-        let fallbacks = FallbackDnsBlocker::new(state_dir);
+        let fallbacks = FallbackDnsBlockSymlinkDir::new(state_dir);
         let had_dns = fallbacks.is_active();
         if is_host && !self.is_undo && agent::is_old_agent_serving_dns(state_dir) {
             fallbacks.block_docker_dns_for_upgrade();
@@ -316,7 +320,7 @@ impl SetupPlan {
                     .parent()
                     .map(fs::remove_dir);
             } else if self.has_networks {
-                cdi_devices::sync_devices_or_warn(&self.ctx);
+                cdi_devices::sync_cdi_and_podman_networks_or_warn(&self.ctx);
             }
             return Ok(units.iter().map(|unit| unit.name).collect());
         };
@@ -379,8 +383,8 @@ impl SetupPlan {
 
     fn write_files(&self) -> Result<()> {
         // The agent would restore the file of devices before its note is gone.
-        let lock =
-            cdi_devices::find_spec_path(&self.ctx).map(|_| cdi_devices::lock_spec_file(&self.ctx));
+        let lock = cdi_devices::spec_path_under_saved_setup_root(&self.ctx)
+            .map(|_| cdi_devices::lock_spec_file(&self.ctx));
         let _lock = lock.transpose()?;
         self.steps.iter().try_for_each(SetupFileStep::apply)?;
         cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.places)
@@ -474,7 +478,10 @@ fn add_fix_file_hint(error: Error, path: &Path) -> Error {
 
 /// Completes the setup of a running agent's host: the file of settings where an earlier release has set
 /// it up, and the note of the devices where that file names a new state directory.
-pub fn write_missing_setup_files(ctx: &Context, given: &HostGlobalOptions) -> Result<()> {
+pub fn ensure_settings_file_and_cdi_symlink(
+    ctx: &Context,
+    given: &HostGlobalOptions,
+) -> Result<()> {
     let file = given.read_settings_file()?;
     let places =
         SetupPaths::under_root(&settings_file::resolve_setup_root(given.custom_state_dir()));

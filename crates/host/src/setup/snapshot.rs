@@ -13,7 +13,7 @@ use super::{SetupPaths, cdi_devices, compose_sidecar, docker_plugin_stub};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::settings_file;
 
-pub struct SetupSnapshot {
+pub struct SetupRollbackSnapshot {
     places: SetupPaths,
     /// Each file with its contents; none if it did not exist.
     files: Vec<(PathBuf, Option<Vec<u8>>)>,
@@ -22,7 +22,7 @@ pub struct SetupSnapshot {
     units: Vec<UnitStatus>,
 }
 
-impl SetupSnapshot {
+impl SetupRollbackSnapshot {
     pub fn capture(places: SetupPaths, state_dir: &Path) -> Result<Self> {
         let pages = places.root.join(MAN_PAGES_DIR);
         let mut paths = vec![

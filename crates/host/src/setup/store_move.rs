@@ -123,12 +123,12 @@ impl StoreMove {
             }
             opened => opened?,
         };
-        let outdated = find_records_left_by_earlier_move(ctx, kv)?;
+        let outdated = find_stale_records_from_when_host_left(ctx, kv)?;
 
         // A move that failed leaves a position too, but does not register the machine.
         let knows_host = position.is_some()
             && (boot::hashed_machine_id().is_none()
-                || kv.get(&keys::host_key(&former.host))?.is_some());
+                || kv.get(&keys::host_machine_id_key(&former.host))?.is_some());
         // The store may only have another address. If it is from a backup, the journal gives it what it lacks.
         let is_same_store = outdated.is_empty()
             && ctx.records.is_shared()
@@ -249,7 +249,7 @@ impl StoreMove {
         networks.extend(
             self.records
                 .keys()
-                .filter_map(|key| keys::parse_network(key)),
+                .filter_map(|key| keys::parse_network_name(key)),
         );
         networks.sort();
         networks.dedup();
@@ -306,7 +306,7 @@ impl StoreMove {
             let mut late = read_records_to_move(&self.former)?;
             if late != self.records {
                 late.retain(|key, value| {
-                    keys::parse_network(key).is_some() || self.records.get(key) != Some(value)
+                    keys::parse_network_name(key).is_some() || self.records.get(key) != Some(value)
                 });
                 import_records(
                     kv,
@@ -318,7 +318,7 @@ impl StoreMove {
             }
 
             let moved = Op::put(
-                keys::host_left_store_marker_key(&self.former.host),
+                keys::host_moved_to_other_store_key(&self.former.host),
                 ctx.store_id()?.to_string(),
             );
             open_store_bypassing_journal(&self.former)?.txn(&Txn::unconditional([moved]))?;
@@ -329,10 +329,10 @@ impl StoreMove {
 
 /// Names a network or a reservation.
 fn describe_network_or_reservation(pair: &KeyValue) -> Option<String> {
-    if let Some(name) = keys::parse_network(&pair.key) {
+    if let Some(name) = keys::parse_network_name(&pair.key) {
         return Some(format!("network {name}"));
     }
-    let (network, ip) = keys::parse_address(&pair.key)?;
+    let (network, ip) = keys::parse_network_and_ip(&pair.key)?;
     let record: AddressRecord = decode(&pair.key, &pair.value).ok()?;
     let is_reservation =
         record.owner_host().is_none() && record.of.is_none() && record.service_name().is_none();
@@ -381,8 +381,10 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     // The last host to leave takes the networks that nobody uses.
     let mut is_last = true;
     for name in host::list_host_names(kv)? {
-        is_last &=
-            name == former.host || kv.get(&keys::host_left_store_marker_key(&name))?.is_some();
+        is_last &= name == former.host
+            || kv
+                .get(&keys::host_moved_to_other_store_key(&name))?
+                .is_some();
     }
     filter_to_own_records(&mut records, &former.host, is_last, &BTreeSet::new())?;
     Ok(records)
@@ -390,10 +392,10 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
 
 /// The records that the host left behind in a store, and last the key that says so. Without that key its records
 /// there are valid, as after a loss of its settings.
-fn find_records_left_by_earlier_move(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
+fn find_stale_records_from_when_host_left(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
     let own_id = ctx.store_id()?.to_string();
     let Some(moved) = kv
-        .get(&keys::host_left_store_marker_key(&ctx.host))?
+        .get(&keys::host_moved_to_other_store_key(&ctx.host))?
         .filter(|pair| pair.value == own_id.as_bytes())
     else {
         return Ok(Vec::new());

@@ -46,7 +46,7 @@ const CHECKSUM_LINE_PREFIX: &str = "# `netpipe setup` leaves this file alone onc
 const PACKAGED_PROGRAM_PATH: &str = "/usr/bin/netpipe";
 
 /// The steps to units that call this program with these options.
-pub(super) fn plan_install(
+pub(super) fn plan_unit_file_writes(
     places: &SetupPaths,
     program: &Path,
     options: &[String],
@@ -80,7 +80,7 @@ pub(super) fn plan_install(
     steps.into_iter().chain(drop_ins).collect()
 }
 
-pub(super) fn plan_removal(places: &SetupPaths) -> Result<Vec<SetupFileStep>> {
+pub(super) fn plan_unit_file_removal(places: &SetupPaths) -> Result<Vec<SetupFileStep>> {
     let steps = UNIT_TEMPLATES.map(|(name, template)| {
         let own = places.unit_file(name);
         Ok(match is_customized_by_admin(&own, template)? {

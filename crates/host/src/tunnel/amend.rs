@@ -123,7 +123,7 @@ impl PeerAndVlanChange {
                 .bridge
                 .iter()
                 .filter(|_| grows)
-                .try_for_each(|bridge| loop_detection::check_no_loop(ctx, bridge))
+                .try_for_each(|bridge| loop_detection::send_probe_and_reject_loop(ctx, bridge))
         });
         let restore = || {
             if is_written {
@@ -139,7 +139,7 @@ impl PeerAndVlanChange {
             run_steps_or_roll_back(ctx, netlink, &deleted)
         };
         keep_or_roll_back_steps(executor, done, restore)
-            .map_err(|error| key_conflict::explain_key_conflict(ctx, after, error))?;
+            .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, after, error))?;
         let made = !steps.is_empty() || before.peers != after.peers;
         self.warnings.into_iter().for_each(|text| ctx.warn(text));
         Ok(TunnelAddOutcome {
@@ -153,7 +153,7 @@ impl PeerAndVlanChange {
 pub(crate) const NO_FIREWALL_GUARD_UPDATE: WriteFirewallGuardsFn = |_| Ok(());
 
 /// Locks a tunnel, and makes the change that `draft` derives from its record.
-pub fn lock_and_apply(
+pub fn lock_and_change_peers_or_vlans(
     ctx: &Context,
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
@@ -183,7 +183,7 @@ pub fn lock_and_apply(
 }
 
 /// Lowers the MTU for a tag if the port is a tunnel that has joined the bridge like any other link.
-pub(crate) fn lower_tunnel_mtu_for_vlan_tag(
+pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -202,7 +202,7 @@ pub(crate) fn lower_tunnel_mtu_for_vlan_tag(
     }
     mtu::fit_record_to_path_mtu(ctx, &mut ctx.open_host_netlink()?, &before, &mut joined)?;
     if joined.mtu != before.mtu {
-        lock_and_apply(ctx, port, NO_FIREWALL_GUARD_UPDATE, |record| {
+        lock_and_change_peers_or_vlans(ctx, port, NO_FIREWALL_GUARD_UPDATE, |record| {
             let mut after = record.clone();
             (after.mtu, after.asked_mtu) = (joined.mtu, joined.asked_mtu);
             PeerAndVlanChange::new(ctx, record, after)

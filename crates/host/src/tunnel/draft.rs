@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 
 use super::{amend, build_minimal_record, key_conflict, mtu, ovs_tunnel, validate};
-use crate::address::host_link::{self, AddressCheckStage};
+use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::bridge::{linux_bridge, reject_differing_options};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
@@ -101,10 +101,10 @@ pub fn reclaim_ips_and_plan_tunnel(
     warnings.extend(forwarding_disabled_warning(spec));
     warnings.extend(routed_traffic_firewall_warnings(spec));
     record.bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
-    host_link::reclaim_and_check_record_ips(
+    host_link::free_stale_claims_and_check_link_ips(
         ctx,
         &record.host_addresses(),
-        AddressCheckStage::Planned,
+        HostLinkIpAssignmentStage::Planned,
     )?;
     let have = TunnelKernelState {
         bridge,

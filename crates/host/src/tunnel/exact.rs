@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use super::{
-    TunnelAddOutcome, amend, draft, link_changes, mtu, normalize_request, port_mtu, reconcile,
-    transition,
+    TunnelAddOutcome, amend, draft, link_changes, mtu, port_mtu, reconcile, transition,
+    validate_spec_and_detect_ovs,
 };
 use crate::bridge::mtu::BridgeAndPortMtus;
 use crate::bridge::{self, repair};
@@ -17,7 +17,7 @@ use netpipe_spec::{TunnelSpec, VlanEdits};
 
 /// A checked change of a tunnel.
 #[derive(Debug)]
-pub struct PlannedTunnelChange {
+pub struct NewTunnelRecordWithReasons {
     after: TunnelRecord,
     warnings: Vec<String>,
     /// How the tunnel differs from the request.
@@ -30,7 +30,7 @@ pub fn apply_exact_options(
     request: &TunnelSpec,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
-    let (spec, ovs) = &normalize_request(ctx, request)?;
+    let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, request)?;
     if !ovs && ctx.registry()?.tunnel(&spec.name)?.is_none() {
         return super::add(ctx, request, write_guards);
     }
@@ -41,11 +41,14 @@ pub fn apply_exact_options(
     let mut warnings = Vec::new();
     let mut narrows_bridge = false;
     let draft = |before: &TunnelRecord| {
-        Ok(plan_change(ctx, before, request)?.map(|change| {
-            warnings = change.warnings;
-            narrows_bridge = change.after.mtu < before.mtu || change.after.bridge != before.bridge;
-            change.after
-        }))
+        Ok(
+            build_new_record_if_options_differ(ctx, before, request)?.map(|change| {
+                warnings = change.warnings;
+                narrows_bridge =
+                    change.after.mtu < before.mtu || change.after.bridge != before.bridge;
+                change.after
+            }),
+        )
     };
     let doing = format!("cannot change tunnel `{}`", spec.name);
     let Some(record) = with_error_context(&doing, || {
@@ -65,12 +68,12 @@ pub fn apply_exact_options(
 }
 
 /// Plans [`apply_exact_options`] for a recorded tunnel; none if it has only these options.
-pub fn plan_change(
+pub fn build_new_record_if_options_differ(
     ctx: &Context,
     before: &TunnelRecord,
     request: &TunnelSpec,
-) -> Result<Option<PlannedTunnelChange>> {
-    let (mut spec, ovs) = normalize_request(ctx, request)?;
+) -> Result<Option<NewTunnelRecordWithReasons>> {
+    let (mut spec, ovs) = validate_spec_and_detect_ovs(ctx, request)?;
     let contradicts = draft::check_matches_request(before, &spec).is_err();
     // A request that says nothing of VLANs leaves those of `vlan add` alone.
     if spec.vlans.is_empty()
@@ -119,7 +122,7 @@ pub fn plan_change(
     if contradicts && let Some(topology) = ctx.origin.topology_name() {
         after.topology = Some(topology.clone());
     }
-    Ok(Some(PlannedTunnelChange {
+    Ok(Some(NewTunnelRecordWithReasons {
         after: reconcile::build_refreshed_record(ctx, netlink, &after)?,
         warnings: fresh.warnings,
         reasons,
@@ -162,7 +165,7 @@ fn build_merged_record(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelReco
         after.encap.remote = before.encap.remote;
         after.peers.clone_from(&before.peers);
     } else if after.is_mesh() && !link_changes::can_rename_links_while_up(&after) {
-        let first = choose_first_peer(
+        let first = choose_first_peer_avoiding_renames(
             &Vec::from_iter(before.remotes()),
             &Vec::from_iter(after.remotes()),
         )
@@ -189,7 +192,7 @@ fn build_merged_record(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelReco
 }
 
 /// The first peer of a mesh with which no link needs another name, if there is one.
-fn choose_first_peer(before: &[IpAddr], after: &[IpAddr]) -> Option<IpAddr> {
+fn choose_first_peer_avoiding_renames(before: &[IpAddr], after: &[IpAddr]) -> Option<IpAddr> {
     let staying = before.first().filter(|host| after.contains(host));
     let new = after.iter().find(|host| !before.contains(host));
     staying.or(new).copied()
@@ -222,7 +225,7 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
     reasons
 }
 
-impl PlannedTunnelChange {
+impl NewTunnelRecordWithReasons {
     /// The change as commands.
     pub fn dry_run_commands(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
         let after = &self.after;
@@ -263,7 +266,7 @@ pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelS
     {
         kept.push(format!("the MTU {}", record.mtu));
     }
-    bridge::warn_of_kept_settings(ctx, &format!("tunnel `{}`", record.name), &kept);
+    bridge::warn_that_omitted_settings_stay(ctx, &format!("tunnel `{}`", record.name), &kept);
     Ok(())
 }
 
@@ -298,13 +301,22 @@ fn list_kept_options(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{IpAddr, choose_first_peer};
+    use super::{IpAddr, choose_first_peer_avoiding_renames};
 
     #[test]
     fn a_peer_that_stays_keeps_its_link() {
         let [one, two, new] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
-        assert_eq!(choose_first_peer(&[one, two], &[new, one]), Some(one));
-        assert_eq!(choose_first_peer(&[one, two], &[two, new]), Some(new));
-        assert_eq!(choose_first_peer(&[one, two], &[two]), None);
+        assert_eq!(
+            choose_first_peer_avoiding_renames(&[one, two], &[new, one]),
+            Some(one)
+        );
+        assert_eq!(
+            choose_first_peer_avoiding_renames(&[one, two], &[two, new]),
+            Some(new)
+        );
+        assert_eq!(
+            choose_first_peer_avoiding_renames(&[one, two], &[two]),
+            None
+        );
     }
 }

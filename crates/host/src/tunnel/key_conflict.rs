@@ -108,7 +108,11 @@ pub fn is_own_unrecorded_tunnel(ctx: &Context, found: &KernelTunnel) -> Result<b
 
 /// Adds the owner to the kernel's "exists" error. A tunnel that was moved into another namespace
 /// still occupies its key or VNI in the one where it was created.
-pub fn explain_key_conflict(ctx: &Context, record: &TunnelRecord, error: Error) -> Error {
+pub fn add_key_used_in_other_netns_hint(
+    ctx: &Context,
+    record: &TunnelRecord,
+    error: Error,
+) -> Error {
     if error.kind() != ErrorKind::Conflict
         || !error.hints().is_empty()
         || ctx.interrupt.fail_if_interrupted().is_err()
@@ -132,7 +136,7 @@ fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
         let mut all = tunnel::list(&mut netlink).ok()?.into_iter();
         all.find(|one: &KernelTunnel| {
             one.encap.conflicts_with(encap)
-                && other_netns::is_peer_in_netns(&mut netlink, &one.link, here.as_fd())
+                && other_netns::is_peer_or_parent_in_netns(&mut netlink, &one.link, here.as_fd())
         })
     };
     let visit = |path: PathBuf| {
@@ -140,6 +144,8 @@ fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
         Some((path, found.link.name))
     };
     other_netns::run_on_helper_thread(|| {
-        other_netns::list_netns_paths().into_iter().find_map(visit)
+        other_netns::list_netns_paths_except_current()
+            .into_iter()
+            .find_map(visit)
     })
 }

@@ -48,7 +48,8 @@ pub(super) fn plan_steps(
             }
         }
     } else if after.ovs {
-        let found = underlay::read_tunnel_link_states(&mut ctx.open_host_netlink()?, before)?;
+        let found =
+            underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, before)?;
         is_moved = found.iter().any(|have| have.tunnel.is_some());
         steps.extend(before.per_link_records().iter().map(plan::delete_link_step));
     }

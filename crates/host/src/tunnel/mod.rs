@@ -15,8 +15,8 @@ mod transition;
 mod validate;
 
 pub use peer::{
-    PeerRemovalCommand, add as add_peer, delete as delete_peer, list as list_peers,
-    list_peer_removal_commands,
+    PeerRemovalCommandLine, add as add_peer, delete as delete_peer,
+    format_peer_removals_for_other_hosts, list as list_peers,
 };
 pub use reconcile::{adopt_unrecorded, find_drift, list_unrecorded, remove_unrecorded};
 
@@ -60,7 +60,7 @@ impl TunnelListEntry {
 }
 
 /// The validated request, and whether it is for Open vSwitch.
-fn normalize_request(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bool)> {
+fn validate_spec_and_detect_ovs(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bool)> {
     let mut spec = spec.clone();
     spec.bridge = spec
         .bridge
@@ -76,14 +76,14 @@ fn normalize_request(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bo
     }
     let spec = spec.validated()?;
     if ovs {
-        with_error_context(&format_error_context(&spec), || {
+        with_error_context(&cannot_add_tunnel_error_prefix(&spec), || {
             ovs_tunnel::reject_unsupported_options(&spec)
         })?;
     }
     Ok((spec, ovs))
 }
 
-fn format_error_context(spec: &TunnelSpec) -> String {
+fn cannot_add_tunnel_error_prefix(spec: &TunnelSpec) -> String {
     format!("cannot add tunnel `{}`", spec.name)
 }
 
@@ -97,12 +97,12 @@ pub fn add(
     spec: &TunnelSpec,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
-    let (spec, ovs) = &normalize_request(ctx, spec)?;
+    let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
     transition::resume_change(ctx, &spec.name, write_guards)?;
     if let Some(name) = &spec.bridge {
         bridge::repair::recreate_if_missing(ctx, name)?;
     }
-    let added = with_error_context(&format_error_context(spec), || {
+    let added = with_error_context(&cannot_add_tunnel_error_prefix(spec), || {
         lock_and_add(ctx, spec, *ovs, write_guards)
     })?;
     port_mtu::lower_attachment_mtus(ctx, &added.record);
@@ -114,7 +114,7 @@ pub fn add(
 /// Warns about the firewalls and network managers that would hinder the tunnel.
 fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
     if !spec.routes.is_empty() {
-        crate::firewall_check::warn_nat_blocks_routed_traffic(ctx);
+        crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
     }
     let own = [(spec.name.as_str(), record.encap.link_kind())];
     if let Some(advice) =
@@ -166,7 +166,7 @@ fn lock_and_add(
         &drafted.steps,
         write_guards,
     )
-    .map_err(|error| key_conflict::explain_key_conflict(ctx, &drafted.record, error))?;
+    .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &drafted.record, error))?;
     if let Some(name) = &record.bridge {
         bridge::recorded_vlans::remove_port(ctx, name, &record.name)?;
     }
@@ -176,8 +176,8 @@ fn lock_and_add(
 
 /// The commands that [`add`] would run. With `anew`, an existing tunnel is ignored.
 pub fn dry_run_add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
-    let (spec, ovs) = &normalize_request(ctx, spec)?;
-    plan_to_shell_commands(&format_error_context(spec), || {
+    let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
+    plan_to_shell_commands(&cannot_add_tunnel_error_prefix(spec), || {
         let known = match ovs {
             true => find(ctx, &spec.name)?,
             false => ctx.registry()?.tunnel(&spec.name)?,
@@ -295,7 +295,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
             if !record.ovs
                 && links::find(netlink, bridge)?.is_some_and(|link| link.mtu == record.mtu)
             {
-                bridge::mtu::update_bridge_mtu(ctx, bridge)?;
+                bridge::mtu::recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
             }
             bridge::mtu::disable_accept_ra_again(ctx, bridge, record.mtu)?;
             bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
@@ -346,7 +346,7 @@ fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
 }
 
 /// All tunnels of the host, with a warning for each unreadable record.
-pub fn list(ctx: &Context) -> Result<Vec<TunnelListEntry>> {
+pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> {
     let found = tunnel::list(&mut ctx.open_host_netlink()?);
     let mut found = found.or_fail_with(|| "cannot list tunnels".into())?;
     // The kernel's tunnels are listed even if Open vSwitch does not answer.
@@ -396,7 +396,7 @@ pub fn list(ctx: &Context) -> Result<Vec<TunnelListEntry>> {
 pub fn require_list_entry(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
     // Here an unreadable record is an error, not a warning.
     ctx.registry()?.tunnel(name)?;
-    let found = list(ctx)?
+    let found = list_recorded_and_foreign(ctx)?
         .into_iter()
         .find(|one| one.name() == name.as_str());
     found.ok_or_else(|| {

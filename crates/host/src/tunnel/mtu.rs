@@ -39,7 +39,7 @@ pub(super) fn max_unfragmented_mtu(record: &TunnelRecord, below: &UnderlayInterf
 }
 
 /// The kernel never fragments Ethernet frames in GRE over IPv6 (`ip6_tnl_xmit` in net/ipv6/ip6_tunnel.c).
-fn drops_large_frames(record: &TunnelRecord) -> bool {
+fn is_unfragmentable_ip6gretap(record: &TunnelRecord) -> bool {
     record.encap.to_kernel_form().kind == TunnelKind::Ip6gretap
 }
 
@@ -58,7 +58,7 @@ pub(super) fn choose_for_new_tunnel(
     let mtu = asked.map_or(room, |mtu| mtu.0);
     record.mtu = mtu;
     let mut warnings = Vec::new();
-    if mtu > room && drops_large_frames(record) {
+    if mtu > room && is_unfragmentable_ip6gretap(record) {
         (record.mtu, record.asked_mtu) = (room, Some(mtu));
         warnings.push(format!(
             "the MTU is {room} instead of {mtu}, because GRE over IPv6 drops larger packets"
@@ -95,7 +95,7 @@ pub(super) fn fit_record_to_path_mtu(
     };
     if before.mtu > max_unfragmented_mtu(before, &below)
         && !record.ovs
-        && !drops_large_frames(record)
+        && !is_unfragmentable_ip6gretap(record)
     {
         record.fragments = record.encap.kind.is_gre();
         return Ok((record != before).then(|| fragmentation_warning(record, &below)));

@@ -61,7 +61,7 @@ pub(super) fn plan_steps(
         return Ok(Vec::new());
     };
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
-    let bridge = resolve_ovs_bridge(ctx, name)?;
+    let bridge = resolve_ovs_bridge_by_name(ctx, name)?;
     let mut steps = Vec::new();
     if bridge.found.is_none() {
         let store = Some(ctx.store_id()?);
@@ -198,7 +198,7 @@ pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
     Err(Error::usage(format!("a tunnel of Open vSwitch {what}")).with_hint(hint))
 }
 
-pub(super) fn resolve_ovs_bridge(ctx: &Context, name: &IfName) -> Result<OvsBridge> {
+pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result<OvsBridge> {
     let mut netlink = ctx.open_host_netlink()?;
     let found = links::find(&mut netlink, name)?;
     let link = LinkSpec {

@@ -33,7 +33,7 @@ pub fn add(
     with_error_context(&format!("cannot add the peer {host} to `{name}`"), || {
         check_tunnel_endpoint("the peer", host, "specify another host's address")?;
         transition::resume_change(ctx, name, write_guards)?;
-        let added = amend::lock_and_apply(ctx, name, write_guards, |record| {
+        let added = amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
             record
                 .encap
                 .kind
@@ -99,7 +99,7 @@ pub fn delete(
         Ok(amendment)
     };
     with_error_context(&doing, || {
-        amend::lock_and_apply(ctx, name, write_guards, draft)
+        amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, draft)
     })?;
     Ok(existed)
 }
@@ -121,7 +121,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<TunnelPeer>> {
 
 /// A command that takes a removed host out of another host's tunnel.
 #[derive(Debug)]
-pub struct PeerRemovalCommand {
+pub struct PeerRemovalCommandLine {
     /// The host on which to run it.
     pub host: String,
     pub command: String,
@@ -129,11 +129,11 @@ pub struct PeerRemovalCommand {
 
 /// The commands that remove a host as a peer. It is known by the local ends of its own tunnels, and by its address in
 /// a fabric.
-pub fn list_peer_removal_commands(
+pub fn format_peer_removals_for_other_hosts(
     ctx: &Context,
     host: &str,
     in_fabric: Option<IpAddr>,
-) -> Result<Vec<PeerRemovalCommand>> {
+) -> Result<Vec<PeerRemovalCommandLine>> {
     let tunnels = ctx.registry()?.tunnels_of_all_hosts()?;
     let (own, others): (Vec<_>, Vec<_>) =
         tunnels.into_iter().partition(|tunnel| tunnel.host == host);
@@ -148,7 +148,7 @@ pub fn list_peer_removal_commands(
     for tunnel in &others {
         let name = &tunnel.name;
         let mut add = |command| {
-            removals.push(PeerRemovalCommand {
+            removals.push(PeerRemovalCommandLine {
                 host: tunnel.host.clone(),
                 command,
             });
@@ -174,8 +174,8 @@ fn read_live_peers(ctx: &Context, record: &TunnelRecord) -> Result<Vec<IpAddr>> 
         let ports = ovs_tunnel::list_ports_of_tunnel(ctx, record)?.into_iter();
         return Ok(ports.filter_map(|port| port.encap.remote).collect());
     }
-    let links =
-        underlay::read_tunnel_link_states(&mut ctx.open_host_netlink()?, record)?.into_iter();
+    let links = underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, record)?
+        .into_iter();
     Ok(match record.encap.kind {
         TunnelKind::Vxlan => links.flat_map(|have| have.peers).collect(),
         _ => links.filter_map(|have| have.tunnel?.encap.remote).collect(),

@@ -35,7 +35,7 @@ pub(super) fn plan_steps(
         false => Ok(plan::converge_steps(
             earlier,
             record,
-            &underlay::read_tunnel_link_states(netlink, record)?,
+            &underlay::read_kernel_state_per_tunnel_link(netlink, record)?,
         )),
     }
 }
@@ -77,7 +77,7 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
         name,
         &record.addresses,
     )?);
-    match underlay::read_source_address_status(&mut netlink, record)? {
+    match underlay::detect_moved_or_lost_source_ip(&mut netlink, record)? {
         SourceAddressStatus::Recorded => {}
         SourceAddressStatus::Moved { from, to } => {
             lines.push(format!(
@@ -100,10 +100,13 @@ fn describe_broken_links(
             .filter_map(|port| Some(format!("Open vSwitch: {}", port.error?)))
             .collect());
     }
-    let links = record
-        .per_link_records()
-        .into_iter()
-        .zip(underlay::read_tunnel_link_states(netlink, record)?);
+    let links =
+        record
+            .per_link_records()
+            .into_iter()
+            .zip(underlay::read_kernel_state_per_tunnel_link(
+                netlink, record,
+            )?);
     let broken = links.filter(|(link, have)| !plan::link_matches_record(link, have));
     let lines = broken.map(|(TunnelRecord { name, .. }, have)| match have.tunnel {
         None => format!("the link `{name}` is missing"),
@@ -263,7 +266,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         // A pending record is judged as it was written.
         if !self.is_unfinished()
             && let SourceAddressStatus::Moved { to, .. } =
-                underlay::read_source_address_status(netlink, self)?
+                underlay::detect_moved_or_lost_source_ip(netlink, self)?
         {
             record.encap.local = Some(to);
         }
@@ -282,7 +285,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         }
         let steps = plan_steps(ctx, netlink, &record, &record)?;
         run_steps_or_roll_back(ctx, netlink, &steps)
-            .map_err(|error| key_conflict::explain_key_conflict(ctx, &record, error))?;
+            .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &record, error))?;
         if let Some(why) = describe_broken_links(ctx, netlink, &record)?.pop() {
             return Err(Error::failed(why)
                 .with_hint(format!("recreate it: netpipe tunnel del {}", self.name)));
@@ -291,7 +294,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
             address_drift::plan_missing_subnet_routes(netlink, &record.name, &record.addresses)?;
         run_steps_or_roll_back(ctx, netlink, &routes)?;
         crate::direct_route::enable_forwarding_on_new_link(ctx, &record.name);
-        match underlay::read_source_address_status(netlink, &record)? {
+        match underlay::detect_moved_or_lost_source_ip(netlink, &record)? {
             SourceAddressStatus::Lost(local) => {
                 Err(Error::failed(format_lost_local_address(local)).with_hint(
                     "give the host that address again, or repeat `netpipe tunnel add` with --exact",
@@ -346,7 +349,7 @@ pub(super) fn build_refreshed_record(
         ..record.clone()
     };
     if let SourceAddressStatus::Moved { to, .. } =
-        underlay::read_source_address_status(netlink, record)?
+        underlay::detect_moved_or_lost_source_ip(netlink, record)?
     {
         after.encap.local = Some(to);
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::{context_with_tunnel_ovs_db, key_conflict, link_changes, ovs_tunnel, reconcile};
-use crate::address::host_link::{self, AddressCheckStage};
+use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::bridge::recorded_vlans::{self, apply_and_check_loops};
 use crate::bridge::{addresses, bridge_record, mtu, repair, vlan_filtering};
 use crate::lifecycle::{self, WriteFirewallGuardsFn};
@@ -155,7 +155,7 @@ impl TunnelTransition<'_> {
         if self.run == TransitionMode::Resumed {
             self.ctx.interrupt.fail_if_interrupted()?;
         }
-        let error = key_conflict::explain_key_conflict(self.ctx, self.after, error);
+        let error = key_conflict::add_key_used_in_other_netns_hint(self.ctx, self.after, error);
         self.ctx.interrupt.clear_received_signal();
         Err(match self.undo() {
             Ok(()) => error.with_hint("the previous tunnel has been restored"),
@@ -204,10 +204,10 @@ impl TunnelTransition<'_> {
         // The guards cover both records, so an undo needs no others.
         if self.run != TransitionMode::Undo {
             if before.addresses != after.addresses {
-                host_link::reclaim_and_check_record_ips(
+                host_link::free_stale_claims_and_check_link_ips(
                     ctx,
                     &after.host_addresses(),
-                    AddressCheckStage::Recorded,
+                    HostLinkIpAssignmentStage::Recorded,
                 )?;
             }
             (self.write_guards)(ctx)?;
@@ -290,6 +290,6 @@ impl TunnelTransition<'_> {
             recorded_vlans::remove_port(ctx, bridge, &after.name)?;
         }
         let mut resized = list_bridges_with_mtu_change(before, after).into_iter();
-        resized.try_for_each(|bridge| mtu::clear_saved_bridge_mtus(ctx, bridge))
+        resized.try_for_each(|bridge| mtu::clear_bridge_mtu_in_tunnel_records(ctx, bridge))
     }
 }

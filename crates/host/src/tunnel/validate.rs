@@ -8,7 +8,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_lookup::underlay;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{BridgeFlag, IfName, check_tunnel_endpoint};
+use netpipe_spec::{BridgeOrPortFlag, IfName, check_tunnel_endpoint};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// The most peers of the kernel's VXLAN, since each flooded frame is sent once to each.
@@ -46,7 +46,9 @@ pub(super) fn check_peers_and_vlans(
     let is_same =
         before.is_some_and(|it| it.vlans == record.vlans && !record.peers.iter().any(is_new));
     if let Some(bridge) = record.bridge.as_ref().filter(|_| !is_same) {
-        warnings.extend(check_bridge(ctx, netlink, record, bridge)?);
+        warnings.extend(check_bridge_vlan_and_mesh_support(
+            ctx, netlink, record, bridge,
+        )?);
     }
     if before.and_then(shared_mac_learning_warning).is_none() {
         warnings.extend(shared_mac_learning_warning(record));
@@ -99,7 +101,7 @@ fn check_peer(
     Ok(differ.map(|(routed, local)| format!("the tunnel sends from {local} to all hosts, so {peer} must specify that address, not {routed}")))
 }
 
-fn check_bridge(
+fn check_bridge_vlan_and_mesh_support(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -112,9 +114,12 @@ fn check_bridge(
             )
             .with_hint("repeat `netpipe tunnel add` with --exact, and --vlan or another --trunk"));
         }
-        ovs_tunnel::resolve_ovs_bridge(&super::context_with_tunnel_ovs_db(ctx, record), name)?
-            .found
-            .is_some_and(|found| found.stp)
+        ovs_tunnel::resolve_ovs_bridge_by_name(
+            &super::context_with_tunnel_ovs_db(ctx, record),
+            name,
+        )?
+        .found
+        .is_some_and(|found| found.stp)
     } else if let Some(found) = linux_bridge::find(ctx, name)? {
         if record.port_vlans().is_some() {
             vlan_filtering::require_enabled_if_foreign(&found.link)?;
@@ -131,8 +136,9 @@ fn check_bridge(
             return Err(Error::conflict(format!("`{name}` runs the spanning tree protocol (STP), which would separate two hosts of a mesh"))
                 .with_hint("a mesh has no loop: use a bridge without --stp"));
         }
-        let isolated = registry
-            .find_attachments_on_link(name, |it| it.bridge_flags.contains(&BridgeFlag::Isolated))?;
+        let isolated = registry.find_attachments_on_link(name, |it| {
+            it.bridge_flags.contains(&BridgeOrPortFlag::Isolated)
+        })?;
         if let Some(one) = isolated.first() {
             return Err(Error::conflict(format!(
                 "`{}` has an isolated port in `{name}`, which would reach no host of a mesh",

@@ -17,7 +17,7 @@ use netpipe_registry::port::NicPortRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanSet};
-use netpipe_sys::bridge_vlan::PortVlanMembership;
+use netpipe_sys::bridge_vlan::BridgePortWithVlans;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
@@ -54,7 +54,7 @@ pub fn change_port_vlans(
         vlans,
         ..
     } = wanted;
-    with_error_context(&format_error_context(way, wanted), || {
+    with_error_context(&cannot_change_vlans_error_prefix(way, wanted), || {
         let is_ovs = ovs_bridge::exists(ctx, bridge)?;
         if is_ovs && find_tunnel_for_port(ctx, bridge, port)?.is_none_or(|it| it.vlans.is_empty()) {
             reject_attachment_port(ctx, port)?;
@@ -158,7 +158,12 @@ fn update_port_and_record(
         if dry_run {
             draft(&tunnel)?;
         } else {
-            amend::lock_and_apply(ctx, port, amend::NO_FIREWALL_GUARD_UPDATE, draft)?;
+            amend::lock_and_change_peers_or_vlans(
+                ctx,
+                port,
+                amend::NO_FIREWALL_GUARD_UPDATE,
+                draft,
+            )?;
         }
         return Ok(steps_to_shell_commands(&steps, ""));
     }
@@ -174,14 +179,14 @@ fn update_port_and_record(
             bridge::apply_bridge_steps(ctx, bridge, &steps, grows)
         })?;
         drop(lock);
-        if let Err(error) = amend::lower_tunnel_mtu_for_vlan_tag(ctx, bridge, port, edits) {
+        if let Err(error) = amend::apply_lower_link_mtu_for_vlan_tag(ctx, bridge, port, edits) {
             ctx.warn(format!("`{port}` has no room for a VLAN tag: {error}"));
         }
     }
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
-fn format_error_context(way: VlanOp, wanted: &VlanChangeRequest) -> String {
+fn cannot_change_vlans_error_prefix(way: VlanOp, wanted: &VlanChangeRequest) -> String {
     let VlanChangeRequest { port, bridge, .. } = wanted;
     match way {
         VlanOp::Add => format!("cannot add VLANs to `{port}` of `{bridge}`"),
@@ -205,7 +210,7 @@ pub fn require_editable_port(
     vlan_filtering::require_enabled_if_foreign(&found.link)?;
     let link = match name == bridge {
         true => found.link.clone(),
-        false => require_bridge_port(&mut ctx.open_host_netlink()?, &found, name)?.clone(),
+        false => require_port_of_given_bridge(&mut ctx.open_host_netlink()?, &found, name)?.clone(),
     };
     reject_attachment_port(ctx, name)?;
     reject_access_vlan_tunnel(ctx, name)?;
@@ -238,7 +243,7 @@ fn compute_linux_port_edits(
     Ok(edits.updated_for_vlan_command(&wanted.vlans, &after, default))
 }
 
-fn require_bridge_port<'a>(
+fn require_port_of_given_bridge<'a>(
     netlink: &mut NetlinkSocket,
     bridge: &'a LinuxBridge,
     name: &IfName,
@@ -336,7 +341,7 @@ fn compute_vlans_after_delete(
 #[derive(Debug)]
 pub struct VlanListEntry {
     pub bridge: Link,
-    pub member: PortVlanMembership,
+    pub member: BridgePortWithVlans,
     pub attachment: Option<AttachmentRecord>,
 }
 

@@ -60,7 +60,7 @@ pub struct AddedHost {
 /// A host that has passed the checks. It has no method if it is in the fabric already.
 type CheckedHost = (InstallerSession, Option<InstallMethod>);
 
-fn cannot_add_error(destination: &SshDestination) -> impl Fn(Error) -> Error {
+fn cannot_add_error_prefixer(destination: &SshDestination) -> impl Fn(Error) -> Error {
     move |error| error.with_prefix(&format!("cannot add `{destination}`"))
 }
 
@@ -87,7 +87,7 @@ impl FabricAddCommand<'_> {
                     let added = self.add_host(destination, session, method);
                     report
                         .hosts
-                        .push(added.map_err(cannot_add_error(destination))?);
+                        .push(added.map_err(cannot_add_error_prefixer(destination))?);
                 }
                 Ok(())
             });
@@ -164,7 +164,7 @@ impl FabricAddCommand<'_> {
                 let method = method.transpose()?;
                 Ok((session, method))
             };
-            let host = check().map_err(cannot_add_error(destination))?;
+            let host = check().map_err(cannot_add_error_prefixer(destination))?;
             hosts.push(host);
         }
         let (mut requirements, _listener) = match existing {

@@ -21,7 +21,7 @@ fn send_installer_request(
 }
 
 /// The addresses from which the host at `own` gets the packets of the other hosts.
-fn peer_source_ips_seen_by_host(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
+fn predict_peer_source_ips_after_nat(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
     // A private address is translated on its way to a public one, and the result is not known here.
     let seen = |&ip: &IpAddr| match is_public_ip(own) && !is_public_ip(ip) {
         true => sample_external_address(own.is_ipv6()),
@@ -31,7 +31,7 @@ fn peer_source_ips_seen_by_host(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
 }
 
 /// Plans a new fabric at the address that SSH has reported, if a host cannot reach this one's own.
-fn switch_manager_to_nat_ip_if_needed(
+fn plan_manager_at_nat_ip_if_unreachable(
     needs: &mut FabricPreflightConfig,
     host: &mut InstallerSession,
 ) {
@@ -56,7 +56,7 @@ fn switch_manager_to_nat_ip_if_needed(
 }
 
 /// The hint for a host that reaches no manager. Another address would cut this host off from any others.
-/// `is_guessed` tells that [`switch_manager_to_nat_ip_if_needed`] has chosen the address.
+/// `is_guessed` tells that [`plan_manager_at_nat_ip_if_unreachable`] has chosen the address.
 fn unreachable_manager_hint(
     needs: &FabricPreflightConfig,
     seen: Option<IpAddr>,
@@ -93,7 +93,7 @@ pub fn check_new_hosts(
         hosts.values().map(|(_, it)| it.address).collect()
     } else {
         new.iter_mut()
-            .for_each(|host| switch_manager_to_nat_ip_if_needed(needs, host));
+            .for_each(|host| plan_manager_at_nat_ip_if_unreachable(needs, host));
         needs.managers().to_vec()
     };
     let (known, is_guessed) = (all.len(), needs.managers() != planned);
@@ -106,14 +106,16 @@ pub fn check_new_hosts(
         all.push(advertise.unwrap_or(address));
     }
     let own = ctx.membership.as_ref().map_or(all[0], |own| own.address);
-    let here = needs.check_firewall(ctx, &peer_source_ips_seen_by_host(own, &all[known..]));
+    let here = needs.check_firewall(ctx, &predict_peer_source_ips_after_nat(own, &all[known..]));
     // Only the path to this host decides whether a host joins.
     let mut is_fatal = here.blocked.iter().any(|ip| all.contains(ip));
     let mut closed = vec![("this host".to_owned(), here)];
     let mut failure = None;
     for (host, address) in new.iter_mut().zip(&all[known..]) {
-        let request =
-            InstallerRequest::Firewall(needs.clone(), peer_source_ips_seen_by_host(*address, &all));
+        let request = InstallerRequest::Firewall(
+            needs.clone(),
+            predict_peer_source_ips_after_nat(*address, &all),
+        );
         if let InstallerReply::Closed(found) = send_installer_request(host, &request)? {
             is_fatal |= found.blocked.contains(&own);
             closed.push((format!("`{}`", host.label), found));

@@ -67,7 +67,7 @@ pub fn is_running_old_binary(pid: u32, program: &Path) -> bool {
 
 fn are_files_equal(one: &Path, other: &Path) -> std::io::Result<bool> {
     let (one, other) = (fs::File::open(one)?, fs::File::open(other)?);
-    let part = |file| file::read_with_byte_limit(file, 1 << 20);
+    let part = |file| file::read_stream_truncated(file, 1 << 20);
     loop {
         match (part(&one)?, part(&other)?) {
             (one, other) if one != other => return Ok(false),

@@ -9,14 +9,14 @@ use crate::uninstall::Uninstaller;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::records::membership::{self, FabricFileName};
 use netpipe_context::{HostGlobalOptions, StoreAccessMode, agent};
-use netpipe_host::setup::{SetupPaths, SetupSnapshot};
+use netpipe_host::setup::{SetupPaths, SetupRollbackSnapshot};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::drain::DrainWaitOptions;
 
 pub struct PreInstallSnapshot {
     options: HostGlobalOptions,
-    snapshot: SetupSnapshot,
+    snapshot: SetupRollbackSnapshot,
     was_in_fabric: bool,
     had_agent: bool,
     backups: BTreeSet<PathBuf>,
@@ -49,7 +49,7 @@ impl PreInstallSnapshot {
         let options = options.with_settings_file_defaults()?;
         let state_dir = options.state_dir_or_default();
         Ok(Self {
-            snapshot: SetupSnapshot::capture(SetupPaths::for_this_host(), &state_dir)?,
+            snapshot: SetupRollbackSnapshot::capture(SetupPaths::for_this_host(), &state_dir)?,
             was_in_fabric: FabricFileName::Membership.path(&state_dir).exists(),
             had_agent: agent::running_pid(&state_dir).is_some(),
             backups: list_existing_store_backups(&options),

@@ -46,7 +46,7 @@ struct CheckedHost {
     from: String,
 }
 
-fn cannot_upgrade_error(name: &str) -> impl Fn(Error) -> Error {
+fn cannot_upgrade_error_prefixer(name: &str) -> impl Fn(Error) -> Error {
     move |error| error.with_prefix(&format!("cannot upgrade `{}`", escape_truncated(name)))
 }
 
@@ -83,7 +83,7 @@ impl FabricUpgradeCommand<'_> {
         for (name, host) in names.iter().zip(hosts) {
             match self
                 .upgrade_host(name, host)
-                .map_err(cannot_upgrade_error(name))
+                .map_err(cannot_upgrade_error_prefixer(name))
             {
                 Ok(upgraded) => report.push(upgraded),
                 Err(mut error) => {
@@ -135,11 +135,13 @@ impl FabricUpgradeCommand<'_> {
             let (name, address) = (&host.name, (!host.behind_nat).then_some(host.address));
             let given = self.destinations.get(name);
             match choose_ssh_destination(given, saved.get(name), address, self.user)? {
-                None => Err(cannot_upgrade_error(name)(Error::usage("it is behind NAT"))
-                    .with_hint(format!(
-                        "specify its destination: --ssh {}=USER@HOST",
-                        escape_truncated(name)
-                    ))),
+                None => Err(
+                    cannot_upgrade_error_prefixer(name)(Error::usage("it is behind NAT"))
+                        .with_hint(format!(
+                            "specify its destination: --ssh {}=USER@HOST",
+                            escape_truncated(name)
+                        )),
+                ),
                 found => Ok((host.name, found)),
             }
         });
@@ -154,7 +156,8 @@ impl FabricUpgradeCommand<'_> {
         let agents =
             host::list_running_agents(self.fabric_monitor().open_context()?.records.kv()?)?;
         for (name, agent) in &agents {
-            checks::reject_downgrade(&agent.release).map_err(cannot_upgrade_error(name))?;
+            checks::reject_downgrade(&agent.release)
+                .map_err(cannot_upgrade_error_prefixer(name))?;
         }
         let check = |name: &str, destination: Option<&SshDestination>| {
             let opened = InstallerSession::open(
@@ -181,7 +184,7 @@ impl FabricUpgradeCommand<'_> {
             })
         };
         let all = all.iter();
-        all.map(|(name, it)| check(name, it.as_ref()).map_err(cannot_upgrade_error(name)))
+        all.map(|(name, it)| check(name, it.as_ref()).map_err(cannot_upgrade_error_prefixer(name)))
             .collect()
     }
 

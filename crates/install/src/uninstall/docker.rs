@@ -67,7 +67,7 @@ fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
 
 /// # Errors
 /// A conflict if Docker has networks that it cannot remove, because it or the agent is stopped.
-pub(super) fn list_networks_or_fail_if_unremovable(
+pub(super) fn list_networks_or_fail_if_daemon_down(
     ctx: &Context,
 ) -> Result<Vec<DockerNetworkToRemove>> {
     let all = list_netpipe_networks(ctx)?;

@@ -79,7 +79,7 @@ impl Uninstaller {
             }
         }
         all.extend(
-            docker::list_networks_or_fail_if_unremovable(&ctx)?
+            docker::list_networks_or_fail_if_daemon_down(&ctx)?
                 .iter()
                 .map(ToString::to_string),
         );
@@ -140,7 +140,7 @@ impl Uninstaller {
         let mut plan = self.plan_setup_undo(interrupt)?;
         plan.steps.retain(|step| step.path != settings);
         let undone = plan.run(self.places.is_host && systemd::is_init_system());
-        let stopped = undone.and_then(|_| stop_agent(&state_dir, interrupt));
+        let stopped = undone.and_then(|_| sigterm_non_systemd_agent(&state_dir, interrupt));
         reported(&plan.ctx, stopped)?;
         drop(suspended);
         netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks(&state_dir);
@@ -190,7 +190,7 @@ impl Uninstaller {
 }
 
 /// Stops an agent that is no service of systemd's, since it would write its files again.
-fn stop_agent(state_dir: &Path, interrupt: &Interrupt) -> Result<()> {
+fn sigterm_non_systemd_agent(state_dir: &Path, interrupt: &Interrupt) -> Result<()> {
     let Some(pid) = agent::running_pid(state_dir) else {
         return Ok(());
     };

@@ -110,7 +110,7 @@ pub(super) fn remove_all(ctx: &Context) -> Result<()> {
             ObjectToRemove::Tunnel(name) => tunnel::delete(ctx, &name),
             ObjectToRemove::Network(name) => {
                 // Reservations would keep the network.
-                let addresses = Op::delete_prefix(keys::addresses_prefix(&name));
+                let addresses = Op::delete_prefix(keys::network_addresses_prefix(&name));
                 ctx.records.kv()?.txn(&Txn::unconditional([addresses]))?;
                 network::delete(ctx, &name)
             }

@@ -9,7 +9,7 @@ use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
 use super::session::LeaseSession;
 use super::store::LocalOrRemoteStore;
-use super::value_format::arg_to_bytes;
+use super::value_format::os_string_into_bytes;
 use netpipe_base::ErrorKind;
 use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Compare, Op, Txn};
@@ -64,7 +64,7 @@ impl BarrierSubcommand {
     pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
             Self::Close { name } => {
-                let key = arg_to_bytes(name);
+                let key = os_string_into_bytes(name);
                 let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
                 let close = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, "")]);
                 match kv.txn(&close)?.succeeded {
@@ -73,7 +73,7 @@ impl BarrierSubcommand {
                 }
             }
             Self::Open { name } => {
-                let key = arg_to_bytes(name);
+                let key = os_string_into_bytes(name);
                 match ExactlyOnceWriteStore::from_store(store, &key)?
                     .kv
                     .delete(&key)?
@@ -83,7 +83,7 @@ impl BarrierSubcommand {
                 }
             }
             Self::Wait { name } => {
-                let key = arg_to_bytes(name);
+                let key = os_string_into_bytes(name);
                 let turns = ExactlyOnceWriteStore::from_store(store, &key)?;
                 loop {
                     let found = turns.kv.range(&RangeRequest::for_key(key.clone()))?;
@@ -97,7 +97,7 @@ impl BarrierSubcommand {
             Self::Meet { name, count, ttl } => {
                 let server = store.into_server("barrier meet")?;
                 server.connect_and_run(|remote| {
-                    join_rendezvous_and_wait(remote, arg_to_bytes(name), count, ttl)
+                    join_rendezvous_and_wait(remote, os_string_into_bytes(name), count, ttl)
                 })?;
                 print_barrier_state("met", printer)
             }

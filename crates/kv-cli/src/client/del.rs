@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::json::{kv_to_etcdctl_json, kv_to_json};
+use super::json::{kv_to_etcdctl_json, kv_to_netpipe_json};
 use super::prelude::*;
 use super::store::LocalOrRemoteStore;
 use super::value_format::KeyRangeArgs;
@@ -66,7 +66,7 @@ impl PrintableResponse for pb::DeleteRangeResponse {
     fn to_json(&self) -> OrderedJson {
         json_object! {
             "revision": header_revision(self.header), "deleted": self.deleted,
-            "prev_kvs": OrderedJson::from_items(self.prev_kvs.iter().map(kv_to_json)),
+            "prev_kvs": OrderedJson::from_items(self.prev_kvs.iter().map(kv_to_netpipe_json)),
         }
     }
 }

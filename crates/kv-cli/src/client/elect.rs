@@ -9,7 +9,7 @@ use tonic::Code;
 use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
 use super::session::{LeaseSession, SessionStopReason};
-use super::value_format::arg_to_bytes;
+use super::value_format::os_string_into_bytes;
 use netpipe_base::ErrorKind;
 use netpipe_store::proto::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ResignRequest,
@@ -41,8 +41,8 @@ pub struct ElectArgs {
 
 impl ElectArgs {
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
-        let name = arg_to_bytes(self.name);
-        let Some(value) = self.value.map(arg_to_bytes) else {
+        let name = os_string_into_bytes(self.name);
+        let Some(value) = self.value.map(os_string_into_bytes) else {
             return print_leader_changes(&remote, name, printer).await;
         };
         let ask = |lease| {

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 
-use super::json::{kv_to_etcdctl_json, kv_to_json};
+use super::json::{kv_to_etcdctl_json, kv_to_netpipe_json};
 use super::prelude::*;
 use super::store::LocalOrRemoteStore;
 use super::value_format::KeyRangeArgs;
@@ -163,7 +163,7 @@ impl PrintableResponse for pb::RangeResponse {
     fn to_json(&self) -> OrderedJson {
         json_object! {
             "revision": header_revision(self.header), "count": self.count, "more": self.more,
-            "kvs": OrderedJson::from_items(self.kvs.iter().map(kv_to_json)),
+            "kvs": OrderedJson::from_items(self.kvs.iter().map(kv_to_netpipe_json)),
         }
     }
 }

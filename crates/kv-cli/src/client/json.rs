@@ -159,7 +159,7 @@ pub fn kv_to_etcdctl_json(kv: &KeyValue) -> OrderedJson {
 }
 
 /// A key as netpipe writes it.
-pub fn kv_to_json(kv: &KeyValue) -> OrderedJson {
+pub fn kv_to_netpipe_json(kv: &KeyValue) -> OrderedJson {
     let key = OrderedJson::text_or_base64_field("key", "key_base64", &kv.key);
     key.with_fields(OrderedJson::text_or_base64_field(
         "value",
@@ -168,13 +168,13 @@ pub fn kv_to_json(kv: &KeyValue) -> OrderedJson {
     ))
     .with_fields(json_object! {
         "create_revision": kv.create_revision, "mod_revision": kv.mod_revision,
-        "version": kv.version, "lease": lease_id_to_json(kv.lease),
+        "version": kv.version, "lease": lease_id_to_hex_or_null_json(kv.lease),
     })
 }
 
 /// A lease's id as netpipe writes it: in hexadecimal, for 64 bits are too many for the numbers
 /// of most JSON readers; null for none.
-pub fn lease_id_to_json(id: i64) -> OrderedJson {
+pub fn lease_id_to_hex_or_null_json(id: i64) -> OrderedJson {
     (id != 0).then(|| format!("{id:016x}")).into()
 }
 

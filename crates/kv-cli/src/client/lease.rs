@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 use super::json::{self, header_to_json};
 use super::prelude::*;
-use super::store::{LocalOrRemoteStore, StoreOpenMode};
+use super::store::{LocalOrRemoteStore, StoreReadOrWriteMode};
 use super::value_format::{format_go_quoted, parse_lease_id};
 
 /// The pause before a server that did not answer is asked again.
@@ -66,10 +66,10 @@ Example:
 
 impl LeaseSubcommand {
     /// Whether it changes something.
-    pub fn required_open_mode(&self) -> StoreOpenMode {
+    pub fn required_open_mode(&self) -> StoreReadOrWriteMode {
         match self {
-            Self::TimeToLive { .. } | Self::List => StoreOpenMode::Read,
-            _ => StoreOpenMode::Write,
+            Self::TimeToLive { .. } | Self::List => StoreReadOrWriteMode::Read,
+            _ => StoreReadOrWriteMode::Write,
         }
     }
 
@@ -84,7 +84,7 @@ impl LeaseSubcommand {
                 printer.print(&SuccessMessage::new(
                     response.header,
                     format!("lease {lease:016x} revoked"),
-                    json_object! { "lease": json::lease_id_to_json(lease) },
+                    json_object! { "lease": json::lease_id_to_hex_or_null_json(lease) },
                 ))
             }
             Self::TimeToLive { lease, keys } => {
@@ -304,7 +304,7 @@ impl PrintableResponse for pb::LeaseLeasesResponse {
         let leases = self
             .leases
             .iter()
-            .map(|lease| json::lease_id_to_json(lease.id));
+            .map(|lease| json::lease_id_to_hex_or_null_json(lease.id));
         json_object! { "leases": OrderedJson::from_items(leases) }
     }
 }

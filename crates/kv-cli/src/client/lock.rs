@@ -8,7 +8,7 @@ use clap::Args;
 use super::child_process::SignalableChild;
 use super::prelude::*;
 use super::session::{LeaseSession, SessionStopReason};
-use super::value_format::arg_to_bytes;
+use super::value_format::os_string_into_bytes;
 use netpipe_store::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 
 /// Acquire a lock, and hold it while a command runs
@@ -34,7 +34,7 @@ pub struct KvLockArgs {
 
 impl KvLockArgs {
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
-        let name = arg_to_bytes(self.name);
+        let name = os_string_into_bytes(self.name);
         let ask = |lease| {
             let name = name.clone();
             let remote = &remote;

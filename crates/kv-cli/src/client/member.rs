@@ -194,12 +194,12 @@ impl PrintableResponse for MemberAddOutput {
     fn to_json(&self) -> OrderedJson {
         let more =
             json_object! { "name": &self.name, "initial_cluster": self.format_initial_cluster() };
-        member_to_json(&self.added_member()).with_fields(more)
+        member_to_netpipe_json(&self.added_member()).with_fields(more)
     }
 }
 
 /// A member in netpipe's JSON; a new one has no name until it starts.
-fn member_to_json(member: &pb::Member) -> OrderedJson {
+fn member_to_netpipe_json(member: &pb::Member) -> OrderedJson {
     let name = json_object! { "name": &member.name }.without_default_fields();
     json_object! { "id": json::id_to_hex_json(member.id) }
         .with_fields(name)
@@ -227,7 +227,7 @@ impl PrintableResponse for MemberChangeOutput {
     }
 
     fn to_json(&self) -> OrderedJson {
-        let members = self.list.members.iter().map(member_to_json);
+        let members = self.list.members.iter().map(member_to_netpipe_json);
         json_object! { "id": json::id_to_hex_json(self.id), "members": OrderedJson::from_items(members) }
     }
 }
@@ -273,7 +273,7 @@ impl PrintableResponse for pb::MemberListResponse {
     }
 
     fn to_json(&self) -> OrderedJson {
-        let members = self.members.iter().map(member_to_json);
+        let members = self.members.iter().map(member_to_netpipe_json);
         json_object! { "cluster": json::id_to_hex_json(header_cluster_id(self.header)), "members": OrderedJson::from_items(members) }
     }
 }

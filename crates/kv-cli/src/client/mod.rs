@@ -48,7 +48,7 @@ use netpipe_store::local_member;
 use print::ResponsePrinter;
 use remote::KvServerConnector;
 pub use service::{ServiceSubcommand, TenantServiceListOutput, TenantServiceLister};
-use store::{LocalOrRemoteStore, StoreOpenMode};
+use store::{LocalOrRemoteStore, StoreReadOrWriteMode};
 
 /// The names that the file of every verb imports.
 mod prelude {
@@ -157,11 +157,11 @@ impl KvClientCommand {
         let store = |need| LocalOrRemoteStore::open(connect, global, need);
         let server = |verb| KvServerConnector::from_options(connect, global, verb);
         match self {
-            Self::Get(verb) => verb.run(&store(StoreOpenMode::Read)?, printer),
-            Self::Put(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
-            Self::Del(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
-            Self::Txn(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
-            Self::Compact(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
+            Self::Get(verb) => verb.run(&store(StoreReadOrWriteMode::Read)?, printer),
+            Self::Put(verb) => verb.run(&store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Del(verb) => verb.run(&store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Txn(verb) => verb.run(&store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Compact(verb) => verb.run(&store(StoreReadOrWriteMode::Write)?, printer),
             Self::Lease(verb) => {
                 let store = store(verb.required_open_mode())?;
                 verb.run(store, printer)
@@ -173,8 +173,8 @@ impl KvClientCommand {
             Self::Elect(verb) => {
                 server("elect")?.connect_and_run(|remote| verb.run(remote, printer))
             }
-            Self::Queue(verb) => verb.run(store(StoreOpenMode::Write)?, printer),
-            Self::Barrier(verb) => verb.run(store(StoreOpenMode::Write)?, printer),
+            Self::Queue(verb) => verb.run(store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Barrier(verb) => verb.run(store(StoreReadOrWriteMode::Write)?, printer),
             Self::Status(verb) => verb.run(server("status")?, printer),
             Self::Discovery(verb) => verb.run(server("discovery")?, printer),
             Self::Service(verb) => verb.run(connect, global, is_named, printer, tenants),
@@ -232,7 +232,7 @@ fn args_with_local_member_endpoint(
     let is_taken = is_taken_over_by_member(&settings.state_dir);
     let socket = match is_taken {
         true => local_member::host_store_socket_path(&settings.state_dir),
-        false if maintains => local_member::separate_store_socket_path(&settings.state_dir),
+        false if maintains => local_member::custom_data_dir_member_socket_path(&settings.state_dir),
         false => return Ok(connect),
     };
     let runs = UnixStream::connect(&socket).is_ok();

@@ -5,10 +5,10 @@ use std::io;
 
 use clap::Args;
 
-use super::json::{kv_to_etcdctl_json, kv_to_json};
+use super::json::{kv_to_etcdctl_json, kv_to_netpipe_json};
 use super::prelude::*;
 use super::store::LocalOrRemoteStore;
-use super::value_format::{arg_to_bytes, parse_lease_id};
+use super::value_format::{os_string_into_bytes, parse_lease_id};
 use netpipe_base::file;
 
 /// The maximum size of a value: the largest request that a server can be set to accept.
@@ -47,12 +47,12 @@ impl KvPutArgs {
     /// The request for the server. `missing` gives the value if there is no VALUE argument.
     pub fn into_request(self, missing: impl FnOnce() -> Result<Vec<u8>>) -> Result<pb::PutRequest> {
         let value = match self.value {
-            Some(value) => arg_to_bytes(value),
+            Some(value) => os_string_into_bytes(value),
             None if self.ignore_value => Vec::new(),
             None => missing()?,
         };
         Ok(pb::PutRequest {
-            key: arg_to_bytes(self.key),
+            key: os_string_into_bytes(self.key),
             value,
             lease: self.lease,
             prev_kv: self.prev_kv,
@@ -68,7 +68,7 @@ impl KvPutArgs {
 }
 
 pub fn read_value_from_stdin() -> Result<Vec<u8>> {
-    let value = file::read_with_byte_limit(io::stdin(), MAX_VALUE_BYTES + 1)
+    let value = file::read_stream_truncated(io::stdin(), MAX_VALUE_BYTES + 1)
         .or_fail_with(|| "cannot read the value from stdin".into())?;
     match value.len() as u64 {
         0 => Err(
@@ -99,7 +99,7 @@ impl PrintableResponse for pb::PutResponse {
     }
 
     fn to_json(&self) -> OrderedJson {
-        let before = self.prev_kv.as_ref().map(kv_to_json);
+        let before = self.prev_kv.as_ref().map(kv_to_netpipe_json);
         json_object! { "revision": header_revision(self.header), "prev_kv": before }
     }
 }

@@ -4,12 +4,12 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 
-use super::json::kv_to_json;
+use super::json::kv_to_netpipe_json;
 use super::key_changes::ExactlyOnceWriteStore;
 use super::prelude::*;
 use super::put::read_value_from_stdin;
 use super::store::LocalOrRemoteStore;
-use super::value_format::arg_to_bytes;
+use super::value_format::os_string_into_bytes;
 use netpipe_base::since_epoch;
 use netpipe_store::{Compare, KeyValue, Op, SortOrder, SortTarget, Txn};
 
@@ -77,12 +77,13 @@ impl QueueSubcommand {
     pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         let (Self::Push { name, .. } | Self::Pop(QueuePopArgs { name, .. }) | Self::Len { name }) =
             &self;
-        let name = arg_to_bytes(name.clone());
+        let name = os_string_into_bytes(name.clone());
         let turns = ExactlyOnceWriteStore::from_store(store, &name)?;
         match self {
             Self::Push { value, .. } => {
-                let value =
-                    value.map_or_else(read_value_from_stdin, |value| Ok(arg_to_bytes(value)))?;
+                let value = value.map_or_else(read_value_from_stdin, |value| {
+                    Ok(os_string_into_bytes(value))
+                })?;
                 let revision = push_entry(&turns, &name, &value)?;
                 printer.print(&SuccessMessage::new(
                     None,
@@ -120,7 +121,7 @@ fn push_entry(turns: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Resul
 
 impl QueuePopArgs {
     fn pop_entries(self, turns: &ExactlyOnceWriteStore, name: &[u8]) -> Result<Vec<KeyValue>> {
-        if let Some(key) = self.when_key.map(arg_to_bytes) {
+        if let Some(key) = self.when_key.map(os_string_into_bytes) {
             loop {
                 let found = turns.kv.range(&RangeRequest::for_key(key.clone()))?;
                 if !found.kvs.is_empty() {
@@ -173,6 +174,6 @@ impl PrintableResponse for PoppedEntries {
 
     fn to_json(&self) -> OrderedJson {
         let entries = self.0.iter().cloned().map(Into::into);
-        json_object! { "entries": OrderedJson::from_items(entries.map(|kv| kv_to_json(&kv))) }
+        json_object! { "entries": OrderedJson::from_items(entries.map(|kv| kv_to_netpipe_json(&kv))) }
     }
 }

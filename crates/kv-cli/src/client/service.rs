@@ -19,7 +19,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::service_announcement::{
-    SERVICES_KEY_PREFIX, announced_address_json, announced_address_key,
+    SERVICES_KEY_PREFIX, etcd_naming_endpoint_json, etcd_naming_endpoint_key,
 };
 use netpipe_spec::TenantName;
 use netpipe_store::types::prefix_range_end;
@@ -74,7 +74,7 @@ Examples:
   netpipe service show api --tenant shop --json")]
     Show {
         /// The name of the service, or NAME.TENANT
-        #[arg(value_parser = parse_service_name)]
+        #[arg(value_parser = validate_service_name_chars)]
         name: String,
         /// The tenant of the service, if several tenants have a service with that name
         #[arg(long, value_name = "NAME")]
@@ -94,7 +94,7 @@ Example:
   netpipe service watch shop")]
     Watch {
         /// The announced name
-        #[arg(value_parser = parse_service_name)]
+        #[arg(value_parser = validate_service_name_chars)]
         name: String,
     },
     /// Print one of the addresses that are announced under a name
@@ -108,7 +108,7 @@ Examples:
   netpipe service resolve database -- sh -c 'backup --from $SERVICE_ADDRESS'")]
     Resolve {
         /// The announced name
-        #[arg(value_parser = parse_service_name)]
+        #[arg(value_parser = validate_service_name_chars)]
         name: String,
         /// The command that uses the address, and its arguments
         #[arg(last = true)]
@@ -119,7 +119,7 @@ Examples:
 #[derive(Debug, Args)]
 pub struct ServiceListArgs {
     /// List only this service
-    #[arg(value_parser = parse_service_name)]
+    #[arg(value_parser = validate_service_name_chars)]
     name: Option<String>,
     /// List only the services of this tenant, without announced addresses
     #[arg(long, value_name = "NAME")]
@@ -129,7 +129,7 @@ pub struct ServiceListArgs {
 #[derive(Debug, Args)]
 pub struct ServiceRegisterArgs {
     /// The name under which the address is announced
-    #[arg(value_parser = parse_service_name)]
+    #[arg(value_parser = validate_service_name_chars)]
     name: String,
     /// The address, as HOST:PORT
     #[arg(value_parser = validate_host_and_port)]
@@ -148,7 +148,7 @@ const USAGE_KEY_PREFIX: &str = "service-uses/";
 /// The time after which a dead user of an address does not count any more, in seconds.
 const USAGE_LEASE_TTL_SECS: i64 = 30;
 
-fn parse_service_name(text: &str) -> Result<String, String> {
+fn validate_service_name_chars(text: &str) -> Result<String, String> {
     match netpipe_spec::AnnouncedPort::is_valid_name(text) {
         true => Ok(text.to_owned()),
         false => Err("a service name may contain only letters, digits, '.', '-' and '_'".into()),
@@ -184,7 +184,7 @@ async fn next_announced_address_set(
         let (service, address) = text.split_once('/')?;
         let address = address.split('/').next()?;
         Some(AnnouncedAddress {
-            service: parse_service_name(service).ok()?,
+            service: validate_service_name_chars(service).ok()?,
             address: self::validate_address_chars(address).ok()?,
         })
     };
@@ -426,8 +426,8 @@ async fn write_announcement(
     lease: i64,
 ) -> Result<()> {
     let request = pb::PutRequest {
-        key: announced_address_key(service, address, lease),
-        value: announced_address_json(address),
+        key: etcd_naming_endpoint_key(service, address, lease),
+        value: etcd_naming_endpoint_json(address),
         lease,
         ..pb::PutRequest::default()
     };

@@ -13,7 +13,7 @@ use netpipe_base::create_private_dir;
 use netpipe_base::file::{self, AtomicFile, Durability, FileMode};
 #[cfg(feature = "cluster")]
 use netpipe_console::output::ConsolePrinter;
-use netpipe_store::bolt::{self, BoltReader, BucketNameOrKeyValue, SnapshotChecksum};
+use netpipe_store::bolt::{self, BoltReader, BucketNameOrKeyValue, SnapshotChecksumVerifier};
 
 /// Back up and restore the data of a cluster
 #[derive(Debug, Subcommand)]
@@ -87,7 +87,7 @@ struct SnapshotSaveOutput {
 
 async fn save_to_file(remote: &KvServerConnection, path: &Path) -> Result<SnapshotSaveOutput> {
     let mut new = AtomicFile::create(path, FileMode::Private).or_file_error("write", path)?;
-    let (mut sum, mut size, mut version) = (SnapshotChecksum::default(), 0, String::new());
+    let (mut sum, mut size, mut version) = (SnapshotChecksumVerifier::default(), 0, String::new());
     let receive = async {
         let mut pieces =
             call_rpc!(remote.call_at_most_once(maintenance.snapshot(pb::SnapshotRequest {})))?;
@@ -144,7 +144,7 @@ async fn save_and_rotate(
         let entry = entry.or_fail_with(cannot)?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if is_rotated_snapshot_name(&name) && entry.path() != saved.file {
+        if is_revision_hash_db_file_name(&name) && entry.path() != saved.file {
             let written = entry.metadata().and_then(|about| about.modified());
             all.push((written.or_fail_with(cannot)?, entry.path()));
         }
@@ -158,7 +158,7 @@ async fn save_and_rotate(
 }
 
 /// Whether it is `revision-REVISION-HASH.db`, as [`save_and_rotate`] names files.
-fn is_rotated_snapshot_name(name: &str) -> bool {
+fn is_revision_hash_db_file_name(name: &str) -> bool {
     let parts = name
         .strip_prefix("revision-")
         .and_then(|name| name.strip_suffix(".db"));

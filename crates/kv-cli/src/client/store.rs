@@ -16,7 +16,7 @@ pub enum LocalOrRemoteStore {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreOpenMode {
+pub enum StoreReadOrWriteMode {
     Read,
     Write,
 }
@@ -42,7 +42,7 @@ impl LocalOrRemoteStore {
     pub fn open(
         options: &KvConnectionArgs,
         global: &GlobalOptions,
-        need: StoreOpenMode,
+        need: StoreReadOrWriteMode,
     ) -> Result<Self> {
         if let Some(access) = options.resolve_client_config(global)? {
             let server = KvServerConnector::new(access, options.command_timeout)?;
@@ -50,8 +50,8 @@ impl LocalOrRemoteStore {
         }
         let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
         Ok(Self::Local(Box::new(match need {
-            StoreOpenMode::Read => LocalKv::open_read_only(&state_dir),
-            StoreOpenMode::Write => {
+            StoreReadOrWriteMode::Read => LocalKv::open_read_only(&state_dir),
+            StoreReadOrWriteMode::Write => {
                 // A write would hide that the store is from a backup, so the records come back first.
                 if let Ok(ctx) = global.build_context(
                     StoreAccessMode::Claim,

@@ -17,7 +17,7 @@ pub fn parse_member_id(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16).map_err(|_| "a member's id is a hexadecimal number".into())
 }
 
-pub fn arg_to_bytes(argument: OsString) -> Vec<u8> {
+pub fn os_string_into_bytes(argument: OsString) -> Vec<u8> {
     argument.into_vec()
 }
 
@@ -137,8 +137,13 @@ pub struct KeyRangeArgs {
 impl KeyRangeArgs {
     /// The key and the range end of a request for them.
     pub fn into_key_range(self) -> (Vec<u8>, Vec<u8>) {
-        let end = self.range_end.map(arg_to_bytes);
-        build_key_range(arg_to_bytes(self.key), end, self.prefix, self.from_key)
+        let end = self.range_end.map(os_string_into_bytes);
+        build_key_range(
+            os_string_into_bytes(self.key),
+            end,
+            self.prefix,
+            self.from_key,
+        )
     }
 }
 

@@ -14,17 +14,19 @@ use tokio_stream::StreamExt;
 use tonic::Streaming;
 
 use super::child_process::{SignalableChild, SpawnedCommand};
-use super::json::{header_to_json, kv_to_etcdctl_json, kv_to_json};
+use super::json::{header_to_json, kv_to_etcdctl_json, kv_to_netpipe_json};
 use super::key_changes::KeyRangeWatcher;
 use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
 use super::session::TerminationSignals;
 use super::txn::split_quoted_args;
-use super::value_format::{arg_to_bytes, build_key_range, format_go_quoted};
+use super::value_format::{build_key_range, format_go_quoted, os_string_into_bytes};
 use netpipe_base::file::{AtomicFile, Durability, FileMode};
 use netpipe_spec::escape_truncated;
 use netpipe_spec::options::format_clap_error;
-use netpipe_store::etcd::{is_auth_token_error_text, new_request_stream, request_requiring_leader};
+use netpipe_store::etcd::{
+    is_auth_token_error_text, new_channel_with_first_request, request_requiring_leader,
+};
 use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;
 use netpipe_store::proto::mvccpb::event::EventType;
 use netpipe_store::proto::mvccpb::{Event, KeyValue};
@@ -100,8 +102,12 @@ struct InteractiveWatchLine {
 
 impl WatchRequestArgs {
     fn to_request(&self) -> pb::WatchCreateRequest {
-        let key = self.key.clone().map(arg_to_bytes).unwrap_or_default();
-        let end = self.range_end.clone().map(arg_to_bytes);
+        let key = self
+            .key
+            .clone()
+            .map(os_string_into_bytes)
+            .unwrap_or_default();
+        let end = self.range_end.clone().map(os_string_into_bytes);
         let (key, range_end) = build_key_range(key, end, self.prefix, false);
         pb::WatchCreateRequest {
             key,
@@ -293,7 +299,7 @@ async fn open_watch_stream(
     request: &pb::WatchCreateRequest,
 ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)> {
     let create = RequestUnion::CreateRequest(request.clone());
-    let (sender, requests) = new_request_stream(union_to_watch_request(create));
+    let (sender, requests) = new_channel_with_first_request(union_to_watch_request(create));
     let requests = request_requiring_leader(requests);
     let mut service = remote.watch();
     let opened = async {
@@ -476,7 +482,8 @@ impl PrintableResponse for pb::WatchResponse {
 
     fn to_json(&self) -> OrderedJson {
         let events = self.events.iter().map(|event| {
-            let [kv, before] = [&event.kv, &event.prev_kv].map(|kv| kv.as_ref().map(kv_to_json));
+            let [kv, before] =
+                [&event.kv, &event.prev_kv].map(|kv| kv.as_ref().map(kv_to_netpipe_json));
             json_object! { "type": event_type_name(event), "kv": kv, "prev_kv": before }
         });
         json_object! { "revision": header_revision(self.header), "events": OrderedJson::from_items(events) }

@@ -199,7 +199,7 @@ fn fixed_ed25519_key() -> KeyPair {
 }
 
 /// A certificate with a common name, and with `other` in the rest of its subject.
-fn generate_certificate(
+fn generate_cert_with_common_name(
     name: Option<&str>,
     other: &str,
     draw: &mut ValueGenerator<'_>,
@@ -247,7 +247,9 @@ fn only_the_exact_common_name_is_allowed() {
             .repeat(draw.pick_one(&[1, 50, 200]));
         let near = format!("{allowed}{}", draw.gen_string(1, "a\0 "));
         let name = draw.pick_one(&[Some(&*allowed), Some(&*allowed), Some(&*near), None]);
-        let chain = [generate_certificate(name, &allowed, draw).der().clone()];
+        let chain = [generate_cert_with_common_name(name, &allowed, draw)
+            .der()
+            .clone()];
         let tls = ReloadingTls::load(write_tls_files(directory.path(), &allowed)).unwrap();
         let allows = tls.check_allowed_names(Some(&chain[..]));
         assert_eq!(allows.is_ok(), name == Some(&*allowed), "{allows:?}");
@@ -260,7 +262,7 @@ fn damaged_certificate_still_needs_the_allowed_name() {
     let tls = ReloadingTls::load(write_tls_files(directory.path(), "peer")).unwrap();
     let samples = netpipe_fuzz::generate_samples(8, &|draw| {
         let name = draw.pick_one(&["peer", "pees"]);
-        generate_certificate(Some(name), "peer", draw)
+        generate_cert_with_common_name(Some(name), "peer", draw)
             .der()
             .to_vec()
     });

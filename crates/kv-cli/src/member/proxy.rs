@@ -15,7 +15,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging};
 use netpipe_kv_server::config::MemberTlsConfig;
 use netpipe_kv_server::proxy::{self, ProxyConfig, ProxyRegistrar};
-use netpipe_kv_server::tls::TlsPolicy;
+use netpipe_kv_server::tls::TlsVersionsAndCiphers;
 use netpipe_sys::boot;
 
 /// Run a proxy that forwards requests from a local address to the members of a store
@@ -235,7 +235,7 @@ impl KvProxyArgs {
         })
     }
 
-    fn build_tls_settings(&self) -> Result<(MemberTlsConfig, TlsPolicy)> {
+    fn build_tls_settings(&self) -> Result<(MemberTlsConfig, TlsVersionsAndCiphers)> {
         let days = self.self_signed_cert_validity * 365;
         let files = MemberTlsConfig {
             cert: self.cert_file.clone(),
@@ -249,7 +249,7 @@ impl KvProxyArgs {
         let (least, most) = (&self.tls_min_version, &self.tls_max_version);
         Ok((
             files,
-            TlsPolicy::new(least, most, &self.listen_cipher_suites)?,
+            TlsVersionsAndCiphers::new(least, most, &self.listen_cipher_suites)?,
         ))
     }
 }

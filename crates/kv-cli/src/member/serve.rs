@@ -69,7 +69,7 @@ impl KvServeArgs {
         }
         config.notes.iter().for_each(|note| out.print_warning(note));
         let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
-        runtime.spawn(netpipe_sys::watchdog::start_if_systemd_enabled());
+        runtime.spawn(netpipe_sys::watchdog::start_systemd_pings_and_hang_killer());
         let is_of_fabric = |dir: &_| FabricFileName::Member.path(Path::new(dir)) == config.data_dir;
         let state_dir = config.state_dir.clone().filter(is_of_fabric);
         runtime

@@ -126,7 +126,7 @@ pub enum AuthCommand {
 
 /// The result of an accepted command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AuthTokenAndRowChanges {
+pub struct IssuedTokenAndAuthRowUpdates {
     /// The token, of [`AuthCommand::Authenticate`].
     pub token: Option<String>,
     /// The rows to write in the same transaction as the applied index: a key, and a value or

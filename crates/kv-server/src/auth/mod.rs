@@ -41,7 +41,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 pub use check::LeaseKeysLookup;
-pub use command::{AuthCommand, AuthTokenAndRowChanges, Permission, PermissionType, UserIdentity};
+pub use command::{
+    AuthCommand, IssuedTokenAndAuthRowUpdates, Permission, PermissionType, UserIdentity,
+};
 pub use credentials::RequestCredentials;
 pub use jwt::JwtTokenProvider;
 pub use password::DEFAULT_BCRYPT_COST;
@@ -141,7 +143,7 @@ impl AuthStore {
         index: u64,
         who: &UserIdentity,
         command: &AuthCommand,
-    ) -> EtcdResult<AuthTokenAndRowChanges> {
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let applied = state.apply(index, who, command)?;
         let enabled = state.enabled();

@@ -69,7 +69,7 @@ impl AuthState {
             .collect()
     }
 
-    /// Reads what [`AuthState::to_rows`] or [`super::AuthTokenAndRowChanges::rows`] wrote; no rows are the state
+    /// Reads what [`AuthState::to_rows`] or [`super::IssuedTokenAndAuthRowUpdates::rows`] wrote; no rows are the state
     /// of a new store.
     pub fn from_rows<K, V>(rows: impl IntoIterator<Item = (K, V)>) -> Result<Self, KvError>
     where

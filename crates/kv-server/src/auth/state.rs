@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::command::{AuthCommand, AuthTokenAndRowChanges, Permission, UserIdentity};
+use super::command::{AuthCommand, IssuedTokenAndAuthRowUpdates, Permission, UserIdentity};
 use super::key_ranges::{KeyRangeSet, is_valid_permission_range};
 use super::rows;
 use crate::error::{EtcdError, EtcdResult};
@@ -72,7 +72,7 @@ impl AuthState {
         index: u64,
         who: &UserIdentity,
         command: &AuthCommand,
-    ) -> EtcdResult<AuthTokenAndRowChanges> {
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if !matches!(command, AuthCommand::Authenticate { .. }) {
             self.check_admin(who)?;
         }
@@ -100,9 +100,9 @@ impl AuthState {
         }
     }
 
-    fn enable(&mut self) -> EtcdResult<AuthTokenAndRowChanges> {
+    fn enable(&mut self) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if self.enabled {
-            return Ok(AuthTokenAndRowChanges::default());
+            return Ok(IssuedTokenAndAuthRowUpdates::default());
         }
         let root = self
             .users
@@ -112,15 +112,15 @@ impl AuthState {
             return Err(EtcdError::RootRoleNotExist);
         }
         self.enabled = true;
-        Ok(AuthTokenAndRowChanges {
+        Ok(IssuedTokenAndAuthRowUpdates {
             rows: vec![rows::encode_settings_row(self)],
             token: None,
         })
     }
 
-    fn disable(&mut self) -> AuthTokenAndRowChanges {
+    fn disable(&mut self) -> IssuedTokenAndAuthRowUpdates {
         if !self.enabled {
-            return AuthTokenAndRowChanges::default();
+            return IssuedTokenAndAuthRowUpdates::default();
         }
         self.enabled = false;
         self.bump_revision_and_encode(&[], &[])
@@ -131,12 +131,12 @@ impl AuthState {
         user: &str,
         prefix: &str,
         index: u64,
-    ) -> EtcdResult<AuthTokenAndRowChanges> {
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if !self.enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
         match self.users.get(user) {
-            Some(user) if !user.no_password => Ok(AuthTokenAndRowChanges {
+            Some(user) if !user.no_password => Ok(IssuedTokenAndAuthRowUpdates {
                 token: Some(format!("{prefix}.{index}")),
                 rows: Vec::new(),
             }),
@@ -144,7 +144,11 @@ impl AuthState {
         }
     }
 
-    fn user_add(&mut self, name: &str, hash: Option<&[u8]>) -> EtcdResult<AuthTokenAndRowChanges> {
+    fn user_add(
+        &mut self,
+        name: &str,
+        hash: Option<&[u8]>,
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if name.is_empty() {
             return Err(EtcdError::UserEmpty);
         }
@@ -160,7 +164,7 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn user_delete(&mut self, name: &str) -> EtcdResult<AuthTokenAndRowChanges> {
+    fn user_delete(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if self.enabled && name == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -168,7 +172,11 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn change_password(&mut self, name: &str, hash: &[u8]) -> EtcdResult<AuthTokenAndRowChanges> {
+    fn change_password(
+        &mut self,
+        name: &str,
+        hash: &[u8],
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let user = self.user_mut(name)?;
         if !user.no_password {
             hash.clone_into(&mut user.hash);
@@ -176,21 +184,21 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<AuthTokenAndRowChanges> {
+    fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let known = role == ROOT_NAME || self.roles.contains_key(role);
         let user = self.user_mut(name)?;
         if !known {
             return Err(EtcdError::RoleNotFound);
         }
         if user.has_role(role) {
-            return Ok(AuthTokenAndRowChanges::default());
+            return Ok(IssuedTokenAndAuthRowUpdates::default());
         }
         user.roles.push(role.to_owned());
         user.roles.sort_unstable();
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn revoke_role(&mut self, name: &str, role: &str) -> EtcdResult<AuthTokenAndRowChanges> {
+    fn revoke_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if self.enabled && name == ROOT_NAME && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -202,7 +210,7 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn role_add(&mut self, name: &str) -> EtcdResult<AuthTokenAndRowChanges> {
+    fn role_add(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if name.is_empty() {
             return Err(EtcdError::RoleEmpty);
         }
@@ -213,7 +221,7 @@ impl AuthState {
         Ok(self.bump_revision_and_encode(&[], &[name]))
     }
 
-    fn role_delete(&mut self, role: &str) -> EtcdResult<AuthTokenAndRowChanges> {
+    fn role_delete(&mut self, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if self.enabled && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -230,7 +238,7 @@ impl AuthState {
         &mut self,
         role: &str,
         permission: &Permission,
-    ) -> EtcdResult<AuthTokenAndRowChanges> {
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if !is_valid_permission_range(&permission.key, &permission.range_end) {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -258,7 +266,7 @@ impl AuthState {
         role: &str,
         key: &[u8],
         end: &[u8],
-    ) -> EtcdResult<AuthTokenAndRowChanges> {
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let permissions = self.role_mut(role)?;
         let before = permissions.len();
         permissions.retain(|given| given.key != key || given.range_end != end);
@@ -284,7 +292,7 @@ impl AuthState {
             .collect()
     }
 
-    fn finish_role_change(&mut self, role: &str) -> AuthTokenAndRowChanges {
+    fn finish_role_change(&mut self, role: &str) -> IssuedTokenAndAuthRowUpdates {
         for name in self.users_with_role(role) {
             self.rebuild_user_permissions(&name);
         }
@@ -296,14 +304,14 @@ impl AuthState {
         &mut self,
         users: &[&str],
         roles: &[&str],
-    ) -> AuthTokenAndRowChanges {
+    ) -> IssuedTokenAndAuthRowUpdates {
         self.revision += 1;
         for name in users {
             self.rebuild_user_permissions(name);
         }
         let users = users.iter().map(|name| rows::encode_user_row(self, name));
         let roles = roles.iter().map(|name| rows::encode_role_row(self, name));
-        AuthTokenAndRowChanges {
+        IssuedTokenAndAuthRowUpdates {
             token: None,
             rows: users
                 .chain(roles)

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use tokio_stream::StreamExt as _;
 
-use super::flag_parser::FlagParser;
+use super::flag_parser::RawFlagValueParser;
 use super::{MemberUrl, url};
 use crate::node::identity::MemberBootstrapRecord;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_store::etcd::{
-    EtcdConnection, EtcdKv, KvClientConfig, UserCredentials, new_request_stream, srv,
+    EtcdConnection, EtcdKv, KvClientConfig, UserCredentials, new_channel_with_first_request, srv,
 };
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::types::prefix_range_end;
@@ -37,7 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// After how long without a word another member of the store is asked: one without a leader says nothing.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl FlagParser<'_> {
+impl RawFlagValueParser<'_> {
     /// The first members, if they are to be found; none once this one has begun.
     pub(super) fn register_and_discover_members(
         &self,
@@ -249,7 +249,7 @@ async fn wait_for_prefix_event(connection: &EtcdConnection, prefix: &str, revisi
     let create = pb::WatchRequest {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
     };
-    let (_open, requests) = new_request_stream(create);
+    let (_open, requests) = new_channel_with_first_request(create);
     let Ok(answers) = connection.watch().watch(requests).await else {
         return false;
     };

@@ -9,16 +9,16 @@ use super::{
     AutoCompactionPolicy, FlagDefaultsProfile, InitialClusterState, MemberTlsConfig, MemberUrl,
     RawFlags, url,
 };
-use crate::tls::TlsPolicy;
+use crate::tls::TlsVersionsAndCiphers;
 use netpipe_base::{Error, Result, duration, escape_truncated};
 use netpipe_store::server_flags;
 
 /// The values, with etcd's where none was given.
-pub(super) struct FlagParser<'a> {
+pub(super) struct RawFlagValueParser<'a> {
     pub(super) given: &'a RawFlags,
 }
 
-impl FlagParser<'_> {
+impl RawFlagValueParser<'_> {
     fn explicit_value(&self, name: &str) -> Option<&str> {
         let value = self.given.get(name).map(String::as_str);
         value.filter(|value| !value.is_empty())
@@ -145,12 +145,12 @@ impl FlagParser<'_> {
         })
     }
 
-    pub(super) fn parse_tls_policy(&self) -> Result<TlsPolicy> {
+    pub(super) fn parse_tls_policy(&self) -> Result<TlsVersionsAndCiphers> {
         let (least, most) = (
             self.value_or_default("tls-min-version"),
             self.value_or_default("tls-max-version"),
         );
-        TlsPolicy::new(least, most, &self.parse_list("cipher-suites"))
+        TlsVersionsAndCiphers::new(least, most, &self.parse_list("cipher-suites"))
     }
 
     /// etcd accepts requests from every web page. netpipe does so only with a flag: otherwise any

@@ -15,8 +15,8 @@ pub use url::MemberUrl;
 pub(super) use url::parse_client_urls;
 
 use super::auth::JwtTokenProvider;
-use super::tls::TlsPolicy;
-use flag_parser::FlagParser;
+use super::tls::TlsVersionsAndCiphers;
+use flag_parser::RawFlagValueParser;
 use netpipe_base::{Error, Result, ResultExt as _};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub struct MemberConfig {
     pub force_new_cluster: bool,
     pub client_tls: MemberTlsConfig,
     pub peer_tls: MemberTlsConfig,
-    pub tls_terms: TlsPolicy,
+    pub tls_terms: TlsVersionsAndCiphers,
     /// The origins whose pages may read answers; `*` is all.
     pub origins: Vec<String>,
     /// The names by which clients may call this host without TLS; `*` is all.
@@ -159,7 +159,7 @@ impl MemberConfig {
     }
 
     fn parse_flags_and_discover(given: &RawFlags, style: &FlagDefaultsProfile) -> Result<Self> {
-        let of = FlagParser { given };
+        let of = RawFlagValueParser { given };
         let days = of.self_signed_validity_days()?;
         let client_tls = of.parse_tls_config("", days)?;
         let peer_tls = of.parse_tls_config("peer-", days)?;

@@ -87,7 +87,7 @@ impl Default for RaftLogSizeConfig {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct RaftLogDiskStatus {
+pub struct RaftLogDiskUsageAndErrors {
     pub entries: usize,
     pub segments: usize,
     /// Their size on the disk in bytes, including spare ones.
@@ -199,10 +199,10 @@ impl RaftLog {
         state.entries.len() == 0 && known.purged.is_none() && known.vote.is_none()
     }
 
-    pub fn status(&self) -> RaftLogDiskStatus {
+    pub fn status(&self) -> RaftLogDiskUsageAndErrors {
         let state = self.0.lock_state();
         let (segments, bytes) = state.appender.segment_count_and_bytes();
-        RaftLogDiskStatus {
+        RaftLogDiskUsageAndErrors {
             entries: state.entries.len(),
             segments,
             bytes,

@@ -104,7 +104,7 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
         )));
     }
     let lock = DataDirLock::acquire(data_dir)?;
-    replay_log_and_checkpoint(data_dir, failed).await?;
+    replay_member_raft_log_and_checkpoint(data_dir, failed).await?;
     let (here, back) = (state_dir.join(STORE_FILE_NAME), state_dir.join("kv.back"));
     let taken = is_taken_over_by_member(state_dir);
     if here.exists() && !taken {
@@ -121,7 +121,7 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
     fs::rename(back.join(STORE_FILE_NAME), &here)
         .and_then(|()| sync_dir(state_dir))
         .or_fail_with(failed)?;
-    rename_data_dir_to_old(data_dir)
+    rename_member_data_dir_to_old(data_dir)
         .and_then(|()| fs::remove_dir_all(&back))
         .or_fail_with(failed)?;
     if taken {
@@ -132,7 +132,10 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
 }
 
 /// Has all that a member's log says in the file of its state.
-async fn replay_log_and_checkpoint(data_dir: &Path, failed: impl Fn() -> String) -> Result<()> {
+async fn replay_member_raft_log_and_checkpoint(
+    data_dir: &Path,
+    failed: impl Fn() -> String,
+) -> Result<()> {
     let machine = StateMachine::open(data_dir, &QuotaAndAuthConfig::default())?;
     let mut log = crate::log::RaftLog::open(&log_dir::resolve_log_dir(data_dir)?)?;
     recover::apply_remaining_log_entries(&machine, &mut log)
@@ -142,7 +145,7 @@ async fn replay_log_and_checkpoint(data_dir: &Path, failed: impl Fn() -> String)
 }
 
 /// Keeps the data of a member that is none any more where it is not taken for one again.
-fn rename_data_dir_to_old(data_dir: &Path) -> std::io::Result<()> {
+fn rename_member_data_dir_to_old(data_dir: &Path) -> std::io::Result<()> {
     log_dir::delete_external_log(data_dir);
     let old = data_dir.with_extension("old");
     file::none_if_not_found(fs::remove_dir_all(&old))?;

@@ -295,7 +295,7 @@ impl RaftNode {
                         Err(PeerCallError::NotSent(_)) => PeerResponse::NotLeader,
                         // That the other one has stopped is not true of this one.
                         Err(_) | Ok(PeerResponse::Refused(EtcdError::Stopped)) => {
-                            retry_or_timeout_response(&question)
+                            retry_response_only_if_idempotent(&question)
                         }
                         Ok(answer) => answer,
                     }
@@ -360,7 +360,7 @@ fn wrong_response_kind_error() -> EtcdError {
 
 /// The result of a question that another member may have heard, and did not answer: it is asked
 /// again only if it may be heard twice.
-fn retry_or_timeout_response(question: &PeerRequest) -> PeerResponse {
+fn retry_response_only_if_idempotent(question: &PeerRequest) -> PeerResponse {
     if question.is_idempotent() {
         PeerResponse::NotLeader
     } else {

@@ -59,7 +59,7 @@ pub fn restore_member_from_snapshot(
     )
     .map_err(|error| error.with_prefix(&file.display().to_string()))
     .and_then(|revision| {
-        let cluster = super::super::ids::derive_cluster_id(members.keys().copied());
+        let cluster = super::super::ids::hash_member_ids_to_cluster_id(members.keys().copied());
         MemberBootstrapRecord::new(cluster, own, config, members).write(directory)?;
         if let Some(elsewhere) = &config.log_dir {
             log_dir::ensure_external_log_dir(directory, elsewhere)?;

@@ -62,7 +62,7 @@ impl RaftNode {
     ) -> Result<Self> {
         let (id, cluster) = (identity.member, identity.cluster);
         let links = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
-        let (machine, log) = open_or_recover_state_and_log(config, identity).await?;
+        let (machine, log) = open_state_and_log_or_force_new_cluster(config, identity).await?;
         if config.initial_corrupt_check {
             check_hash_matches_peers(&machine, &links, id).await?;
         }
@@ -187,10 +187,10 @@ async fn resolve_new_identity(
     if config.bootstrap == InitialClusterState::Existing {
         return fetch_identity_from_peers(config, connector).await;
     }
-    let cluster = ids::derive_cluster_id(members.keys().copied());
+    let cluster = ids::hash_member_ids_to_cluster_id(members.keys().copied());
     let mut answers: FuturesUnordered<_> = listeners
         .iter()
-        .map(|listener| peer::serve_empty_member_list(own, cluster, listener))
+        .map(|listener| peer::tell_joining_peers_no_members_yet(own, cluster, listener))
         .collect();
     tokio::select! {
         refused = reject_repeated_bootstrap(config, connector, cluster, own) => refused?,
@@ -352,7 +352,7 @@ fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own: &str) -> 
 }
 
 /// Opens the state and the log, as those of a new cluster if they are to become that.
-async fn open_or_recover_state_and_log(
+async fn open_state_and_log_or_force_new_cluster(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
 ) -> Result<(StateMachine, RaftLog)> {

@@ -17,7 +17,7 @@ use super::super::MemberId;
 use super::super::config::MemberUrl;
 use super::super::tls::PeerConnector;
 use super::frame::{self, PeerFrame, PeerFrameKind};
-use super::lag::SnapshotCatchUpState;
+use super::lag::CatchUpLogRetention;
 use super::messages::{HandshakeRejectionReason, PeerCallError, PeerHello, PeerHelloResponse};
 use netpipe_base::lock_ignoring_poison;
 
@@ -92,14 +92,14 @@ impl PendingResponses {
 }
 
 #[derive(Debug)]
-pub(super) struct PeerStream {
+pub(super) struct MultiplexedRequestStream {
     id: u32,
     out: mpsc::Sender<Vec<u8>>,
     answers: mpsc::UnboundedReceiver<PeerFrame>,
     waiting: Arc<PendingResponses>,
 }
 
-impl PeerStream {
+impl MultiplexedRequestStream {
     pub(super) async fn send(&self, kind: PeerFrameKind, body: &impl Serialize) -> io::Result<()> {
         self.queue_frame(frame::encode(kind, self.id, body)?).await
     }
@@ -121,7 +121,7 @@ impl PeerStream {
     }
 }
 
-impl Drop for PeerStream {
+impl Drop for MultiplexedRequestStream {
     fn drop(&mut self) {
         lock_ignoring_poison(&self.waiting.sinks).remove(&self.id);
     }
@@ -187,9 +187,9 @@ impl PeerConnection {
         stale || self.waiting.closed.load(Ordering::Relaxed)
     }
 
-    pub(super) fn open_stream(&self) -> PeerStream {
+    pub(super) fn open_stream(&self) -> MultiplexedRequestStream {
         let (sink, answers) = mpsc::unbounded_channel();
-        PeerStream {
+        MultiplexedRequestStream {
             id: self.register_response_sender(ResponseSender::Many(sink)),
             out: self.out.clone(),
             answers,
@@ -317,7 +317,7 @@ pub(in super::super) struct PeerConnectionPool {
     book: Mutex<HashMap<MemberId, Vec<String>>>,
     /// The members that said that this one is a stranger.
     estranged: Mutex<HashMap<MemberId, Instant>>,
-    pub(in super::super) lag: SnapshotCatchUpState,
+    pub(in super::super) lag: CatchUpLogRetention,
 }
 
 impl PeerConnectionPool {
@@ -329,7 +329,7 @@ impl PeerConnectionPool {
             links: Mutex::default(),
             book: Mutex::default(),
             estranged: Mutex::default(),
-            lag: SnapshotCatchUpState::default(),
+            lag: CatchUpLogRetention::default(),
         }
     }
 

@@ -112,11 +112,11 @@ fn fill_header(kind: PeerFrameKind, id: u32, mut frame: Vec<u8>) -> io::Result<V
     head[0..4].copy_from_slice(&length.to_le_bytes());
     head[4] = kind as u8;
     head[8..12].copy_from_slice(&id.to_le_bytes());
-    head[12..16].copy_from_slice(&compute_checksum(kind as u8, id, body).to_le_bytes());
+    head[12..16].copy_from_slice(&compute_xxh3_checksum(kind as u8, id, body).to_le_bytes());
     Ok(frame)
 }
 
-fn compute_checksum(kind: u8, id: u32, body: &[u8]) -> u32 {
+fn compute_xxh3_checksum(kind: u8, id: u32, body: &[u8]) -> u32 {
     let seed = u64::from(id) << 8 | u64::from(kind);
     (xxh3_64_with_seed(body, seed) >> 32) as u32
 }
@@ -147,7 +147,7 @@ pub(super) async fn receive(
     if read < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    if compute_checksum(kind as u8, id, &body) != sum {
+    if compute_xxh3_checksum(kind as u8, id, &body) != sum {
         return Err(wrong("a frame is damaged"));
     }
     Ok(Some(PeerFrame { kind, id, body }))

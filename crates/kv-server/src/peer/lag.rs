@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The log's information about members that are behind.
 #[derive(Debug, Default)]
-pub(in super::super) struct SnapshotCatchUpState {
+pub(in super::super) struct CatchUpLogRetention {
     /// One more of it for each state under way.
     states: Arc<()>,
     floor: AtomicU64,
 }
 
-impl SnapshotCatchUpState {
+impl CatchUpLogRetention {
     /// Whether any member is sent the state. It will need what is in the log behind that.
     pub(in super::super) fn is_sending_snapshot(&self) -> bool {
         Arc::strong_count(&self.states) > 1

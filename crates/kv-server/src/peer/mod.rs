@@ -16,4 +16,4 @@ mod tests;
 pub(super) use client::{PeerConnectionPool, fetch_member_list};
 pub(super) use messages::{MemberChange, PeerCallError, PeerRequest, PeerResponse};
 pub(super) use raft_network::RaftClientFactory;
-pub(super) use server::{PeerRequestHandler, serve_empty_member_list, serve_peers};
+pub(super) use server::{PeerRequestHandler, serve_peers, tell_joining_peers_no_members_yet};

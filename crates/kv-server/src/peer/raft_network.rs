@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::super::state_machine::LocalOrReceivedSnapshot;
 use super::super::{MemberId, RaftMember, TypeConfig};
-use super::client::{PeerConnectionPool, PeerConnectionPurpose, PeerStream};
+use super::client::{MultiplexedRequestStream, PeerConnectionPool, PeerConnectionPurpose};
 use super::frame::PeerFrameKind;
 use super::messages::{PeerCallError, SnapshotStartMessage};
 use crate::stats;
@@ -99,7 +99,7 @@ type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>
 struct AppendPipeline<S> {
     links: Arc<PeerConnectionPool>,
     input: Option<S>,
-    channel: PeerStream,
+    channel: MultiplexedRequestStream,
     pending: usize,
     last: Instant,
     /// The peer, if this stream carries heartbeats. Only they measure the network: entries also wait for its disk.
@@ -124,7 +124,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
                     self.last = Instant::now();
                     return Some(answer.map_err(|error| io_error_to_rpc_error(&error)));
                 }
-                request = next_from_optional_stream(&mut self.input), if more => match request {
+                request = next_item_or_none(&mut self.input), if more => match request {
                     Some(request) => {
                         if self.pending == 0 {
                             self.last = Instant::now();
@@ -149,7 +149,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     }
 }
 
-async fn next_from_optional_stream<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
+async fn next_item_or_none<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
     input.as_mut()?.next().await
 }
 
@@ -265,7 +265,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
 
 /// Sends a snapshot piece by piece; the connection's backlog bounds how many are under way.
 async fn send_snapshot(
-    mut channel: PeerStream,
+    mut channel: MultiplexedRequestStream,
     vote: VoteOf<TypeConfig>,
     snapshot: SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {

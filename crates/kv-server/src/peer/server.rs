@@ -93,7 +93,7 @@ pub(in super::super) async fn serve_peers(
 
 /// Tells those who ask that this member begins too, while it asks others itself: two that start at once
 /// would wait for each other. Does not end.
-pub(in super::super) async fn serve_empty_member_list(
+pub(in super::super) async fn tell_joining_peers_no_members_yet(
     own: MemberId,
     cluster: u64,
     listener: &ConnectionListener,
@@ -102,7 +102,7 @@ pub(in super::super) async fn serve_empty_member_list(
         match listener.accept_one().await {
             Some(new) => drop(tokio::spawn(timeout(
                 HANDSHAKE_TIMEOUT,
-                reply_with_empty_member_list(own, cluster, new),
+                tell_joining_peer_no_members_yet(own, cluster, new),
             ))),
             None => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
@@ -110,7 +110,7 @@ pub(in super::super) async fn serve_empty_member_list(
 }
 
 /// Others than those who ask come again when it serves.
-async fn reply_with_empty_member_list(
+async fn tell_joining_peer_no_members_yet(
     own: MemberId,
     cluster: u64,
     connection: impl Future<Output = Option<IncomingConnection>>,

@@ -18,7 +18,7 @@ use super::members::{
 };
 use crate::service::{RouterHttpResponse, status_to_trailers};
 use netpipe_store::etcd::{
-    is_long_running_method, is_member_unavailable, was_not_executed, was_not_sent,
+    is_member_unavailable, is_streaming_or_blocking_rpc, was_not_executed, was_not_sent,
 };
 use netpipe_store::proto::etcdserverpb::RangeRequest;
 
@@ -70,7 +70,7 @@ impl RequestForwarder {
         head.extensions.clear();
         // The server of this call ends it in time.
         head.headers.remove("grpc-timeout");
-        add_grpc_gateway_header(&mut head.headers);
+        add_header_disabling_cert_auth(&mut head.headers);
         let answer = match head.uri.path() {
             KEEP_ALIVE_METHOD => {
                 self.forward_stream(http::Request::from_parts(head, body))
@@ -145,7 +145,7 @@ impl RequestForwarder {
         request: http::Request<Body>,
         is_read: bool,
     ) -> Result<RouterHttpResponse, Status> {
-        let waits = is_long_running_method(request.uri().path());
+        let waits = is_streaming_or_blocking_rpc(request.uri().path());
         let mut transport = member.transport();
         let mut exchange = transport.call(request);
         if waits {
@@ -194,7 +194,7 @@ impl RequestForwarder {
 }
 
 /// Has members not take the proxy's certificate for that of who asks (etcd: `AuthInfoFromTLS`).
-pub fn add_grpc_gateway_header(head: &mut http::HeaderMap) {
+pub fn add_header_disabling_cert_auth(head: &mut http::HeaderMap) {
     let any = http::HeaderValue::from_static("*/*");
     head.insert("grpcgateway-accept", any);
 }

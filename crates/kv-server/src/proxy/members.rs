@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use netpipe_base::Result;
-use netpipe_store::KvUrl;
+use netpipe_store::MemberEndpointUrl;
 use netpipe_store::etcd::{
     EtcdConnection, FailoverTransport, KvClientConfig, is_member_unavailable,
 };
@@ -30,7 +30,7 @@ const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct UpstreamMember {
-    url: KvUrl,
+    url: MemberEndpointUrl,
     transport: FailoverTransport,
     /// For watches: clients that do not read an answer hold up all that comes by the same connection.
     watching: FailoverTransport,
@@ -69,7 +69,7 @@ pub struct UpstreamMemberPool {
 }
 
 impl UpstreamMember {
-    fn new(access: &KvClientConfig, url: &KvUrl, is_given: bool) -> Result<Self> {
+    fn new(access: &KvClientConfig, url: &MemberEndpointUrl, is_given: bool) -> Result<Self> {
         let mut access = access.clone();
         access.endpoints = vec![url.clone()];
         access.request_timeout = SLOW_MEMBER_TIMEOUT;

@@ -26,13 +26,13 @@ use tonic::transport::Server;
 
 use self::members::UpstreamMemberPool;
 pub use self::registration::ProxyRegistrar;
-use self::request_router::ProxyRequestRouter;
+use self::request_router::ProxyServiceDispatcher;
 use super::config::{MemberTlsConfig, MemberUrl, parse_client_urls};
 use super::serve::{
-    MAX_METRICS_CONNECTIONS, apply_connection_limit, bind_listeners, install_shutdown_signals,
+    MAX_METRICS_CONNECTIONS, bind_listeners, install_shutdown_signals, with_shared_connection_limit,
 };
 use super::service::MAX_STREAMS;
-use super::tls::{self, ConnectionListener, TlsListenerKind, TlsPolicy};
+use super::tls::{self, ConnectionListener, TlsListenerKind, TlsVersionsAndCiphers};
 use super::{fd_limit, sd_notify};
 use netpipe_base::{Error, Result, escape_truncated};
 use netpipe_store::etcd::{KvClientConfig, WriteCoalescingStream};
@@ -55,7 +55,7 @@ pub struct ProxyConfig {
     /// What clients are told that ask for the members; none: the members.
     pub advertise: Option<String>,
     pub tls: MemberTlsConfig,
-    pub terms: TlsPolicy,
+    pub terms: TlsVersionsAndCiphers,
     /// Where a certificate is kept that the proxy makes for itself.
     pub directory: PathBuf,
     /// Listen beyond this host without TLS.
@@ -111,8 +111,8 @@ impl ProxyConfig {
             bind_listeners("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
         let monitors = bind_listeners("--metrics-addr", &mut self.monitors, tls, insecure).await?;
         Ok([
-            apply_connection_limit(clients, fd_limit::raise_fd_limit_for_clients()?),
-            apply_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
+            with_shared_connection_limit(clients, fd_limit::raise_fd_limit_for_clients()?),
+            with_shared_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
         ])
     }
 
@@ -142,7 +142,7 @@ pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     let [clients, monitors] = config.bind_listeners().await?;
     let told = install_shutdown_signals()?;
     let members = UpstreamMemberPool::new(&config.access)?;
-    let front = ProxyRequestRouter::new(&members, &config)?;
+    let front = ProxyServiceDispatcher::new(&members, &config)?;
     let mut serving = JoinSet::new();
     for (front, listeners) in [(front.clone_for_metrics_port(), monitors), (front, clients)] {
         for listener in listeners {

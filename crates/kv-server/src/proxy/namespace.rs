@@ -129,7 +129,7 @@ fn add_key_prefix(namespace: &KeyNamespace, message: &mut DynamicMessage) -> Res
             set("range_end", end);
         }
     }
-    nested_messages_mut(message).try_for_each(|part| add_key_prefix(namespace, part))
+    child_protobuf_messages_mut(message).try_for_each(|part| add_key_prefix(namespace, part))
 }
 
 /// Takes the prefix off all keys of an answer. A lease may have other keys too, which are left out.
@@ -145,11 +145,13 @@ fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
             _ => {}
         }
     }
-    nested_messages_mut(message).for_each(|part| strip_key_prefix(prefix, part));
+    child_protobuf_messages_mut(message).for_each(|part| strip_key_prefix(prefix, part));
 }
 
 /// The messages within a message.
-fn nested_messages_mut(message: &mut DynamicMessage) -> impl Iterator<Item = &mut DynamicMessage> {
+fn child_protobuf_messages_mut(
+    message: &mut DynamicMessage,
+) -> impl Iterator<Item = &mut DynamicMessage> {
     let values = message.fields_mut().flat_map(|(_, value)| match value {
         Value::List(all) => all.as_mut_slice(),
         one => std::slice::from_mut(one),

@@ -27,7 +27,7 @@ use pb::watch_server::WatchServer;
 
 /// The proxy as clients see it. Clones are of one.
 #[derive(Clone)]
-pub struct ProxyRequestRouter {
+pub struct ProxyServiceDispatcher {
     parts: Arc<RouterServices>,
     serves: ServingMode,
 }
@@ -49,7 +49,7 @@ struct RouterServices {
     most: usize,
 }
 
-impl ProxyRequestRouter {
+impl ProxyServiceDispatcher {
     pub fn new(members: &Arc<UpstreamMemberPool>, config: &ProxyConfig) -> Result<Self> {
         let way = RequestForwarder::new(members, config.most);
         let feeds = SharedUpstreamWatches::new(way.clone());
@@ -171,7 +171,7 @@ impl ProxyRequestRouter {
     }
 }
 
-impl Service<http::Request<Body>> for ProxyRequestRouter {
+impl Service<http::Request<Body>> for ProxyServiceDispatcher {
     type Response = RouterHttpResponse;
     type Error = Infallible;
     type Future = BoxFuture<RouterHttpResponse, Infallible>;

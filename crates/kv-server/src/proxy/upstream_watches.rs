@@ -11,11 +11,11 @@ use tokio::time::{sleep, timeout};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Status, Streaming};
 
-use super::forwarder::{RequestForwarder, add_grpc_gateway_header};
+use super::forwarder::{RequestForwarder, add_header_disabling_cert_auth};
 use super::members::{MemberSelectionPolicy, SLOW_MEMBER_TIMEOUT, UpstreamMember};
 use netpipe_base::lock_ignoring_poison;
 use netpipe_store::Revision;
-use netpipe_store::etcd::new_request_stream;
+use netpipe_store::etcd::new_channel_with_first_request;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
@@ -51,7 +51,7 @@ impl AuthHeaders {
 
     pub fn build_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        add_grpc_gateway_header(request.metadata_mut().as_mut());
+        add_header_disabling_cert_auth(request.metadata_mut().as_mut());
         for (name, value) in &self.0 {
             request.metadata_mut().insert(*name, value.clone());
         }
@@ -319,7 +319,7 @@ impl SharedUpstreamWatches {
                     },
                     () = asked.notified() => {
                         let question = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                        let _ = requests.send(union_to_watch_request(question)).await;
+                        let _ = requests.send(wrap_oneof_in_watch_request(question)).await;
                     }
                 }
             };
@@ -402,7 +402,7 @@ pub fn is_canceled_for_auth_token(refused: &pb::WatchResponse) -> bool {
         .any(|word| refused.cancel_reason.contains(word))
 }
 
-fn union_to_watch_request(union: RequestUnion) -> pb::WatchRequest {
+fn wrap_oneof_in_watch_request(union: RequestUnion) -> pb::WatchRequest {
     pb::WatchRequest {
         request_union: Some(union),
     }
@@ -430,7 +430,7 @@ async fn open_watch_stream(
         prev_kv: wish.prev_kv,
         ..pb::WatchCreateRequest::default()
     });
-    let (sender, requests) = new_request_stream(union_to_watch_request(create));
+    let (sender, requests) = new_channel_with_first_request(wrap_oneof_in_watch_request(create));
     let mut request = wish.who.build_request(requests);
     let yes = AsciiMetadataValue::from_static("true");
     request.metadata_mut().insert("hasleader", yes);

@@ -21,7 +21,7 @@ pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf)
             .iter()
             .flat_map(|(_, member)| dialable_client_urls(member, &tls));
         if let Err(error) =
-            local_member::write_members_file(&socket, &urls.collect::<Vec<_>>(), &tls)
+            local_member::save_member_urls_and_tls_paths(&socket, &urls.collect::<Vec<_>>(), &tls)
         {
             tracing::warn!(
                 "this host cannot use the other members while this one is away: {error}"

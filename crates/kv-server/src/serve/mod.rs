@@ -26,7 +26,7 @@ use super::service::{CLUSTER_VERSION, EtcdServices};
 use super::tls::{self, ConnectionListener, PeerConnector, ReloadingTls, TlsListenerKind};
 use super::{RaftNode, fd_limit, sd_notify};
 use netpipe_base::{Error, Result, ResultExt as _, since_epoch};
-use netpipe_store::local_member::{host_store_socket_path, separate_store_socket_path};
+use netpipe_store::local_member::{custom_data_dir_member_socket_path, host_store_socket_path};
 
 /// How many connections there may be to the port for health and metrics.
 pub(super) const MAX_METRICS_CONNECTIONS: usize = 32;
@@ -47,7 +47,7 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     let mut told = install_shutdown_signals()?;
     let starting = async {
         let node = RaftNode::start(&config, PeerConnector::new(peer_tls), peers).await?;
-        let of_host = bind_local_socket_and_track_peers(&node)?;
+        let of_host = bind_unix_socket_and_sync_members_file(&node)?;
         let mut ready = pin!(node.publish_and_wait_ready());
         let soon = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await;
         // etcd's units wait for the majority.
@@ -115,16 +115,18 @@ fn spawn_client_servers(
 
 /// The socket for the netpipe of this host. A member with its data elsewhere has one only if the
 /// state directory is there, and no other such member was first.
-fn bind_local_socket_and_track_peers(node: &RaftNode) -> Result<Option<ConnectionListener>> {
+fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let (path, listener) = match (&node.config().local, &node.config().state_dir) {
         (Some(state_dir), _) => (
             host_store_socket_path(state_dir),
             bind_unix_socket(&host_store_socket_path(state_dir))?,
         ),
-        (None, Some(state_dir)) => match bind_unix_socket(&separate_store_socket_path(state_dir)) {
-            Ok(listener) => (separate_store_socket_path(state_dir), listener),
-            Err(_) => return Ok(None),
-        },
+        (None, Some(state_dir)) => {
+            match bind_unix_socket(&custom_data_dir_member_socket_path(state_dir)) {
+                Ok(listener) => (custom_data_dir_member_socket_path(state_dir), listener),
+                Err(_) => return Ok(None),
+            }
+        }
         (None, None) => return Ok(None),
     };
     tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(
@@ -205,14 +207,14 @@ async fn bind_all_listeners(
         limited.or_fail_with(|| "cannot apply --max-segment-size".into())?;
     }
     Ok([
-        apply_connection_limit(clients, fd_limit::raise_fd_limit_for_clients()?),
-        apply_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
+        with_shared_connection_limit(clients, fd_limit::raise_fd_limit_for_clients()?),
+        with_shared_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
         peers,
     ])
 }
 
 /// Has listeners share so many places for connections.
-pub(super) fn apply_connection_limit(
+pub(super) fn with_shared_connection_limit(
     listeners: Vec<ConnectionListener>,
     places: usize,
 ) -> Vec<ConnectionListener> {
@@ -241,7 +243,8 @@ pub(super) async fn bind_listeners(
         let tcp =
             tcp.map_err(|error| error.with_hint(format!("set {flag} to another address or port")))?;
         let address = tcp.local_addr().or_fail_with(failed)?;
-        let tls = tls::select_listener_tls(flag, url.tls, address, tls.as_ref(), insecure)?;
+        let tls =
+            tls::require_https_cert_or_loopback(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();
         // Clients resolve this name to either address, and a host may have no IPv6.
         if url.host == LOCALHOST

@@ -12,7 +12,7 @@ use crate::{
 };
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::etcdserverpb::request_op::Request as OpRequest;
-use netpipe_store::state::check_txn;
+use netpipe_store::state::check_txn_is_well_formed;
 use netpipe_store::{
     DeleteRequest, Op, OpResponse, PutRequest, RangeRequest, RangeResponse, Txn, TxnResponse,
 };
@@ -95,7 +95,7 @@ impl pb::kv_server::Kv for EtcdServices {
                     self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size)
                         .await?;
                 }
-                check_txn(&txn).map_err(EtcdError::from)?;
+                check_txn_is_well_formed(&txn).map_err(EtcdError::from)?;
                 self.propose_txn(who, txn).await?
             }
             reads => {

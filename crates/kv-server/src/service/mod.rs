@@ -106,7 +106,7 @@ impl EtcdServices {
         runtimes: Vec<Handle>,
     ) -> netpipe_base::Result<()> {
         let node = self.node.clone();
-        let is_user = move |client: &super::tls::CertNameAndRevocationRole| {
+        let is_user = move |client: &super::tls::CertNameAndRevokingAuthRole| {
             node.state_machine()
                 .auth()
                 .state()

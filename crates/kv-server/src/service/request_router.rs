@@ -76,7 +76,7 @@ impl MemberRequestRouter {
         self.0.services.max_message_bytes()
     }
 
-    pub fn dispatch_grpc(&self, request: http::Request<Body>) -> MeteredGrpcCall {
+    pub fn dispatch_grpc(&self, request: http::Request<Body>) -> StatusCountingGrpcCall {
         let parts = &*self.0;
         let calls = &parts.services.calls;
         let path = request.uri().path();
@@ -89,7 +89,7 @@ impl MemberRequestRouter {
             .check_leader_and_learner(path, request.headers())
         {
             let answer = Status::from(refused).into_http();
-            return MeteredGrpcCall::new(Box::pin(ready(Ok(answer))), method);
+            return StatusCountingGrpcCall::new(Box::pin(ready(Ok(answer))), method);
         }
         let inner: BoxFuture<RouterHttpResponse, Infallible> = match service {
             Some("etcdserverpb.KV") => parts.kv.clone().call(request),
@@ -105,12 +105,12 @@ impl MemberRequestRouter {
         };
         if led {
             let services = parts.services.clone();
-            return MeteredGrpcCall::new(
+            return StatusCountingGrpcCall::new(
                 Box::pin(async move { services.end_stream_on_leader_loss(inner).await }),
                 method,
             );
         }
-        MeteredGrpcCall::new(inner, method)
+        StatusCountingGrpcCall::new(inner, method)
     }
 }
 
@@ -185,7 +185,7 @@ pub fn is_grpc_request(request: &http::Request<Body>) -> bool {
 }
 
 pub enum RouterResponseFuture {
-    Grpc(MeteredGrpcCall),
+    Grpc(StatusCountingGrpcCall),
     Plain(Pin<Box<dyn Future<Output = RouterHttpResponse> + Send>>),
 }
 
@@ -201,12 +201,12 @@ impl Future for RouterResponseFuture {
 }
 
 /// A call whose end is counted, and whose errors are in the words of etcd's gRPC library.
-pub struct MeteredGrpcCall {
+pub struct StatusCountingGrpcCall {
     inner: BoxFuture<RouterHttpResponse, Infallible>,
     method: Option<Arc<GrpcMethodCounters>>,
 }
 
-impl MeteredGrpcCall {
+impl StatusCountingGrpcCall {
     fn new(
         inner: BoxFuture<RouterHttpResponse, Infallible>,
         method: Option<Arc<GrpcMethodCounters>>,
@@ -218,7 +218,7 @@ impl MeteredGrpcCall {
     }
 }
 
-impl Future for MeteredGrpcCall {
+impl Future for StatusCountingGrpcCall {
     type Output = Result<RouterHttpResponse, Infallible>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

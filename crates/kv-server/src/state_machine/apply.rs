@@ -113,7 +113,7 @@ impl AppliedStoreData {
         if observer.is_some() {
             writer.start_collecting_events();
         }
-        let reply = write_kv_change(&mut writer, asked)?;
+        let reply = apply_txn_compact_or_lease_op(&mut writer, asked)?;
         if let ApplyResponse::Txn(done) = &reply {
             stats::record_request_ops(&done.responses);
         }
@@ -147,7 +147,7 @@ impl AppliedStoreData {
 
 /// Makes a change of keys or leases. All reasons for a refusal are checked before anything is
 /// changed.
-fn write_kv_change(
+fn apply_txn_compact_or_lease_op(
     writer: &mut MvccWriter<'_>,
     change: &StateMachineOperation,
 ) -> KvResult<ApplyResponse> {

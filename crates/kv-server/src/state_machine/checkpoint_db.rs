@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use super::background_sync;
 use super::checksummed_file::{
-    self, ChecksummedFile, DetectedFileFormat, DiskFullRetryFlags, FORMAT_VERSION,
-    read_state_file_kind,
+    self, ChecksummedFile, DiskFullRetryFlags, FORMAT_VERSION, StateFileFormatCheck,
+    detect_blank_foreign_or_state_file,
 };
 use crate::{TypeConfig, stats};
 use netpipe_base::{Error, private_open_options};
@@ -120,15 +120,17 @@ impl CheckpointDb {
         disk: Arc<dyn StorageFile>,
         waiting: &Arc<DiskFullRetryFlags>,
     ) -> KvResult<Self> {
-        match read_state_file_kind(&*disk)? {
-            DetectedFileFormat::Blank => return Self::create_empty(disk, waiting, RUNTIME_LIMITS),
-            DetectedFileFormat::Foreign => {
+        match detect_blank_foreign_or_state_file(&*disk)? {
+            StateFileFormatCheck::Blank => {
+                return Self::create_empty(disk, waiting, RUNTIME_LIMITS);
+            }
+            StateFileFormatCheck::Foreign => {
                 return Err(KvError::from_storage_error(not_a_state_file_error()));
             }
-            DetectedFileFormat::State(format) if format != FORMAT_VERSION => {
+            StateFileFormatCheck::State(format) if format != FORMAT_VERSION => {
                 return Err(KvError::from_storage_error(format_mismatch_error(format)));
             }
-            DetectedFileFormat::State(_) => {}
+            StateFileFormatCheck::State(_) => {}
         }
         Self::open_redb(disk, waiting, RUNTIME_LIMITS)
     }

@@ -68,25 +68,27 @@ struct BlockChecksums {
 
 /// The contents of the first bytes of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DetectedFileFormat {
+pub(super) enum StateFileFormatCheck {
     Blank,
     Foreign,
     State(u32),
 }
 
-pub(super) fn read_state_file_kind(disk: &dyn StorageFile) -> io::Result<DetectedFileFormat> {
+pub(super) fn detect_blank_foreign_or_state_file(
+    disk: &dyn StorageFile,
+) -> io::Result<StateFileFormatCheck> {
     if disk.len()? < BLOCK_BYTES {
-        return Ok(DetectedFileFormat::Blank);
+        return Ok(StateFileFormatCheck::Blank);
     }
     let mut bytes = [0; 12];
     disk.read(0, &mut bytes)?;
     let [magic @ .., f0, f1, f2, f3] = bytes;
     Ok(if bytes == [0; 12] {
-        DetectedFileFormat::Blank
+        StateFileFormatCheck::Blank
     } else if magic == *MAGIC {
-        DetectedFileFormat::State(u32::from_be_bytes([f0, f1, f2, f3]))
+        StateFileFormatCheck::State(u32::from_be_bytes([f0, f1, f2, f3]))
     } else {
-        DetectedFileFormat::Foreign
+        StateFileFormatCheck::Foreign
     })
 }
 
@@ -102,7 +104,7 @@ pub(super) fn write_header(disk: &dyn StorageFile) -> io::Result<()> {
 }
 
 impl ChecksummedFile {
-    /// Opens what [`read_state_file_kind`] found to be of this format, or [`reset_to_blank_header`] has made.
+    /// Opens what [`detect_blank_foreign_or_state_file`] found to be of this format, or [`reset_to_blank_header`] has made.
     pub(super) fn open(
         disk: Arc<dyn StorageFile>,
         waiting: Arc<DiskFullRetryFlags>,

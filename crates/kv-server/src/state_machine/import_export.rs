@@ -22,7 +22,7 @@ pub fn has_state_file(dir: &Path) -> bool {
 }
 
 /// Removes what a crash left half made.
-pub(super) fn delete_partial_files(dir: &Path) -> io::Result<()> {
+pub(super) fn delete_partial_files_after_crash(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if is_partial_file_name(&entry.file_name()) {

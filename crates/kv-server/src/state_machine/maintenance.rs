@@ -91,7 +91,7 @@ impl StateMachine {
             let made = std::thread::scope(|scope| {
                 let (sender, portions) = mpsc::sync_channel(READ_AHEAD_BATCHES);
                 let rows = &view.rows;
-                let reader = scope.spawn(move || send_uncompacted_row_batches(rows, &sender));
+                let reader = scope.spawn(move || send_retained_rows_to_defragmenter(rows, &sender));
                 // The rows are complete only if their reader says so.
                 let lost = || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
                 let end = std::iter::once_with(|| reader.join().unwrap_or_else(|_| lost()));
@@ -118,7 +118,7 @@ impl StateMachine {
 }
 
 /// Reads the rows that a compaction has left, until nobody takes them.
-fn send_uncompacted_row_batches(
+fn send_retained_rows_to_defragmenter(
     from: &ReadTransaction,
     to: &SyncSender<Vec<SnapshotRow>>,
 ) -> netpipe_store::KvResult<()> {

@@ -116,7 +116,7 @@ impl StateMachine {
         let waiting = Arc::default();
         let image = CheckpointDb::open_or_create(&path, &waiting)?;
         // No other process has it open, so incomplete files are leftovers.
-        import_export::delete_partial_files(dir)
+        import_export::delete_partial_files_after_crash(dir)
             .or_fail_with(|| format!("cannot use the directory {}", dir.display()))?;
         Self::from_checkpoint_db(image, waiting, Some(dir.to_owned()), options).map_err(|error| {
             Error::from(error)

@@ -95,7 +95,7 @@ impl RustlsConfigs {
             .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()
-            .map_err(|cause| unusable_file_error(ca_or_cert_path(files), cause))?;
+            .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
             let verifier = SelfSignedAwareVerifier::<dyn ServerCertVerifier>::new(
                 verifier,
                 parts.unrevoked_ca_certs(),
@@ -127,7 +127,7 @@ impl CertsAndKeys {
             .map(read_certificates)
             .transpose()?;
         let roots = match &trusted {
-            Some(trusted) => Some(build_root_store(ca_or_cert_path(files), trusted)?),
+            Some(trusted) => Some(build_root_store(ca_path_else_cert_path(files), trusted)?),
             None => None,
         };
         let revoked = files.revoked.as_deref().map(read_crls).transpose()?;
@@ -175,7 +175,7 @@ fn build_client_verifier(
                 .only_check_end_entity_revocation()
                 .allow_unknown_revocation_status()
                 .build()
-                .map_err(|cause| unusable_file_error(ca_or_cert_path(files), cause))?;
+                .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
             SelfSignedAwareVerifier::new(usual, parts.unrevoked_ca_certs())
         }
     })
@@ -269,7 +269,7 @@ fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> 
     })
 }
 
-fn ca_or_cert_path(files: &TlsPathsAndPolicy) -> &Path {
+fn ca_path_else_cert_path(files: &TlsPathsAndPolicy) -> &Path {
     files.trusted_ca.as_deref().unwrap_or(&files.cert)
 }
 

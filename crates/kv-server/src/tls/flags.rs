@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{ReloadingTls, TlsPathsAndPolicy, TlsPolicy};
+use super::{ReloadingTls, TlsPathsAndPolicy, TlsVersionsAndCiphers};
 use crate::certs;
 use crate::config::MemberTlsConfig;
 use netpipe_base::{Error, Result};
@@ -63,7 +63,7 @@ fn client_cert_and_key_paths(
 pub fn load_or_create_from_flags(
     side: TlsListenerKind,
     flags: &MemberTlsConfig,
-    terms: &TlsPolicy,
+    terms: &TlsVersionsAndCiphers,
     directory: &Path,
     hosts: &[String],
 ) -> Result<Option<Arc<ReloadingTls>>> {
@@ -98,7 +98,7 @@ pub fn load_or_create_from_flags(
 
 /// Checks a listener against the TLS there is: one whose URL says `https` needs a certificate,
 /// and one without TLS must be on a loopback address. Returns the TLS to listen with.
-pub fn select_listener_tls(
+pub fn require_https_cert_or_loopback(
     flag: &str,
     https: bool,
     address: SocketAddr,

@@ -22,7 +22,7 @@ use tonic::transport::server::Connected;
 
 use super::h2_authority::AuthorityRewriter;
 use super::revalidation::{
-    CertNameAndRevocationRole, ClientAllowedPredicate, ClientCertRevalidator,
+    CertNameAndRevokingAuthRole, ClientAllowedPredicate, ClientCertRevalidator,
 };
 use super::{AsyncByteStream, ReloadingTls, cert_names, tcp_keepalive};
 use crate::stats;
@@ -339,7 +339,7 @@ async fn handshake_and_enqueue(
                     .map(|((tls, edition), chain)| ClientCertRevalidator {
                         client: welcome.map(|it| {
                             (
-                                CertNameAndRevocationRole::new(
+                                CertNameAndRevokingAuthRole::new(
                                     peer.common_name.clone().unwrap_or_default(),
                                     &chain,
                                 ),

@@ -2,7 +2,7 @@
 //! change, so that a certificate is renewed without a restart.
 //!
 //! [`load_or_create_from_flags`] makes sense of the flags; [`ReloadingTls`] is a set of files and what was made of
-//! them. [`select_listener_tls`] decides what a listener uses, and [`ConnectionListener`] accepts clients or members,
+//! them. [`require_https_cert_or_loopback`] decides what a listener uses, and [`ConnectionListener`] accepts clients or members,
 //! in the clear or with TLS; [`PeerConnector`] opens connections to members.
 
 mod cert_names;
@@ -30,12 +30,13 @@ pub(super) use cert_names::parse_common_name;
 pub use connector::{AsyncByteStream, PeerConnector};
 use files::{RustlsConfigs, TlsFileChangeStamps};
 pub use flags::{
-    TlsListenerKind, load_or_create_from_flags, reject_non_loopback_plaintext, select_listener_tls,
+    TlsListenerKind, load_or_create_from_flags, reject_non_loopback_plaintext,
+    require_https_cert_or_loopback,
 };
 use handshake_log::HandshakeFailureLog;
 pub use listener::{ConnectionListener, IncomingConnection, RemoteAddrAndTlsInfo};
-pub use policy::TlsPolicy;
-pub use revalidation::{CertNameAndRevocationRole, ClientAllowedPredicate};
+pub use policy::TlsVersionsAndCiphers;
+pub use revalidation::{CertNameAndRevokingAuthRole, ClientAllowedPredicate};
 
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 
@@ -62,7 +63,7 @@ pub struct TlsPathsAndPolicy {
     /// The names or addresses of which the others' certificates must be for one; any, if there
     /// are none (`--peer-cert-allowed-hostname`).
     pub allowed_hostname: Vec<String>,
-    pub terms: TlsPolicy,
+    pub terms: TlsVersionsAndCiphers,
     /// Whether the certificate is one that a member made for itself (`--peer-auto-tls`): it cannot
     /// be checked, so members that connect accept any.
     pub unchecked: bool,

@@ -10,12 +10,12 @@ use netpipe_base::{Error, Result, escape_truncated};
 
 /// The versions and ciphers that a handshake may end with.
 #[derive(Debug, Clone)]
-pub struct TlsPolicy {
+pub struct TlsVersionsAndCiphers {
     pub(super) versions: Vec<&'static SupportedProtocolVersion>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
-impl Default for TlsPolicy {
+impl Default for TlsVersionsAndCiphers {
     fn default() -> Self {
         Self {
             versions: vec![&TLS13, &TLS12],
@@ -24,7 +24,7 @@ impl Default for TlsPolicy {
     }
 }
 
-impl TlsPolicy {
+impl TlsVersionsAndCiphers {
     /// Interprets `--tls-min-version`, `--tls-max-version` and `--cipher-suites`. As with etcd,
     /// ciphers are chosen for TLS 1.2 alone; empty is all. This server supports only ciphers with
     /// forward secrecy and authentication.
@@ -137,24 +137,24 @@ fn no_supported_cipher_error(ciphers: &[String]) -> Error {
 mod tests {
     use super::*;
 
-    fn count_cipher_suites(terms: &TlsPolicy) -> usize {
+    fn count_cipher_suites(terms: &TlsVersionsAndCiphers) -> usize {
         terms.provider.cipher_suites.len()
     }
 
     #[test]
     fn what_is_named_is_left() {
-        let all = TlsPolicy::new("TLS1.2", "", &[]).unwrap();
+        let all = TlsVersionsAndCiphers::new("TLS1.2", "", &[]).unwrap();
         assert_eq!((all.versions.len(), count_cipher_suites(&all)), (2, 9));
-        let newest = TlsPolicy::new("TLS1.3", "TLS1.3", &[]).unwrap();
+        let newest = TlsVersionsAndCiphers::new("TLS1.3", "TLS1.3", &[]).unwrap();
         assert_eq!(newest.versions, [&TLS13]);
-        let older = TlsPolicy::new("", "TLS1.2", &[]).unwrap();
+        let older = TlsVersionsAndCiphers::new("", "TLS1.2", &[]).unwrap();
         assert_eq!(older.versions, [&TLS12]);
         let named = [
             "TLS_RSA_WITH_AES_128_CBC_SHA",
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
             "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
         ];
-        let some = TlsPolicy::new("", "", &named.map(str::to_owned)).unwrap();
+        let some = TlsVersionsAndCiphers::new("", "", &named.map(str::to_owned)).unwrap();
         assert_eq!(count_cipher_suites(&some), 3 + 2);
     }
 
@@ -172,7 +172,7 @@ mod tests {
             ("", "", &misspelt),
         ] {
             assert!(
-                TlsPolicy::new(least, most, ciphers).is_err(),
+                TlsVersionsAndCiphers::new(least, most, ciphers).is_err(),
                 "{least} {most}"
             );
         }

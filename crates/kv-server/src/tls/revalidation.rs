@@ -11,13 +11,13 @@ use super::ReloadingTls;
 use netpipe_store::local_member::revoked_key_marker_role_name;
 
 /// A client, as its certificate describes it.
-pub struct CertNameAndRevocationRole {
+pub struct CertNameAndRevokingAuthRole {
     pub name: Arc<str>,
     /// The role whose existence revokes the certificate's key.
     pub revocation: String,
 }
 
-impl CertNameAndRevocationRole {
+impl CertNameAndRevokingAuthRole {
     pub(super) fn new(name: Arc<str>, chain: &[CertificateDer<'_>]) -> Self {
         let certificate = chain
             .first()
@@ -37,7 +37,7 @@ impl CertNameAndRevocationRole {
 /// Tells whether a client is still welcome.
 #[derive(Clone)]
 pub struct ClientAllowedPredicate(
-    pub Arc<dyn Fn(&CertNameAndRevocationRole) -> bool + Send + Sync>,
+    pub Arc<dyn Fn(&CertNameAndRevokingAuthRole) -> bool + Send + Sync>,
 );
 
 impl fmt::Debug for ClientAllowedPredicate {
@@ -54,7 +54,7 @@ pub(super) struct ClientCertRevalidator {
     pub since: UnixTime,
     /// The edition of the files by which the chain was verified last.
     pub edition: u64,
-    pub client: Option<(CertNameAndRevocationRole, ClientAllowedPredicate)>,
+    pub client: Option<(CertNameAndRevokingAuthRole, ClientAllowedPredicate)>,
 }
 
 impl ClientCertRevalidator {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::CollectedDenyLogs;
-use super::denied_flow::DeniedFlow;
+use super::denied_flow::DeniedFlowWithContainers;
 use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
 use netpipe_base::{Error, Result};
 use netpipe_spec::TenantName;
@@ -20,7 +20,7 @@ const MAX_NAMED_DESTINATIONS: usize = 5;
 pub struct AccessGraph {
     pub tenant: String,
     pub nodes: Vec<AccessNode>,
-    pub edges: Vec<AccessEdge>,
+    pub edges: Vec<AllowedOrDeniedEdge>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -50,7 +50,7 @@ pub struct AccessNode {
 }
 
 #[derive(Debug, Serialize)]
-pub struct AccessEdge {
+pub struct AllowedOrDeniedEdge {
     /// Indices of nodes.
     pub from: usize,
     pub to: usize,
@@ -65,7 +65,7 @@ pub struct AccessEdge {
 struct AccessGraphBuilder {
     nodes: Vec<AccessNode>,
     indices: BTreeMap<(AccessNodeKind, String), usize>,
-    edges: BTreeMap<(usize, usize, AccessVerdict), AccessEdge>,
+    edges: BTreeMap<(usize, usize, AccessVerdict), AllowedOrDeniedEdge>,
 }
 
 impl AccessGraphBuilder {
@@ -91,11 +91,11 @@ impl AccessGraphBuilder {
         (from, to): (usize, usize),
         state: AccessVerdict,
         ports: &[String],
-    ) -> &mut AccessEdge {
+    ) -> &mut AllowedOrDeniedEdge {
         let edge = self
             .edges
             .entry((from, to, state))
-            .or_insert_with(|| AccessEdge {
+            .or_insert_with(|| AllowedOrDeniedEdge {
                 from,
                 to,
                 state,
@@ -147,7 +147,7 @@ impl AccessGraphBuilder {
     }
 
     /// Adds the noted pairs. Clients outside the tenant are drawn as their keyword, since there may be thousands.
-    fn add_denied_edges(&mut self, all: &[&DeniedFlow<'_>]) {
+    fn add_denied_edges(&mut self, all: &[&DeniedFlowWithContainers<'_>]) {
         let mut destinations: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for seen in all {
             if matches!(seen.peer, FlowPeer::Destination(_)) {
@@ -209,7 +209,11 @@ impl CollectedDenyLogs {
             .collect())
     }
 
-    fn build_tenant_graph(&self, tenant: &TenantName, seen: &[DeniedFlow<'_>]) -> AccessGraph {
+    fn build_tenant_graph(
+        &self,
+        tenant: &TenantName,
+        seen: &[DeniedFlowWithContainers<'_>],
+    ) -> AccessGraph {
         let (mut builder, mut services) =
             (AccessGraphBuilder::default(), BTreeMap::<_, Vec<_>>::new());
         for member in self.members.all.iter().filter(|it| it.tenant == *tenant) {

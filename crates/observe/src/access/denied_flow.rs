@@ -9,7 +9,7 @@ use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPe
 use netpipe_spec::access::{InboundSource, OutboundPeer, TrafficProtocolPort};
 use netpipe_spec::{Target, TenantName};
 
-pub(super) struct DeniedFlow<'s> {
+pub(super) struct DeniedFlowWithContainers<'s> {
     pub host: &'s str,
     pub pair: &'s LoggedFlow,
     /// The container whose list has noted it, if that still has the address.
@@ -25,7 +25,7 @@ pub(super) struct DeniedFlow<'s> {
     pub probes: u64,
 }
 
-impl DeniedFlow<'_> {
+impl DeniedFlowWithContainers<'_> {
     pub fn verdict(&self) -> AccessVerdict {
         if self.pair.is_watched {
             AccessVerdict::Watched
@@ -56,7 +56,7 @@ impl DeniedFlow<'_> {
 }
 
 impl CollectedDenyLogs {
-    pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlow<'_>> {
+    pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlowWithContainers<'_>> {
         let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficProtocolPort), u64> =
             BTreeMap::new();
         for probe in self.notes.values().flat_map(|notes| &notes.probes) {
@@ -82,7 +82,11 @@ impl CollectedDenyLogs {
         all
     }
 
-    fn resolve_flow_names<'s>(&'s self, host: &'s str, pair: &'s LoggedFlow) -> DeniedFlow<'s> {
+    fn resolve_flow_names<'s>(
+        &'s self,
+        host: &'s str,
+        pair: &'s LoggedFlow,
+    ) -> DeniedFlowWithContainers<'s> {
         let (members, tenant) = (&self.members, &pair.tenant);
         let name = |ip: IpAddr| members.name_or_address(tenant, ip);
         let (peer, peer_name) = match pair.other.clone() {
@@ -111,7 +115,7 @@ impl CollectedDenyLogs {
             LoggedPeer::Member(ip) => Some(ip),
             _ => None,
         };
-        DeniedFlow {
+        DeniedFlowWithContainers {
             host,
             pair,
             owner: members.find_by_address(tenant, pair.own),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 use super::CollectedDenyLogs;
-use super::denied_flow::DeniedFlow;
+use super::denied_flow::DeniedFlowWithContainers;
 use super::deny_log::{HostDenyLog, LoggedPeer};
 use super::tenant_attachments::AccessVerdict;
 use netpipe_base::Result;
@@ -48,7 +48,7 @@ pub struct DeniedTrafficRow {
 
 impl DeniedTrafficRow {
     /// The row that a pair belongs to, with nothing counted.
-    fn empty_for_flow(seen: &DeniedFlow<'_>) -> Self {
+    fn empty_for_flow(seen: &DeniedFlowWithContainers<'_>) -> Self {
         let (traffic, list) = (seen.pair.traffic, seen.peer.direction());
         let (own, other) = (seen.owner_name.clone(), seen.peer_name.clone());
         let (from, to) = match list {
@@ -82,7 +82,7 @@ impl DeniedTrafficRow {
         }
     }
 
-    fn add_flow(&mut self, seen: &DeniedFlow<'_>) {
+    fn add_flow(&mut self, seen: &DeniedFlowWithContainers<'_>) {
         let (from, to) = seen.source_and_destination();
         self.packets = self.packets.saturating_add(seen.pair.packets);
         self.hosts.insert(seen.host.to_owned());
@@ -116,7 +116,10 @@ impl CollectedDenyLogs {
         self.aggregate_rows(|seen| target.is_none_or(|target| seen.involves_target(target)))
     }
 
-    fn aggregate_rows(&self, counts: impl Fn(&DeniedFlow<'_>) -> bool) -> Vec<DeniedTrafficRow> {
+    fn aggregate_rows(
+        &self,
+        counts: impl Fn(&DeniedFlowWithContainers<'_>) -> bool,
+    ) -> Vec<DeniedTrafficRow> {
         let mut rows = BTreeMap::new();
         for seen in self.still_denied_flows() {
             if counts(&seen) {

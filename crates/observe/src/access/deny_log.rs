@@ -11,7 +11,7 @@ use super::tenant_attachments::ExternalClientZone;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::host_query::HostQueryKind;
-use netpipe_dns::lookup_report::{self, DnsLookupReport};
+use netpipe_dns::lookup_report::{self, ClientResolvedAndRefusedNames};
 use netpipe_registry::record::{AttachmentRecord, RECORD_VERSION, encode};
 use netpipe_spec::access::TrafficProtocolPort;
 use netpipe_spec::{DnsAlias, TenantName};
@@ -100,7 +100,7 @@ impl HostDenyLog {
         }
         let (lan, lookups) = (
             access::read_host_lan()?,
-            lookup_report::query_lookup_reports(&ctx.state_dir),
+            lookup_report::query_resolved_and_refused_names(&ctx.state_dir),
         );
         for tenant in routers {
             let noted = access::read_deny_log(ctx, &tenant)?;
@@ -131,7 +131,7 @@ impl HostDenyLog {
                     .filter(|it| !link.is_watched || !it.destination_names().iter().any(is_used)),
             );
         }
-        for record in lookup_report::query_removed_attachments(&ctx.state_dir) {
+        for record in lookup_report::query_last_owners_of_freed_ips(&ctx.state_dir) {
             if let Some(tenant) = &record.tenant
                 && (ctx.fabric_overlay().is_some() || access::has_table(ctx, tenant)?)
             {
@@ -193,7 +193,7 @@ fn log_entry_to_flow(
     tenant: &TenantName,
     noted: &DeniedFlowLogEntry,
     lan: &HostLanAddresses,
-    lookups: Option<&DnsLookupReport>,
+    lookups: Option<&ClientResolvedAndRefusedNames>,
 ) -> LoggedFlow {
     let (from, to) = (noted.from, noted.to);
     let (own, other) = match noted.direction {
@@ -224,7 +224,9 @@ fn log_entry_to_flow(
     }
 }
 
-fn refused_lookups_to_flows(link: &DnsLookupReport) -> impl Iterator<Item = LoggedFlow> {
+fn refused_lookups_to_flows(
+    link: &ClientResolvedAndRefusedNames,
+) -> impl Iterator<Item = LoggedFlow> {
     link.refused.iter().filter_map(|(name, queries)| {
         Some(LoggedFlow {
             tenant: link.tenant.clone(),

@@ -35,7 +35,7 @@ pub struct SentTraceProbe {
 /// The probes that a list may still have noted.
 pub fn read_recent(ctx: &Context) -> Vec<SentTraceProbe> {
     let (boot, mut all): (String, Vec<SentTraceProbe>) =
-        cache_file::read(&ctx.state_dir.join(PROBE_LOG_FILE)).unwrap_or_default();
+        cache_file::read_json(&ctx.state_dir.join(PROBE_LOG_FILE)).unwrap_or_default();
     // The counters begin anew at a boot.
     if !ctx.boot_id().is_ok_and(|own| own == boot) {
         return Vec::new();
@@ -52,5 +52,5 @@ pub fn append(ctx: &Context, new: Vec<SentTraceProbe>) {
     all.extend(new);
     let newest = &all[all.len().saturating_sub(MAX_LOGGED_PROBES)..];
     let boot = ctx.boot_id().unwrap_or_default();
-    cache_file::write(&ctx.state_dir.join(PROBE_LOG_FILE), &(boot, newest));
+    cache_file::write_json(&ctx.state_dir.join(PROBE_LOG_FILE), &(boot, newest));
 }

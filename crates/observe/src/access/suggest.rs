@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::CollectedDenyLogs;
-use super::denied_flow::DeniedFlow;
+use super::denied_flow::DeniedFlowWithContainers;
 use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
 use netpipe_spec::access::{
-    AccessList, ListExtensionOutcome, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficProtocolPort,
+    AccessList, ListExtensionPrecision, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficProtocolPort,
 };
 use netpipe_spec::{InboundList, OutboundList, Target, TenantName, join_with_commas};
 use netpipe_tenants::access::desired::AccessDirection;
@@ -79,10 +79,12 @@ impl CollectedDenyLogs {
 fn suggest_for_service(
     first: &AttachmentWithAccessLists,
     members: &[&AttachmentWithAccessLists],
-    seen: &[DeniedFlow<'_>],
+    seen: &[DeniedFlowWithContainers<'_>],
 ) -> Option<AccessListSuggestion> {
-    let inbound = merge_replica_access_lists(members.iter().filter_map(|it| it.inbound.as_ref()));
-    let outbound = merge_replica_access_lists(members.iter().filter_map(|it| it.outbound.as_ref()));
+    let inbound =
+        merge_current_lists_of_replicas(members.iter().filter_map(|it| it.inbound.as_ref()));
+    let outbound =
+        merge_current_lists_of_replicas(members.iter().filter_map(|it| it.outbound.as_ref()));
     let is_watched = inbound.as_ref().is_some_and(|list| list.watch)
         || outbound.as_ref().is_some_and(|list| list.watch);
     let is_repeated = !is_watched && seen.is_empty();
@@ -107,11 +109,11 @@ fn suggest_for_service(
     ] {
         let list = list.as_str();
         notes.extend(match fit {
-            Some(ListExtensionOutcome::Widened) => Some(format!(
+            Some(ListExtensionPrecision::Widened) => Some(format!(
                 "`{list}` allows more than was seen, because a list has at most {MAX_ENTRIES} entries"
             )),
-            Some(ListExtensionOutcome::Full) => Some(format!("`{list}` has no room for the traffic that was seen")),
-            Some(ListExtensionOutcome::Exact) | None => None,
+            Some(ListExtensionPrecision::Full) => Some(format!("`{list}` has no room for the traffic that was seen")),
+            Some(ListExtensionPrecision::Exact) | None => None,
         });
     }
     let host = members.iter().find(|member| member.record.is_host_target());
@@ -138,7 +140,7 @@ fn suggest_for_service(
 }
 
 /// One list for all links of a service. Their lists differ during an update, and in networks with different defaults.
-fn merge_replica_access_lists<'l, E: Clone + PartialEq + 'l>(
+fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
     lists: impl Iterator<Item = &'l AccessList<E>>,
 ) -> Option<AccessList<E>> {
     lists.cloned().reduce(|mut all, mut next| {
@@ -150,14 +152,14 @@ fn merge_replica_access_lists<'l, E: Clone + PartialEq + 'l>(
 }
 
 /// The address of a client that is gone may be any container's tomorrow.
-fn should_suggest_flow(seen: &DeniedFlow<'_>) -> bool {
+fn should_suggest_flow(seen: &DeniedFlowWithContainers<'_>) -> bool {
     !seen.is_only_trace_probes()
         && !seen.is_client_gone
         && !seen.peer.is_masqueraded()
         && !seen.pair.is_searched
 }
 
-fn format_review_notes(seen: &[DeniedFlow<'_>]) -> Vec<String> {
+fn format_review_notes(seen: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
     let (taken, left_out): (Vec<_>, Vec<_>) = seen.iter().partition(|one| should_suggest_flow(one));
     // Any entry for the same end allows its lookups, and the pings of a client.
     let with_ports = taken.iter().filter(|it| it.pair.traffic.ports().is_some());

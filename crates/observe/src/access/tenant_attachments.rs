@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::managed_network::TenantOrNatNetworks;
+use crate::managed_network::TenantAndNatNetworkList;
 use netpipe_base::Result;
 use netpipe_context::{Context, targets};
 use netpipe_plan::router::{names, tenant_snat_range};
@@ -218,13 +218,13 @@ pub struct TenantAttachmentIndex {
     holders: BTreeMap<(TenantName, IpAddr), usize>,
     /// The names of Docker's stopped containers, which keep their addresses.
     stopped: BTreeMap<(TenantName, IpAddr), String>,
-    served: TenantOrNatNetworks,
+    served: TenantAndNatNetworkList,
 }
 
 impl TenantAttachmentIndex {
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut members = Self {
-            served: TenantOrNatNetworks::read(ctx)?,
+            served: TenantAndNatNetworkList::read(ctx)?,
             ..Self::default()
         };
         if members.served.tenants().is_empty() {

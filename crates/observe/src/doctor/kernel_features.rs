@@ -82,7 +82,7 @@ fn probe_link_kind(feature: KernelLinkFeature, scratch: &mut ScratchNetns) -> Fi
     // gretap0, erspan0).
     if let Some(module) = kernel_module::find_unloaded_for_link_kind(feature.link_kind()) {
         return unloaded_module_finding(
-            missing_feature_code(feature),
+            fatal_or_warning_code_if_missing(feature),
             link_check_label(feature),
             &module,
             true,
@@ -113,14 +113,14 @@ fn blocked_module_finding(
     module: &str,
     by_alias: bool,
 ) -> Option<Finding> {
-    let cause = module_blacklist::find_blocking_setting(module, by_alias)?;
+    let cause = module_blacklist::find_blocking_sysctl_cmdline_or_conf(module, by_alias)?;
     let detail = format!("module {module} is blocked by {cause}");
     let fix = format!("lift that block, or load module {module} at boot before it applies");
     Some(code.finding(label, detail).with_fix(fix))
 }
 
 /// How bad it is to lack a kind.
-fn missing_feature_code(feature: KernelLinkFeature) -> FindingCode {
+fn fatal_or_warning_code_if_missing(feature: KernelLinkFeature) -> FindingCode {
     match feature {
         KernelLinkFeature::Veth | KernelLinkFeature::Bridge => FindingCode::HostUnusable,
         _ => FindingCode::HostSetup,
@@ -128,7 +128,7 @@ fn missing_feature_code(feature: KernelLinkFeature) -> FindingCode {
 }
 
 fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Finding {
-    let code = missing_feature_code(feature);
+    let code = fatal_or_warning_code_if_missing(feature);
     if error.errno != libc::EOPNOTSUPP {
         let detail = format!("the kernel refuses to create one: {error}");
         return code.finding(link_check_label(feature), detail);

@@ -31,14 +31,14 @@ pub fn setting_and_permission_findings(
         .into_iter();
     for ((key, value), (_, own)) in entries.zip(given.name_value_pairs()) {
         let source = match (&value, own) {
-            (_, Some(_)) => format_override_source(key),
+            (_, Some(_)) => name_flag_or_env_that_set_option(key),
             (Some(_), None) => file.places.get(key).cloned().unwrap_or_default(),
             (None, None) => "default".into(),
         };
         let Some(value) = value
             .as_ref()
             .map(format_value)
-            .or_else(|| default_value(ctx, key))
+            .or_else(|| default_of_global_option(ctx, key))
         else {
             continue;
         };
@@ -46,7 +46,8 @@ pub fn setting_and_permission_findings(
         all.push(Finding::info(format!("setting {key}"), detail));
     }
     let program = runc_wrapper::current_exe_path().unwrap_or_default();
-    let exposed = permission_check::find_insecure_files(file, places, &program).into_iter();
+    let exposed =
+        permission_check::find_readable_keys_and_writable_paths(file, places, &program).into_iter();
     all.extend(exposed.map(|it| {
         FindingCode::HostSetup
             .finding("permissions", it.what)
@@ -63,7 +64,7 @@ fn format_value(value: &Value) -> String {
     }
 }
 
-fn default_value(ctx: &Context, key: &str) -> Option<String> {
+fn default_of_global_option(ctx: &Context, key: &str) -> Option<String> {
     match key {
         "state-dir" => Some(ctx.state_dir.display().to_string()),
         "host-name" => Some(ctx.host.clone()),
@@ -73,7 +74,7 @@ fn default_value(ctx: &Context, key: &str) -> Option<String> {
     }
 }
 
-fn format_override_source(key: &str) -> String {
+fn name_flag_or_env_that_set_option(key: &str) -> String {
     let option = format!("--{key}");
     let mut typed = std::env::args_os();
     let is_typed = typed.any(|word| word.to_string_lossy().split('=').next() == Some(&option));

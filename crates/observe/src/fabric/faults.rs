@@ -54,7 +54,8 @@ impl LatestBackupTimes {
     pub fn read(ctx: &Context, own: &FabricMembership) -> Result<Self> {
         let kv = ctx.records.kv()?;
         let ca = CaRecord::read(kv, &own.fabric)?.digest;
-        let saved = fabric::read_record::<LastBackupRecord>(kv, &keys::last_backup_key())?;
+        let saved =
+            fabric::get_and_decode_by_key::<LastBackupRecord>(kv, &keys::last_backup_key())?;
         let daily = membership::list_daily_backups(&ctx.state_dir).pop();
         let daily = daily.and_then(|path| path.metadata().ok()?.mtime().try_into().ok());
         Ok(Self {
@@ -103,7 +104,7 @@ pub fn backup_warnings(ctx: &Context, own: &FabricMembership) -> Result<Vec<Find
 }
 
 /// Why this host's member cannot run. It is restarted again and again, so an older error is over.
-fn read_member_error(state_dir: &Path) -> Option<String> {
+fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
     if !FabricFileName::Member
         .path(state_dir)
         .join("member.json")
@@ -142,7 +143,7 @@ fn probe_manager_store_for_error(
 }
 
 /// The cause and the remedy, if a certificate that netpipe does not renew keeps this host from its store.
-pub fn probe_and_explain_tls_failure(
+pub fn probe_store_and_explain_tls_failure(
     remote: &SharedStoreConfig,
     host: &str,
 ) -> Option<(String, String)> {
@@ -184,7 +185,9 @@ fn diagnose_store_outage(
         .records
         .shared_store_config()
         .filter(|_| own.etcd.is_some());
-    if let Some((what, fix)) = etcd.and_then(|it| probe_and_explain_tls_failure(it, &own.name)) {
+    if let Some((what, fix)) =
+        etcd.and_then(|it| probe_store_and_explain_tls_failure(it, &own.name))
+    {
         return (FindingCode::CertificateRefused, what, fix);
     }
 
@@ -200,7 +203,7 @@ fn diagnose_store_outage(
     // The last is another host if possible: a manager always agrees with its own clock.
     let asked = all.iter().rfind(|it| etcd.is_none() && is_open(it.3));
     let read = || probe_manager_store_for_error(state_dir, own.clone(), asked?.0);
-    let crash = read_member_error(state_dir).filter(|_| own.votes);
+    let crash = read_local_member_crash_reason(state_dir).filter(|_| own.votes);
     let error = crash.clone().or_else(read).unwrap_or_default();
     // Only the text of an error passes gRPC and the member's exit.
     let has = |texts: &str| texts.split('|').any(|it| error.to_lowercase().contains(it));

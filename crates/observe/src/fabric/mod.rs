@@ -5,10 +5,11 @@ mod settle;
 
 pub use faults::{
     LatestBackupTimes, NO_AGENT_MESSAGE, START_MEMBERS_HINT, diagnose_host, packet_loss_finding,
-    probe_and_explain_tls_failure,
+    probe_store_and_explain_tls_failure,
 };
 pub use settle::{
-    VOTER_PROMOTION_TIMEOUT, is_settling, shorten_timeout_if_no_quorum, wait_for_settled_status,
+    VOTER_PROMOTION_TIMEOUT, is_store_restore_or_voter_change_recent, shorten_timeout_if_no_quorum,
+    wait_for_settled_status,
 };
 
 use std::net::{IpAddr, SocketAddr};
@@ -123,7 +124,7 @@ impl HostTunnelProbeResult {
 
 /// Probes one host from the hub, which the calling thread is in.
 fn probe_tunnel_to_host(number: u16, mtu: u32, measures: bool) -> HostTunnelProbeResult {
-    let to = names::host_next_hop_ip(number, false);
+    let to = names::overlay_next_hop_ip_of_host(number, false);
     let Some(time) = ping::measure_unfragmented_rtt(to, SMALL_PROBE_BYTES) else {
         return HostTunnelProbeResult::default();
     };
@@ -148,7 +149,7 @@ fn probe_hosts_in_parallel(
     hosts: &mut [&mut (u16, FabricHostStatus)],
     measures: bool,
 ) -> Result<()> {
-    let Some(hub) = lookup::open_hub_netns(ctx)? else {
+    let Some(hub) = lookup::open_fabric_hub_netns(ctx)? else {
         return Ok(());
     };
     // A thread is in the namespace of the one that starts it.
@@ -247,7 +248,7 @@ pub fn probe_and_collect_status(
     }
     let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
     if most.is_none() && !ctx.records.is_offline() {
-        fill_in_voter_health(ctx, own, &mut hosts);
+        probe_which_voters_are_caught_up(ctx, own, &mut hosts);
     }
     let mut faults = faults::find_local_faults(ctx, own, &hosts)?;
     faults.extend(
@@ -296,7 +297,11 @@ pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
 }
 
 /// A manager that no packet reaches has its fault already, and is not waited for again.
-fn fill_in_voter_health(ctx: &Context, own: &FabricMembership, hosts: &mut [FabricHostStatus]) {
+fn probe_which_voters_are_caught_up(
+    ctx: &Context,
+    own: &FabricMembership,
+    hosts: &mut [FabricHostStatus],
+) {
     let voters: Vec<_> = hosts
         .iter_mut()
         .filter(|host| host.role == FabricHostRole::Voter && host.probe.is_none_or(|it| it.small))

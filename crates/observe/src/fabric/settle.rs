@@ -20,7 +20,7 @@ const AGENT_RESTART_GRACE: Duration = Duration::from_secs(5);
 
 /// Whether problems may end by themselves: the hosts are moving to a restored or recovered store, or all tunnels work
 /// and the voters are changing or have just changed.
-pub fn is_settling(ctx: &Context, found: &FabricStatus) -> bool {
+pub fn is_store_restore_or_voter_change_recent(ctx: &Context, found: &FabricStatus) -> bool {
     let hosts = || found.hosts.iter();
     let age = || {
         let file = FabricFileName::Membership
@@ -57,7 +57,10 @@ pub fn wait_for_settled_status(
 ) -> Result<FabricStatus> {
     let deadline = (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
     let mut found = probe_and_collect_status(ctx, own, None, Duration::ZERO)?;
-    while !found.faults.is_empty() && is_settling(ctx, &found) && deadline.sleep_before_retry()? {
+    while !found.faults.is_empty()
+        && is_store_restore_or_voter_change_recent(ctx, &found)
+        && deadline.sleep_before_retry()?
+    {
         let ctx = reopen()?;
         let Some(own) = &ctx.membership else { break };
         found = probe_and_collect_status(&ctx, own, None, Duration::ZERO)?;

@@ -5,13 +5,13 @@ use super::model::{EdgeKind, GraphEdge, GraphElementState, NodeKind};
 use crate::fabric;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_tenants::lookup::open_hub_netns;
+use netpipe_tenants::lookup::open_fabric_hub_netns;
 
 pub(super) fn add_to_graph(ctx: &Context, draft: &mut GraphBuilder<'_>) -> Result<()> {
     let Some(overlay) = ctx.fabric_overlay() else {
         return Ok(());
     };
-    let own = match open_hub_netns(ctx) {
+    let own = match open_fabric_hub_netns(ctx) {
         Ok(Some(_)) => GraphElementState::Up,
         Ok(None) => GraphElementState::Missing,
         Err(_) => GraphElementState::Recorded,

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::host_list;
 use crate::list::{self, KernelLinkState};
-use crate::managed_network::TenantOrNatNetworks;
+use crate::managed_network::TenantAndNatNetworkList;
 use crate::service::AllServicesStatus;
 use model::{EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind};
 use netpipe_base::Result;
@@ -30,7 +30,7 @@ struct GraphBuilder<'a> {
     links: HashMap<String, GraphElementState>,
     /// The names of the kernel's bridges.
     bridges: HashSet<String>,
-    served: &'a TenantOrNatNetworks,
+    served: &'a TenantAndNatNetworkList,
     services: &'a AllServicesStatus,
 }
 
@@ -39,7 +39,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     for broken in &everything.broken {
         ctx.warn(broken.clone());
     }
-    let served = TenantOrNatNetworks::read(ctx)?;
+    let served = TenantAndNatNetworkList::read(ctx)?;
     let services = AllServicesStatus::read(ctx)?;
     let mut draft = GraphBuilder::new(ctx, &served, &services)?;
     let bridges = bridge::list(ctx)?;
@@ -108,7 +108,7 @@ fn kernel_to_graph_state(kernel: KernelLinkState) -> GraphElementState {
 impl<'a> GraphBuilder<'a> {
     fn new(
         ctx: &'a Context,
-        served: &'a TenantOrNatNetworks,
+        served: &'a TenantAndNatNetworkList,
         services: &'a AllServicesStatus,
     ) -> Result<Self> {
         let up = |up: bool| {

@@ -89,7 +89,7 @@ impl GraphTunnelEnd {
 pub(super) fn list_ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<GraphTunnelEnd>> {
     let mut ends = Vec::new();
     let own = tunnel::list_records(ctx)?;
-    for listed in tunnel::list(ctx)? {
+    for listed in tunnel::list_recorded_and_foreign(ctx)? {
         let of_port = listed.port.as_ref().map(|port| port.error.is_none());
         let state = match listed.found.as_ref().map(|found| found.link.up).or(of_port) {
             Some(true) => GraphElementState::Up,

@@ -67,7 +67,7 @@ fn warnings_to_findings(
 }
 
 /// Only denials among a tenant's own containers count. Those of other clients are what the lists are for.
-pub fn find_recent_denials(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_recent_intra_tenant_denials(ctx: &Context) -> Result<Vec<Finding>> {
     let rows = CollectedDenyLogs::recent_intra_tenant_denials(ctx, RECENT_DENIAL_SECS)?.into_iter();
     let all = rows.take(8).map(|row| {
         let (of, from, traffic, entry) = (row.of, row.from, row.traffic, row.entry);

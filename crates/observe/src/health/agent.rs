@@ -6,7 +6,7 @@ use crate::fabric::NO_AGENT_MESSAGE;
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::unix_now_secs;
 use netpipe_context::Context;
-use netpipe_context::agent::{self, AgentProblem, DnsControlRequest};
+use netpipe_context::agent::{self, DnsControlRequest, UnrepairedProblemReport};
 use netpipe_host::setup::{SetupPaths, systemd, units::AGENT_UNIT};
 use netpipe_reconcile::ObjectKind;
 use netpipe_spec::escape_truncated;
@@ -92,7 +92,7 @@ pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) 
         let found = FindingCode::AgentPaused.finding(pause.name.unwrap_or_default(), detail);
         all.push(found.with_fix("netpipe agent resume"));
     }
-    let convert = |code: FindingCode, it: AgentProblem, fix: &str| Finding {
+    let convert = |code: FindingCode, it: UnrepairedProblemReport, fix: &str| Finding {
         has_lasted: it.kind != "store"
             && it.since + code.definition().lasts.as_secs() < unix_now_secs(),
         fix: it.hint.or_else(|| Some(fix.into())),

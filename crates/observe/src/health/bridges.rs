@@ -3,13 +3,13 @@
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_lookup::vlan_bridges::{self, VlanBridge, VlanBridgeNotrackSnapshot};
+use netpipe_lookup::vlan_bridges::{self, VlanBridgeNotrackSnapshot, VlanFilteringBridge};
 use netpipe_plan::link_kind::bridge::{has_risky_mcast_snooping, is_created_by_netpipe};
 use netpipe_sys::firewall::{self, IpFamily};
 
 const REPAIR_HINT: &str = "netpipe check --repair";
 
-pub fn check_vlan_risks(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn check_vlan_snooping_and_fragment_loss(ctx: &Context) -> Result<Vec<Finding>> {
     let tracking = VlanBridgeNotrackSnapshot::read(&mut ctx.open_host_netlink()?)?;
     let mut findings = Vec::new();
     for bridge in &tracking.bridges {
@@ -42,7 +42,7 @@ pub fn check_vlan_risks(ctx: &Context) -> Result<Vec<Finding>> {
 
 /// The cause and its remedy.
 fn explain_trunk_fragment_loss(
-    bridge: &VlanBridge,
+    bridge: &VlanFilteringBridge,
     has_table: bool,
 ) -> Result<Option<(&'static str, String)>> {
     let name = &bridge.link.name;

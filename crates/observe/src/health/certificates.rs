@@ -78,7 +78,7 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
     {
         return Vec::new();
     }
-    let files = read_store_member_certificates(ctx);
+    let files = read_local_member_cert_files(ctx);
     let is_local =
         |member: &MemberCertsAndQuota| files.iter().any(|file| file.contents == member.chain);
     let report = |member: &MemberCertsAndQuota| {
@@ -95,7 +95,7 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
 }
 
 fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
-    let mut files = read_store_member_certificates(ctx);
+    let mut files = read_local_member_cert_files(ctx);
     let has_own_store = ctx
         .membership
         .as_ref()
@@ -145,7 +145,7 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
 }
 
 /// The files of the member that `setup --member` has configured.
-fn read_store_member_certificates(ctx: &Context) -> Vec<CertificateFile> {
+fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
     let options = HostGlobalOptions {
         state_dir: Some(ctx.state_dir.clone()),
         ..HostGlobalOptions::default()

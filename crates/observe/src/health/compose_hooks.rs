@@ -100,14 +100,14 @@ pub(super) fn list_hook_target_containers(
         let is_recorded = container.command.contains("NETPIPE_SIDECAR")
             && (container.state == "running" || is_rebooted);
         if !is_recorded {
-            names.extend(list_containers_hooks_wait_for(container).unwrap_or_default());
+            names.extend(list_sidecar_depends_on_containers(container).unwrap_or_default());
         }
     }
     Ok(names)
 }
 
 /// If this is the sidecar of a Compose project, the first container of each service that its hooks wait for.
-fn list_containers_hooks_wait_for(container: &ListedContainer) -> Option<Vec<String>> {
+fn list_sidecar_depends_on_containers(container: &ListedContainer) -> Option<Vec<String>> {
     let (project, _) =
         compose_project_and_service(&container.labels).filter(|it| it.1.as_str() == "netpipe")?;
     let all = container.labels.get("com.docker.compose.depends_on")?;

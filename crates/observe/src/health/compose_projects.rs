@@ -12,15 +12,15 @@ use netpipe_spec::{escape_truncated, join_with_commas};
 const SEPARATE_TENANTS_HINT: &str =
     "unless that is intended, give each project a network in a tenant of its own";
 
-pub fn check_name_clashes(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn check_service_name_clashes(ctx: &Context) -> Result<Vec<Finding>> {
     let all = ctx.registry()?.read_all_hosts_records()?;
-    Ok(find_name_clashes(&all.attachments.records))
+    Ok(find_service_name_clashes(&all.attachments.records))
 }
 
 /// Sets of names, by a tenant or a network, and a name in it.
 type NamesByScopedName<'r> = BTreeMap<(&'r str, &'r str), BTreeSet<&'r str>>;
 
-fn insert_into_group<'r>(
+fn add_name_to_multimap<'r>(
     groups: &mut NamesByScopedName<'r>,
     key: (&'r str, &'r str),
     name: &'r str,
@@ -28,7 +28,7 @@ fn insert_into_group<'r>(
     groups.entry(key).or_default().insert(name);
 }
 
-fn find_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
+fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
     let [mut backers, mut in_tenant, mut in_network] = [const { NamesByScopedName::new() }; 3];
     let [mut members, mut hosts] = [const { NamesByScopedName::new() }; 2];
     // A container is a backend on only one of its links in a tenant.
@@ -44,16 +44,16 @@ fn find_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
         let network = network.as_str();
         let tenant = record.tenant.as_ref().map_or("", |it| it.as_str());
         for backed in record.services() {
-            insert_into_group(&mut backers, (tenant, backed.name.as_str()), project);
+            add_name_to_multimap(&mut backers, (tenant, backed.name.as_str()), project);
         }
-        insert_into_group(&mut members, (network, project), service);
+        add_name_to_multimap(&mut members, (network, project), service);
         if !backends.contains(&(project, service))
             && record.dns_names().contains(&service.to_ascii_lowercase())
         {
-            insert_into_group(&mut in_tenant, (tenant, service), project);
-            insert_into_group(&mut in_network, (network, service), project);
+            add_name_to_multimap(&mut in_tenant, (tenant, service), project);
+            add_name_to_multimap(&mut in_network, (network, service), project);
             if record.compose.as_ref().is_some_and(|it| it.has_volume) {
-                insert_into_group(&mut hosts, (network, service), &record.owner.host);
+                add_name_to_multimap(&mut hosts, (network, service), &record.owner.host);
             }
         }
     }
@@ -110,7 +110,7 @@ fn find_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
 mod tests {
     use serde_json::json;
 
-    use super::{AttachmentRecord, find_name_clashes};
+    use super::{AttachmentRecord, find_service_name_clashes};
 
     /// From `HOST NETWORK PROJECT SERVICE [volume] [backend] [job]`.
     fn parse_test_attachment(text: &str) -> AttachmentRecord {
@@ -156,7 +156,7 @@ mod tests {
                 None,
             ),
         ] {
-            let found = find_name_clashes(&Vec::from_iter(
+            let found = find_service_name_clashes(&Vec::from_iter(
                 records.split('|').map(parse_test_attachment),
             ));
             assert_eq!(found.len(), usize::from(wanted.is_some()), "{records}");

@@ -1,7 +1,7 @@
 //! Finds the containers of netpipe's networks that their engine should run, and that cannot serve.
 
 use super::compose_hooks::{check_hooks, list_hook_target_containers};
-use super::listening_ports::find_closed_port;
+use super::listening_ports::probe_and_describe_closed_tcp_port;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::disconnected::{self, TargetMissingItsNetwork};
 use netpipe_base::{ErrorKind, Result};
@@ -16,7 +16,7 @@ const RECREATE_HINT: &str = "with Compose, use `up -d --force-recreate` instead"
 const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks again: \
                          docker compose up -d --force-recreate netpipe";
 
-pub fn check_container_states(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding>> {
     let (mut engine, interrupt) = (ctx.connect_engine()?, &ctx.interrupt);
     let records = ctx.registry()?.attachments()?.records;
     let mut networks = engine
@@ -43,7 +43,9 @@ pub fn check_container_states(ctx: &Context) -> Result<Vec<Finding>> {
             && unhealthy.iter().all(|it| it.id != container.id)
             && !status.contains("second");
         let is_hooked = container.network_mode == "none" && hooked.contains(name);
-        let closed = links.iter().find_map(|it| find_closed_port(ctx, it));
+        let closed = links
+            .iter()
+            .find_map(|it| probe_and_describe_closed_tcp_port(ctx, it));
         let is_skipped = match links.is_empty() {
             true => network.is_none() && !is_labelled && !is_hooked,
             false => is_steady && closed.is_none(),
@@ -72,7 +74,9 @@ pub fn check_container_states(ctx: &Context) -> Result<Vec<Finding>> {
                         .with_fix(fix),
                 );
             }
-            condition => all.extend(run_state_to_finding(name, condition?, closed, &links)),
+            condition => all.extend(crashed_or_unhealthy_finding(
+                name, condition?, closed, &links,
+            )),
         }
     }
     stopped.truncate(8);
@@ -120,7 +124,7 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
         .collect())
 }
 
-fn run_state_to_finding(
+fn crashed_or_unhealthy_finding(
     name: &str,
     condition: ContainerRunState,
     closed: Option<String>,

@@ -9,7 +9,7 @@ const CHECK_NAME: &str = "exit";
 
 pub fn check_tenant_exits(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
-    for report in diagnose::read_exit_status_reports(ctx, None)? {
+    for report in diagnose::diagnose_exits_on_this_host(ctx, None)? {
         let (tenant, ways) = (report.tenant, report.ways.join(", and "));
         if !ways.is_empty() {
             all.push(

@@ -25,7 +25,7 @@ pub fn find_old_hosts_and_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>>
             .with_check_name(CHECK_NAME);
         checks.push(found.with_fix("upgrade netpipe on that host"));
     }
-    for block in address_reuse::describe_active_blocks(ctx)? {
+    for block in address_reuse::describe_ips_cut_off_from_hosts(ctx)? {
         let found = FindingCode::FabricAtRisk.finding("addresses", block);
         checks.push(found.with_fix("on that host: netpipe doctor"));
     }

@@ -41,7 +41,7 @@ pub fn find_blocked_traffic(ctx: &Context, answers: bool) -> Result<Vec<Finding>
         check.hidden_unless_used(is_used)
     });
     let conflicts = answers
-        .then(|| fabric_ports::find_conflicts(ctx))
+        .then(|| fabric_ports::find_ports_taken_on_this_host(ctx))
         .transpose()?;
     let conflicts = conflicts.into_iter().flatten().map(|conflict| {
         let found = FindingCode::PortTaken.finding(conflict.port, conflict.to_string());
@@ -82,7 +82,7 @@ fn check_traffic_of_recorded_objects(
     for record in ctx.registry()?.attachments_publishing_ports()? {
         firewall_check::check_published_ports(survey, &served, &record)?;
     }
-    firewall_check::check_fabric_ports(
+    firewall_check::check_ports_published_on_all_hosts(
         survey,
         &served,
         &LocalFabricPorts::read_for_host(ctx)?.forwards,

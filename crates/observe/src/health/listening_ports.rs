@@ -9,7 +9,10 @@ use netpipe_sys::ping::{self, TcpProbeResult};
 use netpipe_sys::{firewall::L4Protocol, listeners, netns::Netns};
 
 /// The reason why a link's TCP clients are refused. None also if the container has just ended.
-pub fn find_closed_port(ctx: &Context, link: &AttachmentRecord) -> Option<String> {
+pub fn probe_and_describe_closed_tcp_port(
+    ctx: &Context,
+    link: &AttachmentRecord,
+) -> Option<String> {
     let list = link.inbound.as_ref().filter(|it| !it.watch);
     if link.publish.is_empty() && list.is_none() {
         return None;

@@ -35,8 +35,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::fabric::{
-    FabricStatus, START_MEMBERS_HINT, VOTER_PROMOTION_TIMEOUT, is_settling,
-    probe_and_collect_status, probe_and_explain_tls_failure,
+    FabricStatus, START_MEMBERS_HINT, VOTER_PROMOTION_TIMEOUT,
+    is_store_restore_or_voter_change_recent, probe_and_collect_status,
+    probe_store_and_explain_tls_failure,
 };
 use crate::finding::{Finding, FindingCode};
 use crate::service::AllServicesStatus;
@@ -142,7 +143,9 @@ impl HealthReport {
             let health = Self::collect(ctx, places, HealthCheckScope::Full);
             let found = health.fabric.as_ref().and_then(|it| it.as_ref().ok());
             let found = found.filter(|_| health.findings.iter().any(Finding::is_problem));
-            if !found.is_some_and(|it| is_settling(ctx, it)) || !deadline.sleep_before_retry()? {
+            if !found.is_some_and(|it| is_store_restore_or_voter_change_recent(ctx, it))
+                || !deadline.sleep_before_retry()?
+            {
                 return Ok(health);
             }
             *ctx = options.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
@@ -227,7 +230,7 @@ fn check_host_and_shared_state(
             let refusal = ctx
                 .records
                 .shared_store_config()
-                .and_then(|it| probe_and_explain_tls_failure(it, &ctx.host));
+                .and_then(|it| probe_store_and_explain_tls_failure(it, &ctx.host));
             let (detail, fix) =
                 refusal.unwrap_or_else(|| (error.to_string(), START_MEMBERS_HINT.into()));
             all.push(FindingCode::StoreFailed.finding("", detail).with_fix(fix));
@@ -239,7 +242,7 @@ fn check_host_and_shared_state(
             all.extend(Finding::from_check_result("services", found));
             all.extend(Finding::from_check_result(
                 "projects",
-                compose_projects::check_name_clashes(ctx),
+                compose_projects::check_service_name_clashes(ctx),
             ));
             all.extend(Finding::from_check_result(
                 "fabric",

@@ -32,7 +32,11 @@ fn collect_config_advice(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
         .retain(|bridge| bridge.records_bridge_itself() && !with_addresses.contains(&bridge.name));
     for bridge in &bridges {
         for nic in bridge.made.iter().flat_map(|made| &made.ports) {
-            all.extend(port::build_unrecorded_port_advice(ctx, &bridge.name, nic));
+            all.extend(port::build_unmanage_advice_by_nic_name(
+                ctx,
+                &bridge.name,
+                nic,
+            ));
         }
     }
     let tunnels = registry.tunnels()?;

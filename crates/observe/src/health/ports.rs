@@ -12,7 +12,7 @@ use netpipe_sys::{addr::InterfaceAddress, firewall, listeners};
 use netpipe_tenants::ports::desired::to_l4_protocol;
 
 /// On its own networks, Docker relays IPv6 clients to a container without IPv6.
-fn check_ipv6_reachability(
+fn find_ports_of_ipv4_only_containers(
     own: &[InterfaceAddress],
     has_ipv4: bool,
     mut all: Vec<AttachmentRecord>,
@@ -37,7 +37,7 @@ fn check_ipv6_reachability(
     )
 }
 
-pub fn check_published_ports(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = ctx.registry()?.attachments_publishing_ports()?;
     let mut found = Vec::new();
     if all.is_empty() {
@@ -47,7 +47,11 @@ pub fn check_published_ports(ctx: &Context) -> Result<Vec<Finding>> {
     let ((_, ipv4), (own, ipv6)) = (family(false)?, family(true).unwrap_or_default());
     let has_ipv4 = ipv4.iter().any(Route::is_default);
     if ipv6.iter().any(Route::is_default) {
-        found.extend(check_ipv6_reachability(&own, has_ipv4, all.clone()));
+        found.extend(find_ports_of_ipv4_only_containers(
+            &own,
+            has_ipv4,
+            all.clone(),
+        ));
     } else if !has_ipv4 {
         let detail =
             "the host has no default route, so only nearby clients reach its published ports";
@@ -74,8 +78,11 @@ pub fn check_published_ports(ctx: &Context) -> Result<Vec<Finding>> {
             if one.protocol == by
                 && !one.fabric
                 && taken.range(one.host_ports()).next().is_some()
-                && let Some((port, holder)) =
-                    listeners::find_port_owner(to_l4_protocol(by), one.address, one.host_ports())
+                && let Some((port, holder)) = listeners::find_first_used_port_and_process(
+                    to_l4_protocol(by),
+                    one.address,
+                    one.host_ports(),
+                )
             {
                 let detail = format!(
                     "{holder} has bound port {port}/{by}, so `{target}` cannot start again"

@@ -24,9 +24,9 @@ pub fn check_installation(ctx: &Context, places: &SetupPaths, answers: bool) -> 
         check_cdi_file_is_current(
             ctx,
             &places.cdi_spec_file(),
-            check_installed_file("devices", &places.cdi_spec_file()),
+            check_file_and_its_program_exist("devices", &places.cdi_spec_file()),
         ),
-        check_installed_file("Podman hook", &places.oci_hook_file()),
+        check_file_and_its_program_exist("Podman hook", &places.oci_hook_file()),
     ];
     let has_member = SettingsFile::load_from_root(&places.root).is_ok_and(|it| it.member.is_some());
     all.extend(check_systemd_units(places, has_member));
@@ -55,14 +55,14 @@ pub fn check_installation(ctx: &Context, places: &SetupPaths, answers: bool) -> 
 }
 
 /// Checks that the file and the program that it names exist.
-fn check_installed_file(name: &str, path: &Path) -> Finding {
+fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
     let shown = path.display();
     match setup::read_configured_program(path) {
         Ok(None) => Finding::info(name, format!("there is no {shown}")).with_fix(SETUP_HINT),
         Ok(Some(_)) if !files::is_writable_only_by_owner(path) => FindingCode::HostSetup
             .finding(name, format!("other users can write {shown}"))
             .with_fix(SETUP_HINT),
-        Ok(Some(_)) if has_legacy_options(path) => {
+        Ok(Some(_)) if file_has_legacy_cli_flags(path) => {
             let detail = format!("{shown} has options of its own, which override the settings");
             FindingCode::HostSetup
                 .finding(name, detail)
@@ -83,7 +83,7 @@ fn check_installed_file(name: &str, path: &Path) -> Finding {
 }
 
 /// Whether a file is of a release that knew no settings.
-fn has_legacy_options(path: &Path) -> bool {
+fn file_has_legacy_cli_flags(path: &Path) -> bool {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     ["--kv", "--host-name", "--ovs-db"]
         .iter()
@@ -103,7 +103,8 @@ fn check_systemd_units(places: &SetupPaths, has_member: bool) -> Vec<Finding> {
         if name == MEMBER_UNIT && !has_member && !unit.as_ref().is_some_and(is_used) {
             return None;
         }
-        let of_file = (name != AGENT_SOCKET_UNIT).then(|| check_installed_file(name, &path));
+        let of_file =
+            (name != AGENT_SOCKET_UNIT).then(|| check_file_and_its_program_exist(name, &path));
         match unit.filter(|unit| unit.load != "not-found") {
             Some(unit) if unit.is_masked() => Some(unit_state_to_finding(&unit)),
             Some(unit) => of_file

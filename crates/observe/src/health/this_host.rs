@@ -50,7 +50,7 @@ pub fn run_all_checks(
     if has_containers {
         all.extend(Finding::from_check_result(
             "containers",
-            containers::check_container_states(ctx),
+            containers::find_crashed_or_unhealthy_containers(ctx),
         ));
     }
     if compares {
@@ -65,10 +65,22 @@ pub fn run_all_checks(
             all.extend(Finding::from_check_result(name, check(ctx)));
         }
     };
-    run("bridges", true, bridges::check_vlan_risks);
-    run("tunnels", compares, tunnels::check_tunnels_and_vlans);
+    run(
+        "bridges",
+        true,
+        bridges::check_vlan_snooping_and_fragment_loss,
+    );
+    run(
+        "tunnels",
+        compares,
+        tunnels::find_tunnel_faults_and_unrecorded_vlans,
+    );
     run("exit", compares, exits::check_tenant_exits);
-    run("ports", compares, ports::check_published_ports);
+    run(
+        "ports",
+        compares,
+        ports::check_port_conflicts_and_default_route,
+    );
     run(
         "access lists",
         compares && is_online,
@@ -92,7 +104,7 @@ pub fn run_all_checks(
     run(
         "denied traffic",
         is_online && has_dns,
-        access_lists::find_recent_denials,
+        access_lists::find_recent_intra_tenant_denials,
     );
     run(
         "network manager",

@@ -18,10 +18,10 @@ use netpipe_spec::join_with_commas;
 /// How many remotes are probed at a time. Each takes two threads and three sockets.
 const MAX_PARALLEL_PROBES: usize = 64;
 
-pub fn check_tunnels_and_vlans(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
     if !tunnel::list_records(ctx)?.is_empty() {
-        all = find_faults(ctx, &TunnelAndBridgeSnapshot::read(ctx)?);
+        all = probe_for_loops_and_broken_tunnels(ctx, &TunnelAndBridgeSnapshot::read(ctx)?);
     }
     // The remotes of a tunnel, and the tunnels of a bridge, may share a fault.
     all.dedup();
@@ -71,7 +71,10 @@ pub fn downgrade_unproven_silent_tunnels(all: &mut [Finding], mut examined: Vec<
     }
 }
 
-fn find_faults(ctx: &Context, seen: &TunnelAndBridgeSnapshot) -> Vec<TunnelFault> {
+fn probe_for_loops_and_broken_tunnels(
+    ctx: &Context,
+    seen: &TunnelAndBridgeSnapshot,
+) -> Vec<TunnelFault> {
     let mut crossings = seen.local_tunnels_per_remote(ctx);
     // A link that is missing or down is among the differences from the records.
     crossings.retain(|it| match it.port {
@@ -80,8 +83,9 @@ fn find_faults(ctx: &Context, seen: &TunnelAndBridgeSnapshot) -> Vec<TunnelFault
     });
     let (bridges, interrupt) = (Vec::from_iter(seen.bridges.values()), &ctx.interrupt);
     let (mut all, loops) = thread::scope(|scope| {
-        let loops = scope.spawn(|| probe_in_parallel(&bridges, |it| probe_for_loop(it, interrupt)));
-        let faults = probe_in_parallel(&crossings, |it| {
+        let loops = scope
+            .spawn(|| run_fault_probes_in_threads(&bridges, |it| probe_for_loop(it, interrupt)));
+        let faults = run_fault_probes_in_threads(&crossings, |it| {
             Some(it.find_fault()?.with_subject(it.ours.record.name.as_str()))
         });
         (faults, loops.join().unwrap_or_default())
@@ -103,7 +107,7 @@ fn find_faults(ctx: &Context, seen: &TunnelAndBridgeSnapshot) -> Vec<TunnelFault
     all
 }
 
-fn probe_in_parallel<T: Sync>(
+fn run_fault_probes_in_threads<T: Sync>(
     all: &[T],
     probe: impl Fn(&T) -> Option<TunnelFault> + Sync,
 ) -> Vec<TunnelFault> {

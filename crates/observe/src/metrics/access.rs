@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::list::ListedAttachment;
-use crate::managed_network::TenantOrNatNetworks;
+use crate::managed_network::TenantAndNatNetworkList;
 use netpipe_context::Context;
 use netpipe_spec::TenantName;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
@@ -13,7 +13,7 @@ use netpipe_tenants::access::desired::AccessDirection;
 /// Writes nothing on a host without lists.
 pub(super) fn append_metrics(
     ctx: &Context,
-    served: &TenantOrNatNetworks,
+    served: &TenantAndNatNetworkList,
     attachments: &[(MetricLabels, &ListedAttachment)],
     text: &mut MetricsTextBuilder,
 ) {

@@ -6,7 +6,10 @@ use netpipe_context::Context;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 
 /// Writes nothing on a host that is in no fabric.
-pub(super) fn append_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
+pub(super) fn probe_hosts_and_append_metrics(
+    ctx: &Context,
+    text: &mut MetricsTextBuilder,
+) -> Result<()> {
     let all = fabric::list_and_probe_hosts(ctx, false, |_| true)?;
     if all.is_empty() {
         return Ok(());

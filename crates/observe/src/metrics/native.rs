@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use super::tenants;
 use crate::list;
-use crate::stats::{InterfaceStats, StatsReport, TrafficStats};
+use crate::stats::{InterfaceStats, OneWayTrafficStats, StatsReport};
 use netpipe_base::Result;
 use netpipe_context::{Context, agent, links};
 use netpipe_host::address::unrecorded_use;
@@ -21,22 +21,22 @@ pub(super) fn append_metrics(ctx: &Context, stats: &StatsReport, text: &mut Metr
     let version = MetricLabels::from_pairs(&[("version", env!("CARGO_PKG_VERSION"))]);
     text.write_labelled_gauge("netpipe_build_info", "The version of netpipe.", &version, 1);
     let parts = [
-        append_attachment_metrics(ctx, stats, text),
+        append_attachment_and_tenant_metrics(ctx, stats, text),
         append_address_pool_metrics(ctx, text),
         append_tunnel_up_metric(ctx, text),
-        super::fabric::append_metrics(ctx, text),
+        super::fabric::probe_hosts_and_append_metrics(ctx, text),
         super::services::append_metrics(ctx, text),
     ];
     for error in parts.into_iter().filter_map(Result::err) {
         ctx.warn(error.to_string());
     }
     append_interface_metrics(stats, text);
-    append_container_metrics(stats, text);
+    append_container_cpu_and_memory(stats, text);
     append_agent_metrics(ctx, text);
     append_store_metrics(ctx, text);
 }
 
-fn append_attachment_metrics(
+fn append_attachment_and_tenant_metrics(
     ctx: &Context,
     stats: &StatsReport,
     text: &mut MetricsTextBuilder,
@@ -241,7 +241,7 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
     Ok(())
 }
 
-type TrafficMetricDef = (&'static str, &'static str, fn(&TrafficStats) -> u64);
+type TrafficMetricDef = (&'static str, &'static str, fn(&OneWayTrafficStats) -> u64);
 
 const TRAFFIC_METRICS: [TrafficMetricDef; 4] = [
     ("bytes", "Bytes", |traffic| traffic.bytes),
@@ -285,7 +285,7 @@ fn append_interface_metrics(stats: &StatsReport, text: &mut MetricsTextBuilder) 
     }
 }
 
-fn append_container_metrics(stats: &StatsReport, text: &mut MetricsTextBuilder) {
+fn append_container_cpu_and_memory(stats: &StatsReport, text: &mut MetricsTextBuilder) {
     let all = stats.containers.iter().filter_map(|one| {
         let labels = MetricLabels::from_pairs(&[("target", &one.target), ("image", &one.image)]);
         Some((labels, one.usage?))

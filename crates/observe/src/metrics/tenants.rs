@@ -5,8 +5,8 @@ use std::collections::{BTreeSet, HashMap};
 use super::access;
 use crate::conntrack_usage::RouterConntrackCounters;
 use crate::list::ListedAttachment;
-use crate::managed_network::TenantOrNatNetworks;
-use crate::stats::{InterfaceStats, StatsReport, TrafficStats};
+use crate::managed_network::TenantAndNatNetworkList;
+use crate::stats::{InterfaceStats, OneWayTrafficStats, StatsReport};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_spec::{Target, TenantName};
@@ -36,7 +36,7 @@ pub(super) fn append_metrics(
     text: &mut MetricsTextBuilder,
 ) -> Result<()> {
     append_published_ports_gauge(attachments, text);
-    let served = TenantOrNatNetworks::read(ctx)?;
+    let served = TenantAndNatNetworkList::read(ctx)?;
     access::append_metrics(ctx, &served, attachments, text);
     let all = collect_tenant_metrics(ctx, &served, stats, attachments)?;
     if all.is_empty() {
@@ -60,7 +60,7 @@ pub(super) fn append_metrics(
         Some(one.counts.as_ref()?.dropped)
     });
     append_conntrack_metrics(&all, text);
-    type TrafficDirectionGetter = fn(&InterfaceStats) -> TrafficStats;
+    type TrafficDirectionGetter = fn(&InterfaceStats) -> OneWayTrafficStats;
     // The host's end receives what the tenant sends.
     let ways: [(_, _, TrafficDirectionGetter); 2] = [
         ("received", "from", |end| end.sent),
@@ -110,7 +110,7 @@ fn append_conntrack_metrics(
 
 fn collect_tenant_metrics<'a>(
     ctx: &Context,
-    served: &TenantOrNatNetworks,
+    served: &TenantAndNatNetworkList,
     stats: &'a StatsReport,
     attachments: &[(MetricLabels, &ListedAttachment)],
 ) -> Result<Vec<(MetricLabels, TenantMetrics<'a>)>> {

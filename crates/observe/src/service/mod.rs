@@ -18,7 +18,7 @@ use netpipe_spec::{
     find_similar_name,
 };
 use netpipe_tenants::connections::{
-    self, BackendConnectionCounts, HostConnectionReport, query_or_close_connections,
+    self, BackendConnectionCounts, HostConnectionCountsReport, ask_hosts_to_count_or_close_flows,
 };
 use netpipe_tenants::mesh::services::MeshBackend;
 use netpipe_tenants::mesh::{self, unreachable_hosts};
@@ -188,7 +188,7 @@ impl AllServicesStatus {
             hosts.extend(host::list_running_agents(ctx.records.kv()?)?.into_keys());
             hosts.insert(ctx.host.clone());
         }
-        let mut reports = query_or_close_connections(ctx, HostQueryKind::Services, &hosts)?;
+        let mut reports = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &hosts)?;
         for host in hosts {
             match reports.remove(&host) {
                 Some(report) => self.merge_host_report(&host, report),
@@ -202,7 +202,7 @@ impl AllServicesStatus {
         Ok(())
     }
 
-    fn merge_host_report(&mut self, host: &str, mut report: HostConnectionReport) {
+    fn merge_host_report(&mut self, host: &str, mut report: HostConnectionCountsReport) {
         report.connections.retain(|one| one.owner.host == host);
         self.set_connection_counts(&report.connections);
         for conflict in report.conflicts.into_iter().filter(|it| !it.is_open) {

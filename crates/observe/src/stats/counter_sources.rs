@@ -145,16 +145,16 @@ fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
 }
 
 /// By `ContainerCounterSource::key`.
-pub(super) type ContainerCounterSources = HashMap<String, ContainerCounterSource>;
+pub(super) type CounterSourcesByContainer = HashMap<String, ContainerCounterSource>;
 
 /// The cgroups of all containers: key, path relative to the root, and full path.
 fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
     let mut groups = HashMap::new();
-    for root in cgroup::hierarchy_mount_points().unwrap_or_default() {
+    for root in cgroup::v2_and_v1_devices_mount_points().unwrap_or_default() {
         let is_container = |path: &Path| {
             cgroup_to_container_key(path).is_some() && !is_podman_pod_cgroup(&root, path)
         };
-        for group in cgroup::find_topmost_matching(&root, is_container) {
+        for group in cgroup::list_topmost_matching(&root, is_container) {
             if let Some(Entry::Vacant(new)) =
                 cgroup_to_container_key(&group).map(|key| groups.entry(key))
             {
@@ -171,7 +171,7 @@ fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
 fn find_container_sources(
     files: &OpenFileCache,
     wiring: &AttachmentsByTarget,
-) -> ContainerCounterSources {
+) -> CounterSourcesByContainer {
     let with_process = |(key, (below, group)): &(String, (PathBuf, PathBuf))| {
         let pid = cgroup::find_any_pid(files, group);
         let process = pid.map(|pid| Path::new("/proc").join(pid.to_string()));
@@ -207,7 +207,7 @@ pub(super) fn find_all(
     ctx: &Context,
     files: &OpenFileCache,
     wiring: &AttachmentsByTarget,
-) -> Result<ContainerCounterSources> {
+) -> Result<CounterSourcesByContainer> {
     let mut all = find_container_sources(files, wiring);
     for target in &wiring.targets {
         let key = target.to_string();
@@ -261,7 +261,7 @@ pub(super) struct CounterSnapshot {
 impl CounterSnapshot {
     /// Takes a sample: all counters where `closely` holds, otherwise only processor time.
     pub fn read(
-        spots: &ContainerCounterSources,
+        spots: &CounterSourcesByContainer,
         controllers: &CgroupControllerMounts,
         purpose: SamplingMode,
         files: &OpenFileCache,

@@ -24,13 +24,13 @@ const CACHE_MAX_AGE: Duration = Duration::from_mins(1);
 
 /// One engine's containers and images.
 #[derive(Serialize, Deserialize)]
-pub(super) struct EngineInventory {
+pub(super) struct EngineContainersAndImages {
     pub engine: String,
     pub containers: Vec<ListedContainer>,
     images: Vec<ListedImage>,
 }
 
-impl EngineInventory {
+impl EngineContainersAndImages {
     /// Queries an engine, unless its events prove that the cached answer is still valid.
     fn fetch_with_cache(
         engine: String,
@@ -41,7 +41,7 @@ impl EngineInventory {
         let mut api = EngineClient::from_url(Some(&engine))?;
         let question = BuildHasherDefault::<DefaultHasher>::new().hash_one((&engine, with_images));
         let path = directory.join(format!("stats.list-{question:x}"));
-        if let Some((asked, bookmark, told)) = cache_file::read::<(SystemTime, _, _)>(&path) {
+        if let Some((asked, bookmark, told)) = cache_file::read_json::<(SystemTime, _, _)>(&path) {
             let is_fresh = asked.elapsed().is_ok_and(|age| age < CACHE_MAX_AGE);
             if is_fresh && api.is_unchanged_since(bookmark, stop) {
                 return Ok(told);
@@ -60,7 +60,7 @@ impl EngineInventory {
             images,
         };
         if is_kept && let Some(bookmark) = api.find_event_bookmark(asked, stop) {
-            cache_file::write(&path, &(asked, bookmark, &told));
+            cache_file::write_json(&path, &(asked, bookmark, &told));
         }
         Ok(told)
     }
@@ -85,10 +85,10 @@ impl EngineInventory {
     }
 }
 
-type EngineQueryHandle<'scope> = ScopedJoinHandle<'scope, Result<EngineInventory>>;
+type EngineQueryHandle<'scope> = ScopedJoinHandle<'scope, Result<EngineContainersAndImages>>;
 
 /// Starts a query to each available engine.
-pub(super) fn start_queries<'scope>(
+pub(super) fn spawn_container_list_queries<'scope>(
     ctx: &Context,
     scope: &'scope Scope<'scope, '_>,
     with_images: bool,
@@ -97,7 +97,7 @@ pub(super) fn start_queries<'scope>(
         let (interrupt, directory) = (ctx.interrupt.clone(), ctx.state_dir.clone());
         let engine = socket.display().to_string();
         scope.spawn(move || {
-            EngineInventory::fetch_with_cache(engine, with_images, &directory, &interrupt)
+            EngineContainersAndImages::fetch_with_cache(engine, with_images, &directory, &interrupt)
         })
     });
     Ok(asked.collect())
@@ -107,7 +107,7 @@ pub(super) fn start_queries<'scope>(
 fn list_engine_sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
     let mut all = engine_socket::sockets_to_watch(ctx.engine.as_deref())?;
     if ctx.engine.is_none() {
-        all.extend(engine_socket::find_non_default_socket());
+        all.extend(engine_socket::find_custom_socket_in_docker_config());
         all.retain(|socket| socket.exists() && !engine_status::is_only_systemd_listening(socket));
         // Podman offers its socket under Docker's name too.
         all.sort_by_key(|socket| socket.canonicalize().ok());
@@ -117,10 +117,10 @@ fn list_engine_sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
 }
 
 /// Collects the answers. A failed engine causes only a warning, so the others are still reported.
-pub(super) fn join_queries(
+pub(super) fn join_container_list_queries(
     ctx: &Context,
     asked: Vec<EngineQueryHandle<'_>>,
-) -> Vec<EngineInventory> {
+) -> Vec<EngineContainersAndImages> {
     let mut all = Vec::new();
     for one in asked {
         match one.join() {

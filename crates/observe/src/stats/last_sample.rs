@@ -13,7 +13,7 @@ use super::host::HostCounterSample;
 use crate::cache_file;
 use netpipe_context::Context;
 use netpipe_sys::cgroup_stats::{CgroupUsage, DiskIoBytes};
-use netpipe_sys::counters::{InterfaceCounters, TrafficCounters};
+use netpipe_sys::counters::{InterfaceCounters, OneWayTrafficCounters};
 
 const LAST_SAMPLE_FILE: &str = "stats.last";
 
@@ -59,10 +59,10 @@ fn counters_to_saved(all: &[InterfaceCounters]) -> Vec<SavedInterfaceCounters> {
 }
 
 fn saved_to_counters(all: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounters> {
-    let flow = |bytes, packets| TrafficCounters {
+    let flow = |bytes, packets| OneWayTrafficCounters {
         bytes,
         packets,
-        ..TrafficCounters::default()
+        ..OneWayTrafficCounters::default()
     };
     let all = all
         .into_iter()
@@ -76,7 +76,7 @@ fn saved_to_counters(all: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounters>
 
 /// The saved sample, if it is recent.
 pub(super) fn read(ctx: &Context) -> Option<CounterSnapshot> {
-    let saved: SavedSample = cache_file::read(&sample_file_path(ctx))?;
+    let saved: SavedSample = cache_file::read_json(&sample_file_path(ctx))?;
     let ago = time_since_boot()?.checked_sub(saved.at)?;
     if saved.boot != ctx.boot_id().ok()? || ago > MAX_SAMPLE_AGE {
         return None;
@@ -123,5 +123,5 @@ pub(super) fn write(ctx: &Context, look: &CounterSnapshot) {
         host: counters_to_saved(&look.host.counters),
         used: used.collect(),
     };
-    cache_file::write(&sample_file_path(ctx), &saved);
+    cache_file::write_json(&sample_file_path(ctx), &saved);
 }

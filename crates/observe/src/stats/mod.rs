@@ -20,16 +20,16 @@ use serde::Serialize;
 
 use crate::list::attach_point_name;
 use counter_sources::{
-    AttachmentsByTarget, ContainerCounterSample, ContainerCounterSource, ContainerCounterSources,
-    CounterSnapshot,
+    AttachmentsByTarget, ContainerCounterSample, ContainerCounterSource, CounterSnapshot,
+    CounterSourcesByContainer,
 };
-use engines::EngineInventory;
+use engines::EngineContainersAndImages;
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
 use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_spec::Target;
 use netpipe_sys::cgroup_stats::{CgroupControllerMounts, CgroupUsage};
-use netpipe_sys::counters::{InterfaceCounters, TrafficCounters};
+use netpipe_sys::counters::{InterfaceCounters, OneWayTrafficCounters};
 use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::procfile::OpenFileCache;
 
@@ -117,27 +117,31 @@ pub struct InterfaceStats {
     /// Those that netpipe has given it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
-    pub received: TrafficStats,
-    pub sent: TrafficStats,
+    pub received: OneWayTrafficStats,
+    pub sent: OneWayTrafficStats,
 }
 
 impl InterfaceStats {
     fn new(now: &InterfaceCounters, before: Option<&InterfaceCounters>, seconds: f64) -> Self {
         Self {
             ifname: now.name.clone(),
-            received: TrafficStats::from_samples(
+            received: OneWayTrafficStats::from_samples(
                 now.received,
                 before.map(|before| before.received),
                 seconds,
             ),
-            sent: TrafficStats::from_samples(now.sent, before.map(|before| before.sent), seconds),
+            sent: OneWayTrafficStats::from_samples(
+                now.sent,
+                before.map(|before| before.sent),
+                seconds,
+            ),
             ..Self::default()
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct TrafficStats {
+pub struct OneWayTrafficStats {
     pub bytes: u64,
     pub packets: u64,
     pub errors: u64,
@@ -146,8 +150,12 @@ pub struct TrafficStats {
     pub packets_per_second: f64,
 }
 
-impl TrafficStats {
-    fn from_samples(now: TrafficCounters, before: Option<TrafficCounters>, seconds: f64) -> Self {
+impl OneWayTrafficStats {
+    fn from_samples(
+        now: OneWayTrafficCounters,
+        before: Option<OneWayTrafficCounters>,
+        seconds: f64,
+    ) -> Self {
         let before = before.unwrap_or(now);
         Self {
             bytes: now.bytes,
@@ -336,7 +344,8 @@ impl<'a> StatsSampler<'a> {
     /// Finds the running containers, and takes the first sample while the engines are queried.
     fn collect_inventory(&mut self) -> Result<ContainerInventory> {
         std::thread::scope(|scope| {
-            let asked = engines::start_queries(self.ctx, scope, self.should_list_images())?;
+            let asked =
+                engines::spawn_container_list_queries(self.ctx, scope, self.should_list_images())?;
             let wiring = AttachmentsByTarget::read(self.ctx);
             let spots = counter_sources::find_all(self.ctx, &self.files, &wiring)?;
             let groups = spots
@@ -367,7 +376,7 @@ impl<'a> StatsSampler<'a> {
             {
                 self.early = Some(look());
             }
-            let told = engines::join_queries(self.ctx, asked);
+            let told = engines::join_container_list_queries(self.ctx, asked);
             let listed = told.iter().flat_map(|one| &one.containers);
             let names = listed.map(|one| (one.id.clone(), one.name.clone()));
             Ok(ContainerInventory {
@@ -421,7 +430,7 @@ impl<'a> StatsSampler<'a> {
             images: known
                 .told
                 .iter()
-                .flat_map(EngineInventory::images_with_containers)
+                .flat_map(EngineContainersAndImages::images_with_containers)
                 .collect(),
             containers,
         })
@@ -430,11 +439,11 @@ impl<'a> StatsSampler<'a> {
 
 /// The running containers, the sources of their counters, and their attachments.
 struct ContainerInventory {
-    told: Vec<EngineInventory>,
+    told: Vec<EngineContainersAndImages>,
     /// Container names by id.
     names: HashMap<String, String>,
     wiring: AttachmentsByTarget,
-    spots: ContainerCounterSources,
+    spots: CounterSourcesByContainer,
 }
 
 impl ContainerInventory {
@@ -628,15 +637,16 @@ impl ContainerResourceUsage {
 
 #[cfg(test)]
 mod tests {
-    use super::{TrafficCounters, TrafficStats};
+    use super::{OneWayTrafficCounters, OneWayTrafficStats};
 
     #[test]
     fn rates_are_of_what_came_since() {
-        let flow = |bytes| TrafficCounters {
+        let flow = |bytes| OneWayTrafficCounters {
             bytes,
-            ..TrafficCounters::default()
+            ..OneWayTrafficCounters::default()
         };
-        let of = |now, before| TrafficStats::from_samples(flow(now), before, 0.5).bytes_per_second;
+        let of =
+            |now, before| OneWayTrafficStats::from_samples(flow(now), before, 0.5).bytes_per_second;
         assert_eq!(of(1500, Some(flow(1000))).to_string(), "1000");
         assert_eq!(of(1500, None).to_string(), "0");
         assert_eq!(of(10, Some(flow(1000))).to_string(), "0");

@@ -181,9 +181,9 @@ impl AccessListCheck<'_> {
 
 /// The lists of a path in their order. There are two if it leaves a tenant and enters a published port.
 #[derive(Default)]
-pub(super) struct AccessListChecks<'a>(Vec<AccessListCheck<'a>>);
+pub(super) struct AccessListsOnPath<'a>(Vec<AccessListCheck<'a>>);
 
-impl<'a> AccessListChecks<'a> {
+impl<'a> AccessListsOnPath<'a> {
     fn first_with_verdict(&self, state: AccessVerdict) -> Option<&AccessListCheck<'a>> {
         self.0.iter().find(|gate| gate.verdict() == state)
     }
@@ -262,15 +262,15 @@ impl<'a> PathWalker<'a> {
         published: Option<(&AttachmentRecord, SocketAddr)>,
         name: Option<&str>,
         port: Option<u16>,
-    ) -> AccessListChecks<'a> {
+    ) -> AccessListsOnPath<'a> {
         let (wiring, ip) = (self.wiring, self.address);
         let members = &wiring.members;
         if members.tenants_with_access_lists().is_empty() {
-            return AccessListChecks::default();
+            return AccessListsOnPath::default();
         }
         let leaving = self.from.look_up_route(ip, self.to, wiring).ok();
         let Some((leaving, source)) = leaving.and_then(|it| it.source.map(|ip| (it, ip))) else {
-            return AccessListChecks::default();
+            return AccessListsOnPath::default();
         };
         let traffic = port.map_or(TrafficProtocolPort::Ping, |port| {
             TrafficProtocolPort::Port(PortProtocol::Tcp, port)
@@ -289,11 +289,12 @@ impl<'a> PathWalker<'a> {
             if wiring.served.find_by_address(tenant, ip).is_some() {
                 let holder = members.find_by_address(tenant, ip).filter(|_| source != ip);
                 gates.extend(holder.map(|it| gate(it, members.client_by_address(tenant, source))));
-                return AccessListChecks(gates);
+                return AccessListsOnPath(gates);
             }
             let looked_up = || {
                 let mut links =
-                    lookup_report::query_lookup_reports(&self.ctx.state_dir).into_iter();
+                    lookup_report::query_resolved_and_refused_names(&self.ctx.state_dir)
+                        .into_iter();
                 let own = links.find(|it| it.tenant == *tenant && it.clients.contains(&source));
                 let names = own.and_then(|mut link| link.resolved.remove(&ip));
                 Vec::from_iter(names.unwrap_or_default())
@@ -315,7 +316,7 @@ impl<'a> PathWalker<'a> {
             Some((record, inner)) => self.find_list_behind_local_port(record, source, inner, &lan),
             None => port.and_then(|port| self.find_list_behind_remote_port(port)),
         });
-        AccessListChecks(gates)
+        AccessListsOnPath(gates)
     }
 
     fn find_list_behind_local_port(
@@ -388,7 +389,7 @@ fn normalize_dns_name(name: &str) -> Option<DnsAlias> {
 
 /// Resolves a name that the source's list `out` names as the source itself would, because only the agent's answer
 /// opens its addresses. The result is empty for other names.
-pub(super) fn resolve_allowlisted_name(
+pub(super) fn resolve_listed_name_via_tenant_dns(
     wiring: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,

@@ -6,7 +6,7 @@ use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::host_topology::{TracedBridgePort, TracedL2Segment};
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;
-use netpipe_spec::BridgeFlag;
+use netpipe_spec::BridgeOrPortFlag;
 use netpipe_sys::firewall::{self, FlowProtocol, SimulatedFlow};
 use netpipe_sys::link::{BR_STATE_DISABLED, BR_STATE_FORWARDING, Link};
 
@@ -228,7 +228,7 @@ impl PathWalker<'_> {
     }
 
     fn check_port_isolation(&self, near: &Link, far: &Link) -> Option<Blockage> {
-        let is_isolated = |port: &Link| port.flags.contains(&BridgeFlag::Isolated);
+        let is_isolated = |port: &Link| port.flags.contains(&BridgeOrPortFlag::Isolated);
         (is_isolated(near) && is_isolated(far)).then(|| {
             let why = format!(
                 "the ports `{}` and `{}` are both isolated",

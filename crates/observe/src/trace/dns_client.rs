@@ -34,7 +34,7 @@ pub(super) fn find_in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
 }
 
 /// The servers that resolvers use, which are at most three.
-pub(super) fn effective_nameservers(conf: &ResolvConf) -> Vec<IpAddr> {
+pub(super) fn first_three_resolv_conf_servers(conf: &ResolvConf) -> Vec<IpAddr> {
     let own = conf.listed.map(|it| it.server).into_iter();
     let others = (!conf.is_alone && !conf.hides_fallback)
         .then(|| resolv_conf::parse_nameservers(&conf.engines));
@@ -87,7 +87,7 @@ fn resolve_name_at_server(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<
 mod tests {
     use netpipe_exec::dns::resolv_conf::NetpipeNameserver;
 
-    use super::{ResolvConf, effective_nameservers, find_in_hosts_file};
+    use super::{ResolvConf, find_in_hosts_file, first_three_resolv_conf_servers};
 
     #[test]
     fn a_hidden_server_is_not_asked() {
@@ -103,8 +103,8 @@ mod tests {
             };
             assert_eq!(
                 (
-                    effective_nameservers(&conf)[0],
-                    effective_nameservers(&conf).len()
+                    first_three_resolv_conf_servers(&conf)[0],
+                    first_three_resolv_conf_servers(&conf).len()
                 ),
                 (server, count)
             );

@@ -46,7 +46,7 @@ pub(super) fn resolve_source(
         }
         TraceEndpointArg::Address(ip) => *ip,
     };
-    let here = find_address_owners(ctx, ip)?
+    let here = find_attachments_with_address(ctx, ip)?
         .into_iter()
         .map(|record| record.owner);
     let here = here.filter(|owner| owner.host == ctx.host);
@@ -95,7 +95,7 @@ pub(super) fn destination_for_address(
     from: &TraceEndpointNetns,
 ) -> Result<TraceDestination> {
     let ctx = wiring.ctx;
-    let mut all = find_address_owners(ctx, ip)?;
+    let mut all = find_attachments_with_address(ctx, ip)?;
     all.retain(|record| wiring.is_in_same_address_space(from, record, ip));
     let holder = pick_nearest_attachment(wiring, from, all);
     let tenant = wiring.tenant_on_route_to(from, ip);
@@ -126,7 +126,7 @@ fn resolve_name_to_destinations(
 ) -> Result<Vec<TraceDestination>> {
     let (ctx, name) = (wiring.ctx, target.to_string());
     if matches!(target, Target::Container(_)) {
-        let answers = name_lookup::resolve_in_tenants(wiring, &name, from)?;
+        let answers = name_lookup::resolve_in_tenants_of_source(wiring, &name, from)?;
         if !answers.is_empty() {
             return addresses_to_destinations(ctx, answers);
         }
@@ -197,7 +197,7 @@ fn addresses_to_destinations(
 }
 
 /// The attachments that have an address, on any host.
-fn find_address_owners(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord>> {
+fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord>> {
     let all = ctx
         .registry()?
         .read_all_hosts_records()?

@@ -8,7 +8,7 @@ use super::{Blockage, PathWalker};
 use netpipe_base::Result;
 use netpipe_host::direct_route;
 use netpipe_host::firewall_check::build_reverse_flow;
-use netpipe_sys::firewall::{AllowRuleConditions, FilterHook, SimulatedFlow};
+use netpipe_sys::firewall::{AllowRuleLinksAndSubnets, FilterHook, SimulatedFlow};
 use netpipe_sys::link::Link;
 use netpipe_sys::route::route_get;
 use netpipe_sys::{arp_probe, conntrack, forwarding, ping, sysctl};
@@ -88,9 +88,9 @@ impl PathWalker<'_> {
             .into_iter()
             .flatten();
         if let Some(route) = routes.find(|route| route.subnet.contains(self.address)) {
-            flow.scope = AllowRuleConditions {
+            flow.scope = AllowRuleLinksAndSubnets {
                 destination: Some(route.subnet),
-                ..AllowRuleConditions::default()
+                ..AllowRuleLinksAndSubnets::default()
             };
         }
         flow
@@ -197,7 +197,7 @@ impl PathWalker<'_> {
         exit: &EgressRoute,
     ) -> Result<Option<Blockage>> {
         let (own, to, link) = (&self.ctx.host, self.address, &exit.link);
-        if ping::probe_echo(to, 8) {
+        if ping::answers_ping(to, 8) {
             return Ok(self.check_missing_masquerade(leaving, exit));
         }
         let next = exit.gateway.unwrap_or(to);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Blockage;
 use super::endpoint::TraceEndpointNetns;
 use crate::access::tenant_attachments::TenantAttachmentIndex;
-use crate::managed_network::TenantOrNatNetworks;
+use crate::managed_network::TenantAndNatNetworkList;
 use crate::service::AllServicesStatus;
 use crate::tunnels::TunnelAndBridgeSnapshot;
 use netpipe_base::Result;
@@ -30,7 +30,7 @@ pub(super) struct HostTopology<'a> {
     pub host: TraceEndpointNetns,
     /// The attachments of this host.
     pub records: Vec<AttachmentRecord>,
-    pub served: TenantOrNatNetworks,
+    pub served: TenantAndNatNetworkList,
     /// The containers of all tenants, on all hosts.
     pub members: TenantAttachmentIndex,
     pub services: AllServicesStatus,
@@ -97,7 +97,7 @@ impl<'a> HostTopology<'a> {
             ctx,
             host: TraceEndpointNetns::open_host(ctx)?,
             records,
-            served: TenantOrNatNetworks::read(ctx).unwrap_or_default(),
+            served: TenantAndNatNetworkList::read(ctx).unwrap_or_default(),
             members: TenantAttachmentIndex::read(ctx).unwrap_or_default(),
             services: AllServicesStatus::read(ctx).unwrap_or_default(),
             switch: OnceCell::new(),

@@ -29,7 +29,7 @@ use serde::Serialize;
 
 use crate::tunnels::compare::attachments_likely_share_network;
 use crate::tunnels::probe::TunnelProber;
-use access_lists::AccessListChecks;
+use access_lists::AccessListsOnPath;
 use endpoint::{EgressRoute, TraceEndpointNetns};
 use host_topology::HostTopology;
 use netpipe_attach::check;
@@ -372,7 +372,7 @@ impl Tracer<'_> {
             _ => None,
         };
         let gates = match wall {
-            Some(_) => AccessListChecks::default(),
+            Some(_) => AccessListsOnPath::default(),
             None => walk.find_access_lists_on_path(
                 published.as_ref().map(|it| (it.record, it.inner)),
                 name,
@@ -409,7 +409,7 @@ impl PathWalker<'_> {
     fn walk_and_probe(
         &mut self,
         leaving: &EgressRoute,
-        gates: &AccessListChecks<'_>,
+        gates: &AccessListsOnPath<'_>,
         port: Option<u16>,
     ) -> Result<Option<Blockage>> {
         let expected = self.walk_configured_path(leaving)?;

@@ -16,7 +16,7 @@ use netpipe_spec::{Target, escape_truncated, join_with_commas};
 pub(super) type AddressWithAttachment = (IpAddr, AttachmentRecord);
 
 /// The answers of the source's tenants, from all hosts.
-pub(super) fn resolve_in_tenants(
+pub(super) fn resolve_in_tenants_of_source(
     wiring: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
@@ -120,7 +120,7 @@ pub(super) fn resolve_external_name(
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
-    let listed = access_lists::resolve_allowlisted_name(wiring, name, from);
+    let listed = access_lists::resolve_listed_name_via_tenant_dns(wiring, name, from);
     if !listed.is_empty() {
         return filter_by_source_family(listed, from);
     }
@@ -143,7 +143,7 @@ pub(super) fn check_source_can_resolve(
     };
     let (mut expected, servers) = (
         resolve_tenant_addresses(wiring, name, from)?,
-        dns_client::effective_nameservers(&conf),
+        dns_client::first_three_resolv_conf_servers(&conf),
     );
     if expected.is_empty() && conf.listed.is_some() {
         expected.extend(

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::{Blockage, PathWalker};
 use crate::conntrack_usage;
-use crate::tunnels::compare::describe_attachment_network;
+use crate::tunnels::compare::format_network_bridge_and_vlan;
 use netpipe_base::Result;
 use netpipe_spec::LinkKind;
 use netpipe_sys::firewall::{self, DropRule};
@@ -170,7 +170,7 @@ const SMALL_PING_BYTES: usize = 8;
 
 fn ping_destination(walk: &PathWalker<'_>, size: usize) -> Result<bool> {
     let to = walk.address;
-    walk.from.netns.run_inside(|| ping::probe_echo(to, size))
+    walk.from.netns.run_inside(|| ping::answers_ping(to, size))
 }
 
 /// The remaining tests once small packets are answered: a full-size packet, then the port.
@@ -346,7 +346,7 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walk: &PathWalker<'_>) -> Bl
             format!("Docker keeps its networks apart: a rule of {chain} drops them"),
             format!(
                 "connect both to one network: docker network connect {} {}",
-                destination_engine_network(walk)
+                first_engine_network_of_destination(walk)
                     .as_deref()
                     .unwrap_or("NETWORK"),
                 walk.from.name
@@ -375,7 +375,7 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walk: &PathWalker<'_>) -> Bl
 }
 
 /// A network of the engine's that the destination is on.
-fn destination_engine_network(walk: &PathWalker<'_>) -> Option<String> {
+fn first_engine_network_of_destination(walk: &PathWalker<'_>) -> Option<String> {
     let name = &walk.to?.name;
     let all = walk
         .ctx
@@ -423,7 +423,7 @@ fn probe_for_duplicate_address(
     });
     let own = own.or(far.map(|it| it.mac));
     let expected = expected.or_else(|| {
-        let (name, network) = (&far?.owner.target, describe_attachment_network(far?));
+        let (name, network) = (&far?.owner.target, format_network_bridge_and_vlan(far?));
         let why =
             format!("`{name}` does not answer in this segment: it is on {network} of its host");
         let hint =

@@ -259,7 +259,7 @@ impl TracedFrontend<'_> {
             let is_answered = self
                 .from
                 .netns
-                .run_inside(|| ping::probe_echo(address, 8))?;
+                .run_inside(|| ping::answers_ping(address, 8))?;
             return Ok(is_answered
                 .then_some(())
                 .ok_or("the pings were not answered"));
@@ -293,7 +293,9 @@ impl TracedFrontend<'_> {
     /// The stop at a port on every host that this host has left to another holder.
     fn check_host_port_conflict(&self, port: u16) -> Option<Blockage> {
         let ctx = self.wiring.ctx;
-        let mut all = fabric_ports::find_conflicts(ctx).ok()?.into_iter();
+        let mut all = fabric_ports::find_ports_taken_on_this_host(ctx)
+            .ok()?
+            .into_iter();
         let found =
             all.find(|one| one.protocol == PortProtocol::Tcp && one.port == port && !one.is_open)?;
         let (name, holder) = (&self.service.name, found.holder);

@@ -361,7 +361,7 @@ impl<'a> PathWalker<'a> {
             Some(port) => {
                 ping::probe_tcp_port(SocketAddr::new(ip, port)) == TcpProbeResult::Accepted
             }
-            None => ping::probe_echo(ip, 8),
+            None => ping::answers_ping(ip, 8),
         })?;
         let proof = match port {
             Some(_) => "the connection was not accepted".to_owned(),

@@ -6,8 +6,8 @@ use super::host_topology::TracedBridgePort;
 use super::isolation::attachment_has_address;
 use super::{Blockage, PathWalker};
 use crate::tunnels::compare::{
-    TunnelFault, attachments_likely_share_network, describe_attachment_network, missing_peer_fault,
-    missing_remote_end_fault, missing_remote_end_hint,
+    TunnelFault, attachments_likely_share_network, format_network_bridge_and_vlan,
+    missing_peer_fault, missing_remote_end_fault, missing_remote_end_hint,
 };
 use crate::tunnels::probe::{TunnelProber, describe_outer_protocol};
 use crate::tunnels::topology::{DEFAULT_VLAN, TunnelEnd, attachment_host_bridge_vlan};
@@ -16,7 +16,7 @@ use netpipe_base::Result;
 use netpipe_host::bridge::loop_detection::LiveBridge;
 use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::tunnel;
-use netpipe_spec::{BridgeFlag, IfName, LinkKind, VlanId};
+use netpipe_spec::{BridgeOrPortFlag, IfName, LinkKind, VlanId};
 
 impl PathWalker<'_> {
     /// Follows the path from a bridge to another host, within the VLAN of the ingress port.
@@ -176,8 +176,8 @@ impl PathWalker<'_> {
             && !reached.contains(&attachment_host_bridge_vlan(far))
             && site.attachments.contains(far);
         let (own, far) = (
-            describe_attachment_network(own),
-            describe_attachment_network(far),
+            format_network_bridge_and_vlan(own),
+            format_network_bridge_and_vlan(far),
         );
         let why = format!("`{from}` and `{name}` are in separate networks: {own}, and {far}");
         let hint = "nothing is broken; if they are meant to meet, attach both to one more network";
@@ -240,7 +240,7 @@ impl PathWalker<'_> {
             return blocked
                 .map(|it| self.tunnel_fault_to_blockage(it))
                 .or_else(|| self.check_port_forwards(&port));
-        } else if near.end.flags.contains(&BridgeFlag::Isolated)
+        } else if near.end.flags.contains(&BridgeOrPortFlag::Isolated)
             && live.uplinks_forwarding_vlan(vlan).all(|it| it.is_isolated)
         {
             let what = format!("the ports `{end}` and `{port}` are both isolated");

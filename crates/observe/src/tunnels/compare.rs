@@ -104,8 +104,12 @@ impl TunnelTopology {
         let works = |end: &TunnelEnd| self.ends.iter().any(|it| end.pairs_with(it));
         let stays = works(ours) || !works(theirs) && ours.record.host > theirs.record.host;
         let hint = match (stays, works(theirs)) {
-            (false, _) => setting_change_hint(&ours.record, &format!("{setting} {other}")),
-            (true, false) => setting_change_hint(&theirs.record, &format!("{setting} {own}")),
+            (false, _) => {
+                readd_tunnel_with_option_hint(&ours.record, &format!("{setting} {other}"))
+            }
+            (true, false) => {
+                readd_tunnel_with_option_hint(&theirs.record, &format!("{setting} {own}"))
+            }
             (true, true) => format!("use the same {setting} on all hosts of both tunnels"),
         };
         TunnelFault::new(what, hint)
@@ -139,16 +143,18 @@ impl TunnelTopology {
             let pairs = [(there.0, one), (here.0, two)];
             let (_, of) = pairs.into_iter().find(|pair| pair.0 == it.owner.host)?;
             attachments_likely_share_network(it, of).then(|| {
-                explicit_network_name(of).is_some() || of.vlan.is_some() && one.vlan != two.vlan
+                attachment_non_default_network_name(of).is_some()
+                    || of.vlan.is_some() && one.vlan != two.vlan
             })
         });
-        let names = explicit_network_name(one).zip(explicit_network_name(two));
+        let names =
+            attachment_non_default_network_name(one).zip(attachment_non_default_network_name(two));
         let differs = names.is_some_and(|(own, other)| own != other);
         let is_certain = is_certain.max().or(differs.then_some(false))?;
         let (name, far) = (&ours.record.name, theirs.label());
         let (one, two) = (
-            describe_attachment_network(one),
-            describe_attachment_network(two),
+            format_network_bridge_and_vlan(one),
+            format_network_bridge_and_vlan(two),
         );
         let what =
             format!("tunnel `{name}` joins {one} with {two}, because its other end is {far}");
@@ -249,7 +255,7 @@ fn format_or_none(value: Option<impl ToString>) -> String {
 }
 
 /// Its network, unless that is only named after its bridge.
-fn explicit_network_name(record: &AttachmentRecord) -> Option<&NetworkName> {
+fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&NetworkName> {
     let implied = NetworkName::default_for_link(&record.link, record.access_vlan());
     record.network.as_ref().filter(|name| **name != implied)
 }
@@ -263,8 +269,8 @@ pub fn attachments_likely_share_network(one: &AttachmentRecord, two: &Attachment
         }
 }
 
-pub fn describe_attachment_network(record: &AttachmentRecord) -> String {
-    let name = explicit_network_name(record).map(|it| format!("network `{it}` on "));
+pub fn format_network_bridge_and_vlan(record: &AttachmentRecord) -> String {
+    let name = attachment_non_default_network_name(record).map(|it| format!("network `{it}` on "));
     let vlan = record.access_vlan().map(|id| format!(" in VLAN {id}"));
     let [name, vlan] = [name, vlan].map(Option::unwrap_or_default);
     format!("{name}`{}`{vlan}", record.link)
@@ -317,7 +323,10 @@ pub fn missing_remote_end_hint(end: &TunnelEnd, bridge: Option<&IfName>) -> Stri
 }
 
 /// This is no command, because one that is derived from the record would drop what the record lacks.
-fn setting_change_hint(TunnelRecord { host, name, .. }: &TunnelRecord, setting: &str) -> String {
+fn readd_tunnel_with_option_hint(
+    TunnelRecord { host, name, .. }: &TunnelRecord,
+    setting: &str,
+) -> String {
     format!(
         "on `{host}`: add `{name}` again with {setting} and --exact, and keep its other options, peers and VLANs"
     )
@@ -330,6 +339,6 @@ pub fn mtu_change_hint(record: &TunnelRecord, mtu: u32) -> String {
         true => {
             format!("on `{host}`: repeat each `attach` command with {option} --exact")
         }
-        false => setting_change_hint(record, &option),
+        false => readd_tunnel_with_option_hint(record, &option),
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use compare::TunnelFault;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::loop_detection::{LOOP_FIX_HINT, LiveBridge, LivePort};
+use netpipe_host::bridge::loop_detection::{LOOP_FIX_HINT, LiveBridge, PortWithVlansAndIsolation};
 use netpipe_host::tunnel;
 use netpipe_lookup::underlay::resolve_for_tunnel_peer;
 use netpipe_registry::tunnel::TunnelRecord;
@@ -73,7 +73,10 @@ impl TunnelAndBridgeSnapshot {
         Ok(seen)
     }
 
-    fn find_bridge_port(&self, link: &TunnelRecord) -> Option<(&LiveBridge, &LivePort)> {
+    fn find_bridge_port(
+        &self,
+        link: &TunnelRecord,
+    ) -> Option<(&LiveBridge, &PortWithVlansAndIsolation)> {
         let bridge = self.bridges.get(link.bridge.as_ref()?)?;
         Some(bridge).zip(bridge.uplinks().find(|it| it.name == link.name.as_str()))
     }
@@ -109,7 +112,7 @@ pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<Tunn
 pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
     /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
     const BR_STATE_BLOCKING: u8 = 4;
-    let is_blocked = |port: &LivePort| {
+    let is_blocked = |port: &PortWithVlansAndIsolation| {
         port.link
             .iter()
             .any(|it| it.port_state == Some(BR_STATE_BLOCKING))

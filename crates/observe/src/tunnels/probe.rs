@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::compare::{TunnelFault, mtu_change_hint};
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
-use netpipe_host::bridge::loop_detection::{LiveBridge, LivePort};
+use netpipe_host::bridge::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
 use netpipe_spec::{TunnelEncapParams, TunnelKind, VlanId};
-use netpipe_sys::ping::{self, IcmpRejection};
+use netpipe_sys::ping::{self, TunnelProbeIcmpError};
 use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};
 use netpipe_sys::signal::Interrupt;
 
@@ -24,7 +24,7 @@ pub struct TunnelProber<'a> {
     pub ours: &'a TunnelEnd,
     pub remote: IpAddr,
     pub theirs: Option<&'a TunnelEnd>,
-    pub port: Option<(&'a LiveBridge, &'a LivePort)>,
+    pub port: Option<(&'a LiveBridge, &'a PortWithVlansAndIsolation)>,
     pub interrupt: &'a Interrupt,
 }
 
@@ -118,10 +118,10 @@ impl TunnelProber<'_> {
         let silent = self.theirs.filter(|_| !matches!(rejection, Some(Some(_))));
         let lost_host = silent.map(|it| it.record.host.clone());
         let what = match rejection.flatten() {
-            Some(IcmpRejection::Prohibited) => {
+            Some(TunnelProbeIcmpError::Prohibited) => {
                 format!("a firewall rejects {carrier} of tunnel `{name}` to {remote}")
             }
-            Some(IcmpRejection::Unexpected) => format!(
+            Some(TunnelProbeIcmpError::Unexpected) => format!(
                 "{remote} refuses the packets of tunnel `{name}`: it has no tunnel with {}, or a firewall rejects {carrier}",
                 record.encap.describe_key_or_vni()
             ),

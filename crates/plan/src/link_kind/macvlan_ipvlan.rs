@@ -149,7 +149,7 @@ pub fn add_host_route_steps(
             dev: site.shim.name.clone(),
             ip: ip.ip(),
             source: site.source_address_for(ip.ip()),
-            mac: static_neighbour_mac(record, site),
+            mac: static_neighbour_mac_if_ipvlan(record, site),
         }))
     };
     let missing = addresses
@@ -160,6 +160,9 @@ pub fn add_host_route_steps(
 
 /// With ipvlan the answer to the host's question for a MAC comes in by the NIC, which did
 /// not ask (`ipvlan_xmit_mode_l2` in drivers/net/ipvlan/ipvlan_core.c). It is the NIC's.
-fn static_neighbour_mac(record: &AttachmentRecord, site: &HostShimKernelState) -> Option<Mac> {
+fn static_neighbour_mac_if_ipvlan(
+    record: &AttachmentRecord,
+    site: &HostShimKernelState,
+) -> Option<Mac> {
     site.shim.mac.is_none().then_some(record.mac)
 }

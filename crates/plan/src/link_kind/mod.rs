@@ -39,7 +39,7 @@ pub fn create_link_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
         AttachPoint::Ovs(bridge) => ovs::attach_steps(wanted, bridge),
         AttachPoint::Nothing => Ok(create_dummy_steps(wanted.record)),
         AttachPoint::OnNic(nic) => macvlan_ipvlan::attach_steps(wanted, nic),
-        AttachPoint::Router(router) => routed::attach_steps(wanted, router),
+        AttachPoint::Router(router) => routed::attach_to_tenant_router_steps(wanted, router),
         AttachPoint::Veth => veth::create_pair_steps(wanted),
         AttachPoint::Nic(Phys, _) => physical_nic::move_into_target_steps(wanted),
         AttachPoint::Nic(Ipoib, _) => Ok(create_ipoib_steps(wanted.record)),

@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 
 use super::{LinkPlanInput, set_owner_mark_step};
-use crate::router::{NetnsConfigObject, desired_port_objects, names};
+use crate::router::{NetnsConfigObject, desired_objects_for_container_port, names};
 use crate::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::router::RouterAttachPoint;
@@ -16,7 +16,10 @@ fn require_router_port_ifname(record: &AttachmentRecord) -> Result<&IfName> {
 }
 
 /// The router has its routes to the target before the target's end is up.
-pub fn attach_steps(wanted: &LinkPlanInput<'_>, router: &RouterAttachPoint) -> Result<Vec<Step>> {
+pub fn attach_to_tenant_router_steps(
+    wanted: &LinkPlanInput<'_>,
+    router: &RouterAttachPoint,
+) -> Result<Vec<Step>> {
     let record = wanted.record;
     let pair = RouterStep::AddPort {
         port: require_router_port_ifname(record)?.clone(),
@@ -45,7 +48,7 @@ pub fn router_port_config_steps(
     addresses: &[IpNetwork],
 ) -> Result<Vec<Step>> {
     let within = HostOrRouterNetns::Router(router.netns.clone());
-    let items = desired_port_objects(
+    let items = desired_objects_for_container_port(
         require_router_port_ifname(record)?,
         addresses,
         &router.addresses,

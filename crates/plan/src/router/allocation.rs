@@ -9,7 +9,7 @@ use md5::{Digest, Md5};
 use super::names::{self, MAX_TENANTS, ip_with_prefix_len};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::NetworkRecord;
-use netpipe_registry::tenant_numbers::{REUSE_DELAY_SECS, UsedTenantNumbers};
+use netpipe_registry::tenant_numbers::{REUSE_DELAY_SECS, UsedOrRetiredTenantNumbers};
 use netpipe_spec::{NetworkName, NetworkSpec, TenantName, subnets_overlap};
 
 /// A tenant's networks are removed in one transaction, of the 128 operations that etcd allows.
@@ -28,7 +28,11 @@ const AUTO_SUBNET_POOLS: [(Ipv4Addr, u8); 3] = [
 
 /// The first subnet that overlaps none of `used`. One of IPv6 is a unique local prefix (RFC 4193), drawn from
 /// `seed`.
-pub fn find_free_subnet(ipv6: bool, used: &[IpNetwork], seed: &str) -> Option<IpNetwork> {
+pub fn find_free_subnet_for_new_network(
+    ipv6: bool,
+    used: &[IpNetwork],
+    seed: &str,
+) -> Option<IpNetwork> {
     let is_free = |subnet: &IpNetwork| !used.iter().any(|used| subnets_overlap(*used, *subnet));
     if ipv6 {
         let drawn = |nth: u8| {
@@ -63,7 +67,7 @@ pub fn default_gateway_for_subnet(subnet: IpNetwork) -> IpAddr {
 pub fn choose_tenant_number(
     tenant: &TenantName,
     all: &[(NetworkName, NetworkRecord)],
-    numbers: &UsedTenantNumbers,
+    numbers: &UsedOrRetiredTenantNumbers,
 ) -> Result<u16> {
     let records = || all.iter().map(|(_, record)| record);
     let mut own = records().filter(|record| record.spec.tenant.as_ref() == Some(tenant));
@@ -90,7 +94,7 @@ pub fn choose_tenant_number(
 }
 
 /// The number of a tenant's network of layer 2: the one that it has, or else the lowest free one.
-pub fn choose_segment_number(
+pub fn choose_layer2_segment_number(
     name: &NetworkName,
     spec: &NetworkSpec,
     all: &[(NetworkName, NetworkRecord)],

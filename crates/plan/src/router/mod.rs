@@ -12,5 +12,5 @@ pub mod tenant_snat_range;
 
 pub use netns_config_object::NetnsConfigObject;
 pub use overlay::{DesiredOverlayLink, LocalOverlayConfig};
-pub use port::desired_port_objects;
+pub use port::desired_objects_for_container_port;
 pub use port_forward::{DnatPortMapKind, PortForward};

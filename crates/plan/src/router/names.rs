@@ -86,7 +86,7 @@ pub fn router_uplink_ifname() -> IfName {
     IfName::from_static(ROUTER_UPLINK_IFNAME)
 }
 
-pub fn loopback_ifname() -> IfName {
+pub fn lo_ifname() -> IfName {
     IfName::from_static("lo")
 }
 
@@ -131,7 +131,7 @@ pub fn wireguard_ifname() -> IfName {
 }
 
 /// The hub's GRE tunnel to a host.
-pub fn gre_ifname(host: u16) -> IfName {
+pub fn gre_to_peer_host_ifname(host: u16) -> IfName {
     IfName::with_number_suffix("npg", host.into())
 }
 
@@ -141,7 +141,7 @@ fn is_prefix_plus_digits(name: &str, stem: &str) -> bool {
 }
 
 /// Whether a link in a router is the router's own, and no container's port.
-pub fn is_infrastructure_ifname(name: &str) -> bool {
+pub fn is_uplink_vlan_tunnel_or_bridge(name: &str) -> bool {
     name == ROUTER_UPLINK_IFNAME
         || is_vlan_link_ifname(name)
         || is_tunnel_ifname(name)
@@ -160,7 +160,7 @@ pub fn is_bridge_ifname(name: &str) -> bool {
 }
 
 /// The hub's name in /run/netns.
-pub fn hub_netns_name(store: StoreId) -> String {
+pub fn fabric_hub_netns_name(store: StoreId) -> String {
     format!("netpipe.fabric-{store}")
 }
 
@@ -187,7 +187,7 @@ pub fn hub_probe_ifname() -> IfName {
 }
 
 /// The address by which routers route to a host.
-pub fn host_next_hop_ip(host: u16, ipv6: bool) -> IpAddr {
+pub fn overlay_next_hop_ip_of_host(host: u16, ipv6: bool) -> IpAddr {
     let [high, low] = host.to_be_bytes();
     if ipv6 {
         Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 1, host).into()

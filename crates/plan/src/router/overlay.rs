@@ -126,7 +126,7 @@ impl LocalOverlayConfig {
             },
             name,
             mac: Some(mac),
-            below: is_carried.then(|| names::hub_netns_name(store)),
+            below: is_carried.then(|| names::fabric_hub_netns_name(store)),
         }
     }
 
@@ -144,7 +144,7 @@ impl LocalOverlayConfig {
         let mac = names::host_overlay_mac(self.number);
         // It puts the next hops on the link, and is the source of the router's errors.
         let own = names::ip_with_prefix_len(
-            names::host_next_hop_ip(self.number, false),
+            names::overlay_next_hop_ip_of_host(self.number, false),
             names::NEXT_HOP_PREFIX_LEN,
         );
         let items = [
@@ -170,7 +170,7 @@ impl LocalOverlayConfig {
             let to = self.vtep_address(node.number, vtep.address);
             items.push(NetnsConfigObject::Fdb(link.clone(), mac, to));
             let families = [false].into_iter().chain(has_ipv6.then_some(true));
-            let hops = families.map(|ipv6| names::host_next_hop_ip(node.number, ipv6));
+            let hops = families.map(|ipv6| names::overlay_next_hop_ip_of_host(node.number, ipv6));
             items.extend(hops.map(|ip| NetnsConfigObject::Neighbour(link.clone(), ip, mac)));
         }
         items
@@ -197,7 +197,10 @@ impl LocalOverlayConfig {
         let least = if ip.is_ipv6() { IPV6_MIN_MTU } else { 0 };
         let mtu = self.inner_mtu_to_peer(vtep.mtu).max(least);
         StaticRoute {
-            via: Some(names::host_next_hop_ip(node.number, ip.is_ipv6())),
+            via: Some(names::overlay_next_hop_ip_of_host(
+                node.number,
+                ip.is_ipv6(),
+            )),
             to: ip.into(),
             link: Some(names::routed_vxlan_ifname()),
             mtu: (mtu < self.routed_vxlan_mtu()).then_some(mtu),

@@ -15,14 +15,14 @@ use netpipe_sys::route::static_route::StaticRoute;
 /// errors then come from the address that the container knows.
 ///
 /// In a network of layer 2, it is only a port of the network's bridge.
-pub fn desired_port_objects(
+pub fn desired_objects_for_container_port(
     port: &IfName,
     addresses: &[IpNetwork],
     gateways: &[IpAddr],
     bridge: Option<&IfName>,
 ) -> BTreeSet<NetnsConfigObject> {
     if let Some(bridge) = bridge {
-        return desired_bridge_port_objects(port, bridge).into();
+        return port_master_and_up_objects(port, bridge).into();
     }
     let mut items = BTreeSet::from([
         NetnsConfigObject::Up(port.clone()),
@@ -42,7 +42,7 @@ pub fn desired_port_objects(
     items
 }
 
-pub fn desired_bridge_port_objects(port: &IfName, bridge: &IfName) -> [NetnsConfigObject; 2] {
+pub fn port_master_and_up_objects(port: &IfName, bridge: &IfName) -> [NetnsConfigObject; 2] {
     [
         NetnsConfigObject::Master(port.clone(), bridge.clone()),
         NetnsConfigObject::Up(port.clone()),

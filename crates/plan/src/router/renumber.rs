@@ -6,15 +6,15 @@ use super::{allocation, names};
 use netpipe_base::Result;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
-use netpipe_registry::tenant_numbers::UsedTenantNumbers;
+use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_spec::{LinkKind, NetworkName};
 
 /// Gives a network numbers that clash with none of `all`. It keeps its own if it can.
-pub fn network_with_free_numbers(
+pub fn with_free_tenant_and_segment_numbers(
     name: &NetworkName,
     mut record: NetworkRecord,
     all: &[(NetworkName, NetworkRecord)],
-    numbers: &UsedTenantNumbers,
+    numbers: &UsedOrRetiredTenantNumbers,
 ) -> Result<NetworkRecord> {
     let Some(tenant) = &record.spec.tenant else {
         return Ok(record);
@@ -28,7 +28,7 @@ pub fn network_with_free_numbers(
     }
     let segments = BTreeSet::from_iter(siblings.iter().filter_map(|other| other.segment));
     if record.segment.is_none_or(|own| segments.contains(&own)) {
-        record.segment = allocation::choose_segment_number(name, &record.spec, all);
+        record.segment = allocation::choose_layer2_segment_number(name, &record.spec, all);
     }
     Ok(record)
 }

@@ -26,7 +26,7 @@ use dhcp_step::DhcpStep;
 use host_ip_config_step::HostIpConfigStep;
 use ipoib_step::IpoibStep;
 use netpipe_registry::record::NetnsSide;
-use netpipe_spec::{BridgeFlag, IfName, Mac, Sysctl};
+use netpipe_spec::{BridgeOrPortFlag, IfName, Mac, Sysctl};
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::route::RouteWithIfName;
 use new_link::NewTargetLink;
@@ -127,7 +127,7 @@ pub enum Step {
     /// Turns a switch of a bridge, or of its port, on or off.
     SetFlag {
         name: IfName,
-        flag: BridgeFlag,
+        flag: BridgeOrPortFlag,
         on: bool,
     },
     SetMac {
@@ -267,7 +267,7 @@ impl Step {
     }
 
     /// Turns a switch on.
-    pub fn new_enable_bridge_flag(name: &IfName, flag: BridgeFlag) -> Self {
+    pub fn new_enable_bridge_flag(name: &IfName, flag: BridgeOrPortFlag) -> Self {
         let (name, on) = (name.clone(), true);
         Self::SetFlag { name, flag, on }
     }

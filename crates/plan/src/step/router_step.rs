@@ -137,8 +137,8 @@ impl RouterStep {
                     gone.len()
                 )
             }
-            Self::Add(item) => format_object_command(item, true),
-            Self::Del(item) => format_object_command(item, false),
+            Self::Add(item) => format_netns_config_command(item, true),
+            Self::Del(item) => format_netns_config_command(item, false),
             Self::WholeChecksums(port) => format!("ethtool -K {port} tx off"),
             Self::WriteTable { table, .. } => {
                 format!("# write the nftables table {} {}", table.layer, table.name)
@@ -157,7 +157,7 @@ impl RouterStep {
     }
 }
 
-fn format_object_command(item: &NetnsConfigObject, adds: bool) -> String {
+fn format_netns_config_command(item: &NetnsConfigObject, adds: bool) -> String {
     let verb = if adds { "replace" } else { "del" };
     match item {
         NetnsConfigObject::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),

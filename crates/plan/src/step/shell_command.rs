@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use crate::placeholder_address::PLACEHOLDER_LIFETIME_SECS;
 use crate::step::HostToTargetVeth;
 use crate::{NetnsSide, RouteWithIfName, Step};
-use netpipe_spec::{BridgeFlag, IfName, Mac};
+use netpipe_spec::{BridgeOrPortFlag, IfName, Mac};
 
 impl Step {
     /// The equal commands of iproute2, sysctl, iptables and arping. `enter` is what
@@ -73,7 +73,7 @@ impl Step {
                 )
             }
             Self::AddStandIn { dev, ip } => {
-                format_add_placeholder_address(enter, dev, (*ip).into())
+                format_add_short_lived_address(enter, dev, (*ip).into())
             }
             Self::DelStandIn { dev, ip } => {
                 Self::new_delete_address(NetnsSide::Target, dev, (*ip).into())
@@ -83,10 +83,10 @@ impl Step {
             Self::DelRoute(route) => format!("{enter} {}", format_route_command("del", route)),
             Self::AddRules(rules) => join_lines(rules),
             Self::DelRules(rules) => format_iptables_deletes(rules),
-            Self::SecurePort { port, .. } => format_nft_table_shell_comment("write", &port.name),
-            Self::UnsecurePort(port) => format_nft_table_shell_comment("delete", &port.name),
+            Self::SecurePort { port, .. } => format_port_filter_shell_comment("write", &port.name),
+            Self::UnsecurePort(port) => format_port_filter_shell_comment("delete", &port.name),
             Self::DelUnusedPortTable(port) => {
-                format_nft_table_shell_comment("delete any leftover of", port)
+                format_port_filter_shell_comment("delete any leftover of", port)
             }
             Self::AwaitForwarding { port } => {
                 format!("# wait for state forwarding: bridge link show dev {port}")
@@ -154,7 +154,7 @@ pub(super) fn format_iptables_deletes(rules: &[impl ToString]) -> String {
     join_lines(added.map(|rule| rule.replacen(" -A ", " -D ", 1)))
 }
 
-fn format_bridge_port_flag_command(name: &IfName, flag: BridgeFlag, on: bool) -> String {
+fn format_bridge_port_flag_command(name: &IfName, flag: BridgeOrPortFlag, on: bool) -> String {
     let of_port = if flag.is_port_flag() {
         " type bridge_slave"
     } else {
@@ -164,7 +164,7 @@ fn format_bridge_port_flag_command(name: &IfName, flag: BridgeFlag, on: bool) ->
     format!("ip link set {name}{of_port} {flag} {state}")
 }
 
-fn format_nft_table_shell_comment(verb: &str, port: &IfName) -> String {
+fn format_port_filter_shell_comment(verb: &str, port: &IfName) -> String {
     let name = netpipe_sys::firewall::PortIngressTable(port).table_name();
     format!("# {verb} the nftables table netdev {name}")
 }
@@ -205,7 +205,7 @@ fn format_set_mcast_snooping(bridge: &IfName, on: bool) -> String {
     )
 }
 
-fn format_add_placeholder_address(enter: &str, dev: &IfName, ip: IpNetwork) -> String {
+fn format_add_short_lived_address(enter: &str, dev: &IfName, ip: IpNetwork) -> String {
     let nodad = if ip.is_ipv6() { " nodad" } else { "" };
     let lifetimes =
         format!("valid_lft {PLACEHOLDER_LIFETIME_SECS} preferred_lft {PLACEHOLDER_LIFETIME_SECS}");

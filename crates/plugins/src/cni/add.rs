@@ -5,7 +5,9 @@ use serde_json::{Value, json};
 use super::call::{CniEnvParameters, CniError};
 use super::config::CniConfig;
 use super::delegate::IpamDelegate;
-use super::network::{CniAddressPlan, CniNetwork, args_without_addresses, ip_to_address_spec};
+use super::network::{
+    CniAddressPlan, CniNetworkOptions, args_without_addresses, ip_to_address_spec,
+};
 use super::reference_keys::HostGatewayOptions;
 use super::result::CniResult;
 use super::{labels, managed_network, routes};
@@ -35,7 +37,7 @@ pub fn connect_container(
         ctx,
         call,
         config,
-        network: CniNetwork::from_config(call, config)?,
+        network: CniNetworkOptions::from_config(call, config)?,
         delegate: IpamDelegate::from_config(config),
         is_connected: false,
         has_asked: false,
@@ -48,7 +50,7 @@ struct AddOperation<'a> {
     ctx: &'a Context,
     call: &'a CniEnvParameters,
     config: &'a CniConfig,
-    network: CniNetwork<'a>,
+    network: CniNetworkOptions<'a>,
     delegate: Option<IpamDelegate<'a>>,
     is_connected: bool,
     /// Whether the plugin for addresses may have reserved one.
@@ -103,7 +105,7 @@ impl AddOperation<'_> {
         let gateway = self.network.keys.gateway;
         let (name, network, lock) = self.resolve_network_and_ensure_nat(&args, &mut given)?;
         self.is_served = network.is_managed();
-        let _ports = managed_network::lock_and_add_ports_and_aliases(
+        let _ports = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
             self.call,
             config,
@@ -170,10 +172,10 @@ impl AddOperation<'_> {
         let others = service_labels::apply_to_request(ctx, labelled, &mut request, network, true)?;
         let record = match self.is_connected {
             true => engine_network::add_addresses_and_routes(ctx, &request)?,
-            false => engine_network::connect_container(ctx, &request)?.record,
+            false => engine_network::attach_for_plugin_call(ctx, &request)?.record,
         };
         self.is_connected = true;
-        service_labels::remove_duplicate_backends(ctx, &record, &others);
+        service_labels::deregister_other_links_as_backends(ctx, &record, &others);
         Ok(record)
     }
 
@@ -239,7 +241,7 @@ impl AddOperation<'_> {
             let request = self
                 .network
                 .build_attach_request(self.ctx, args_without_addresses(args))?;
-            engine_network::connect_container(self.ctx, &request)?;
+            engine_network::attach_for_plugin_call(self.ctx, &request)?;
             self.is_connected = true;
             // A network interface that has moved is no longer found by its MAC.
             if matches!(args.link, LinkArg::Nic(..)) {
@@ -316,7 +318,7 @@ impl AddOperation<'_> {
             refused = refused.with_failed_undo_hint("the plugin for addresses may keep one", &why);
         }
         let disconnect = || -> Result<(), CniError> {
-            Ok(engine_network::disconnect_container(
+            Ok(engine_network::detach_for_plugin_call(
                 &self.ctx.to_uninterruptible(),
                 &self.call.container_target()?,
                 &self.call.parse_ifname()?,
@@ -325,7 +327,7 @@ impl AddOperation<'_> {
         if let Some(Err(why)) = self.is_connected.then(disconnect) {
             refused = refused.with_failed_undo_hint("the interface stays", &why);
         }
-        let sweep = || cni_ipmasq::delete_unused_networks(&self.ctx.to_uninterruptible());
+        let sweep = || cni_ipmasq::unregister_unused_networks(&self.ctx.to_uninterruptible());
         match self.network.keys.masquerades.then(sweep) {
             Some(Err(why)) => refused.with_failed_undo_hint("the network stays", &why.into()),
             _ => refused,

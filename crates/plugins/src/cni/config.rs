@@ -133,7 +133,7 @@ fn without_ignored_keys(all: &CniConfigMap) -> CniConfigMap {
 
 impl CniConfig {
     pub fn read_from_stdin() -> Result<Self, CniError> {
-        let error = match file::read_with_byte_limit(std::io::stdin(), MAX_CONFIG_BYTES + 1) {
+        let error = match file::read_stream_truncated(std::io::stdin(), MAX_CONFIG_BYTES + 1) {
             Ok(text) if text.len() as u64 <= MAX_CONFIG_BYTES => {
                 return Self::from_json_bytes(text);
             }

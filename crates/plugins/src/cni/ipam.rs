@@ -162,7 +162,7 @@ pub fn run_ipam_command(
     call::run_keeping_error_code(ctx, warn, |ctx| {
         match call.command.as_str() {
             "ADD" => return own.allocate_addresses(ctx, &ranges).map(Some),
-            "DEL" => ipam::release_addresses(ctx, &own.name, &own.holder)?,
+            "DEL" => ipam::release_addresses_of_owner(ctx, &own.name, &own.holder)?,
             "CHECK" if ipam::has_reserved_address(ctx, &own.name, &own.holder)? => {}
             "CHECK" => return Err(Error::failed("its address is not reserved any more").into()),
             "GC" => own.free_stale_addresses(ctx)?,

@@ -89,7 +89,10 @@ pub(super) fn read_container_labels(
 }
 
 /// Refuses lists where another plugin makes the link.
-pub(super) fn reject_access_lists(call: &CniEnvParameters, config: &CniConfig) -> Result<()> {
+pub(super) fn reject_access_lists_in_ipam_mode(
+    call: &CniEnvParameters,
+    config: &CniConfig,
+) -> Result<()> {
     let keys = config.top_level_options();
     let lists = read_container_labels(call, config, &|_| ())?.0.lists?;
     if lists.without_image_lists().is_empty()

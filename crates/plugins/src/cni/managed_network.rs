@@ -67,7 +67,7 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
 
 /// Adds the runtime's ports and names for the container to the options. The lock keeps its other networks,
 /// which a runtime may connect at the same time, from taking the same ports.
-pub(super) fn lock_and_add_ports_and_aliases(
+pub(super) fn lock_and_fill_port_and_alias_options(
     ctx: &Context,
     call: &CniEnvParameters,
     config: &CniConfig,
@@ -116,7 +116,7 @@ pub(super) fn lock_and_add_ports_and_aliases(
     Ok(lock)
 }
 
-fn ip_masq_unsupported_error(hint: &str) -> CniError {
+fn ip_masq_unsupported_error_with_hint(hint: &str) -> CniError {
     CniError::unsupported_field("ipMasq", true, hint)
 }
 
@@ -142,7 +142,7 @@ pub(super) fn check_link_supports_nat(
     } else {
         return Ok(());
     };
-    Err(ip_masq_unsupported_error(hint))
+    Err(ip_masq_unsupported_error_with_hint(hint))
 }
 
 /// Makes the request's network one with NAT for the given addresses.
@@ -156,12 +156,12 @@ pub(super) fn ensure_nat_network(
     let gateways = given.gateways();
     if gateways.is_empty() {
         let hint = "NAT needs a subnet, of which the host is the gateway: specify one in `ipam`";
-        return Err(ip_masq_unsupported_error(hint));
+        return Err(ip_masq_unsupported_error_with_hint(hint));
     }
     if keys.gateway.is_none() && !may_host_take_gateway_ips(ctx, bridge, &gateways)? {
         let hint = "NAT needs the host as the gateway, and the bridge does not have that address: \
                     set `isGateway`";
-        return Err(ip_masq_unsupported_error(hint));
+        return Err(ip_masq_unsupported_error_with_hint(hint));
     }
     let done = cni_ipmasq::create_or_extend_network(ctx, name, bridge, &gateways);
     Ok(done.map_err(|error| error.with_prefix("`ipMasq`"))?)

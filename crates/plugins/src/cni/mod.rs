@@ -32,7 +32,7 @@ use netpipe_registry::record::{EngineNetworkMembership, EngineNetworkName};
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{AddressSpec, IfName, Target};
 use netpipe_sys::signal::Interrupt;
-use network::CniNetwork;
+use network::CniNetworkOptions;
 use result::CniResult;
 
 pub(super) fn is_cni_invocation(words: &[OsString]) -> bool {
@@ -73,7 +73,7 @@ fn dispatch_command(
     config.require_supported_version()?;
     if ipam::is_invoked_as_ipam(config) {
         if call.command == "ADD" {
-            labels::reject_access_lists(call, config)?;
+            labels::reject_access_lists_in_ipam_mode(call, config)?;
         }
         return ipam::run_ipam_command(call, config, warn);
     }
@@ -172,9 +172,9 @@ impl CniPlugin<'_> {
             self.warn,
             |ctx| {
                 if is_known {
-                    engine_network::disconnect_container(ctx, &target, &ifname)?;
+                    engine_network::detach_for_plugin_call(ctx, &target, &ifname)?;
                 }
-                Ok(cni_ipmasq::delete_unused_networks(ctx)?)
+                Ok(cni_ipmasq::unregister_unused_networks(ctx)?)
             },
         )
     }
@@ -185,7 +185,7 @@ impl CniPlugin<'_> {
         let listed = CniResult::parse_prev_result(self.config)?
             .map(|all| all.addresses_and_routes_of(ifname.as_str()));
         ctx.run_final_operation(self.warn, |ctx| {
-            engine_network::verify_container_connected(ctx, &target, &ifname, listed.as_ref())
+            engine_network::check_link_matches_record(ctx, &target, &ifname, listed.as_ref())
         })?;
         self.call_ipam_plugin("CHECK")
     }
@@ -196,9 +196,12 @@ impl CniPlugin<'_> {
             self.config
                 .is_in_valid_attachments(&own.container, ifname.as_str())
         };
-        let collected =
-            engine_network::disconnect_stale_containers(&ctx, &self.network_name(), is_valid);
-        let collected = collected.and(cni_ipmasq::delete_unused_networks(&ctx));
+        let collected = engine_network::detach_containers_gone_from_engine(
+            &ctx,
+            &self.network_name(),
+            is_valid,
+        );
+        let collected = collected.and(cni_ipmasq::unregister_unused_networks(&ctx));
         ctx.records.refresh_local_copy(&collected);
         let told = self.call_ipam_plugin("GC");
         collected?;
@@ -207,7 +210,7 @@ impl CniPlugin<'_> {
 
     /// Fails unless a new container could be connected.
     fn handle_status(&self) -> Result<(), CniError> {
-        let network = CniNetwork::from_config(self.call, self.config)?;
+        let network = CniNetworkOptions::from_config(self.call, self.config)?;
         run_keeping_error_code(
             self.build_context(StoreAccessMode::Report, None)?,
             self.warn,
@@ -221,7 +224,7 @@ impl CniPlugin<'_> {
                         .lists?,
                 )?;
                 let (bare, _, spec) = network.resolve_link_and_network(ctx, &args)?;
-                engine_host::check_link_available(ctx, &bare)?;
+                engine_host::check_link_exists_or_is_creatable(ctx, &bare)?;
                 if let Some(delegate) = IpamDelegate::from_config(self.config) {
                     return match network.keys.masquerades {
                         true => managed_network::check_link_supports_nat(
@@ -238,9 +241,9 @@ impl CniPlugin<'_> {
                     managed_network::check_link_supports_nat(&request, &spec, false)?;
                 }
                 if request.wants_auto_address() {
-                    let (name, spec) = engine_host::find_network_for_request(ctx, &request)?;
+                    let (name, spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
                     let spec = spec.with_pool(&pool.unwrap_or_default());
-                    engine_host::require_pool_free_or_reclaimable(ctx, &name, &spec)?;
+                    engine_host::require_free_or_reclaimable_ip(ctx, &name, &spec)?;
                 }
                 Ok(())
             },

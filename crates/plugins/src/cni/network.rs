@@ -10,7 +10,7 @@ use super::config::{CniConfig, CniConfigMap, deserialize_value};
 use super::host_local::HostLocalConfig;
 use super::ipam::parse_requested_ips;
 use super::reference_keys::{
-    ReferencePluginOptions, UnnamedLinkSelector, find_ifname_of_sysfs_device,
+    ReferencePluginOptions, UplinkOrSysfsDeviceSelector, find_ifname_of_sysfs_device,
 };
 use super::result::{CniIpConfig, CniResult, CniRoute};
 use crate::options::{PluginNetworkOptions, set_or_fail_if_present};
@@ -25,7 +25,7 @@ use netpipe_spec::{
 use netpipe_sys::sysctl;
 use netpipe_tenants::ipam;
 
-pub struct CniNetwork<'a> {
+pub struct CniNetworkOptions<'a> {
     call: &'a CniEnvParameters,
     config: &'a CniConfig,
     options: PluginNetworkOptions,
@@ -78,7 +78,7 @@ pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
     Ok(AddressSpec::Static(StaticAddress { ip, gateway: None }))
 }
 
-impl<'a> CniNetwork<'a> {
+impl<'a> CniNetworkOptions<'a> {
     pub fn from_config(
         call: &'a CniEnvParameters,
         config: &'a CniConfig,
@@ -132,10 +132,10 @@ impl<'a> CniNetwork<'a> {
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         match &self.keys.unnamed {
             None => Ok(self.options.build_attach_args(Vec::new(), hint)?.link),
-            Some(UnnamedLinkSelector::OfDevice(key, path)) => {
+            Some(UplinkOrSysfsDeviceSelector::OfDevice(key, path)) => {
                 format!("phys:{}", find_ifname_of_sysfs_device(key, path)?).parse()
             }
-            Some(UnnamedLinkSelector::OnUplink(kind)) => {
+            Some(UplinkOrSysfsDeviceSelector::OnUplink(kind)) => {
                 match engine_host::find_default_route_interface(ctx)? {
                     Some(name) => format!("{kind}:{name}").parse(),
                     None => Err(Error::not_found(
@@ -205,7 +205,7 @@ impl<'a> CniNetwork<'a> {
     ) -> Result<(AttachRequest, NetworkName, NetworkSpec), CniError> {
         let mut request = self.build_attach_request(ctx, args_without_addresses(args))?;
         request.addresses.clone_from(&args.addresses);
-        let (name, spec) = engine_host::find_network_for_request(ctx, &request)?;
+        let (name, spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
         Ok((request, name, spec))
     }
 
@@ -232,7 +232,7 @@ impl<'a> CniNetwork<'a> {
         request
             .addresses
             .extend(texts.is_empty().then_some(AddressSpec::Auto));
-        let (name, mut network) = engine_host::find_network_for_request(ctx, &request)?;
+        let (name, mut network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
         let mut pool = NetworkSpec {
             subnets: std::mem::take(&mut args.options.subnets),
             ..NetworkSpec::default()

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::call::{CniEnvParameters, CniError, SUPPORTED_VERSIONS};
 use super::config::CniConfig;
-use super::network::CniNetwork;
+use super::network::CniNetworkOptions;
 use super::result::CniResult;
 use super::routes;
 use netpipe_fuzz::assert_printable;
@@ -47,7 +47,7 @@ fn parse_and_validate_config(text: &[u8]) -> Result<(), CniError> {
     let config = CniConfig::from_json_bytes(text.into())?;
     config.require_supported_version()?;
     CniResult::parse_prev_result(&config)?;
-    CniNetwork::from_config(&CniEnvParameters::default(), &config).map(drop)
+    CniNetworkOptions::from_config(&CniEnvParameters::default(), &config).map(drop)
 }
 
 #[test]

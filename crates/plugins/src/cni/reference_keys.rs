@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::call::CniError;
 use super::config::{CniConfigMap, take_typed_key};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{BridgeFlag, LinkKind, NicSubinterfaceMode, escape_truncated};
+use netpipe_spec::{BridgeOrPortFlag, LinkKind, NicSubinterfaceMode, escape_truncated};
 
 /// netpipe's own keys for the link.
 const LINK_KEYS: [&str; 4] = ["bridge", "link", "ovs", "parent"];
@@ -35,10 +35,10 @@ const BRIDGE_PLUGIN_KEYS: [&str; 13] = [
 /// The keys that only the plugins for links on a network interface have.
 const NIC_PLUGIN_KEYS: [&str; 5] = ["bcqueuelen", "linkInContainer", "master", "mode", "vlanId"];
 
-const BRIDGE_FLAG_KEYS: [(&str, BridgeFlag); 3] = [
-    ("hairpinMode", BridgeFlag::Hairpin),
-    ("portIsolation", BridgeFlag::Isolated),
-    ("promiscMode", BridgeFlag::Promiscuous),
+const BRIDGE_FLAG_KEYS: [(&str, BridgeOrPortFlag); 3] = [
+    ("hairpinMode", BridgeOrPortFlag::Hairpin),
+    ("portIsolation", BridgeOrPortFlag::Isolated),
+    ("promiscMode", BridgeOrPortFlag::Promiscuous),
 ];
 
 /// The switches that netpipe can only leave off, each with what to do instead.
@@ -56,7 +56,7 @@ const MACVLAN_DEFAULT_BC_QUEUE_LEN: u32 = 1000;
 
 /// A link that the configuration does not call by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum UnnamedLinkSelector {
+pub(crate) enum UplinkOrSysfsDeviceSelector {
     /// A link of this kind on the interface of the host's default route.
     OnUplink(LinkKind),
     /// The interface of the device with this directory in sysfs, and the key that names it.
@@ -74,10 +74,10 @@ pub struct HostGatewayOptions {
 /// What the keys ask for beyond netpipe's options.
 #[derive(Debug, Default)]
 pub struct ReferencePluginOptions {
-    pub unnamed: Option<UnnamedLinkSelector>,
+    pub unnamed: Option<UplinkOrSysfsDeviceSelector>,
     /// Whether the keys of `macvlan`, `ipvlan`, `vlan` or `host-device` name the link.
     pub is_on_lan: bool,
-    pub flags: Vec<BridgeFlag>,
+    pub flags: Vec<BridgeOrPortFlag>,
     pub gateway: Option<HostGatewayOptions>,
     pub masquerades: bool,
     /// The keys that are set, and have no effect with the reference plugin either.
@@ -166,18 +166,19 @@ impl ReferencePluginOptions {
         }
         // Multus adds `pciBusID` to the configuration of any plugin that has a device.
         let path = take_typed_key(all, "kernelpath")?
-            .map(|path| UnnamedLinkSelector::OfDevice("kernelpath", path));
+            .map(|path| UplinkOrSysfsDeviceSelector::OfDevice("kernelpath", path));
         let pci: Option<String> = take_typed_key(all, "pciBusID")?;
         let pci = device
             .map(|id| ("deviceID", id))
             .or(pci.as_deref().map(|id| ("pciBusID", id)));
-        let pci = pci.map(|(key, id)| UnnamedLinkSelector::OfDevice(key, device_sysfs_path(id)));
+        let pci =
+            pci.map(|(key, id)| UplinkOrSysfsDeviceSelector::OfDevice(key, device_sysfs_path(id)));
         let link = match named {
             Some((_, link)) => link,
             None if has_network => None,
             None => {
                 self.unnamed = was_nic
-                    .then_some(UnnamedLinkSelector::OnUplink(kind))
+                    .then_some(UplinkOrSysfsDeviceSelector::OnUplink(kind))
                     .or(path)
                     .or(pci);
                 None

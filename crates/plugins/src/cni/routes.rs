@@ -23,7 +23,7 @@ const RT_SCOPE_UNIVERSE: u32 = 0;
 /// What no two routes can share: table, destination and metric.
 type RouteKey = (Option<u32>, IpNetwork, u32);
 
-fn route_to_key(spec: RouteSpec) -> RouteKey {
+fn route_to_table_dest_and_metric(spec: RouteSpec) -> RouteKey {
     (
         spec.table,
         spec.destination,
@@ -100,13 +100,13 @@ fn list_used_route_keys(
     let gateways = options.gateways.iter().map(|gateway| {
         let mut default = RouteSpec::new(netpipe_spec::default_route_prefix(*gateway), None);
         default.metric = options.metric;
-        route_to_key(default)
+        route_to_table_dest_and_metric(default)
     });
     let own = options
         .routes
         .iter()
         .copied()
-        .map(route_to_key)
+        .map(route_to_table_dest_and_metric)
         .chain(gateways);
     there.chain(subnets).chain(own).collect()
 }
@@ -125,7 +125,7 @@ pub fn merge_into_link_config(
             continue;
         }
         seen.push(spec);
-        let (table, to, mut metric) = route_to_key(spec);
+        let (table, to, mut metric) = route_to_table_dest_and_metric(spec);
         let is_default = spec.is_default() && table.is_none();
         let rivals = taken
             .iter()

@@ -38,7 +38,7 @@ impl From<&Arg> for Parameter {
     }
 }
 
-pub fn build_option_metadata_json() -> String {
+pub fn describe_all_options_as_json() -> String {
     let definition = ProviderOptions::augment_args(clap::Command::new("up"));
     let parameters: Vec<_> = definition.get_arguments().map(Parameter::from).collect();
     // `down` and `stop` need no options: the records have all that `up` created.

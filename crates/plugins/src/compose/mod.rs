@@ -5,7 +5,7 @@ mod option_names;
 pub mod options;
 mod service_edit;
 
-pub use service_edit::ServiceEditCallbacks;
+pub use service_edit::ClapOptionParserAndNetworkUpdater;
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -52,13 +52,19 @@ pub fn handle_up(
 ) -> Result<Vec<ProviderMessage>> {
     if let Some(known) = compose::find_service_record(ctx, project, service)?
         && compose::has_changed_options(&known, wanted)
-        && let Err(error) = service_edit::detach_removed_containers(ctx, &known)
+        && let Err(error) = service_edit::free_attachments_of_deleted_containers(ctx, &known)
     {
         ctx.warn(format!(
             "cannot release the attachments of removed containers: {error}"
         ));
     }
-    let up = compose::bring_up_service(ctx, &ServiceEditCallbacks, project, service, wanted)?;
+    let up = compose::bring_up_service(
+        ctx,
+        &ClapOptionParserAndNetworkUpdater,
+        project,
+        service,
+        wanted,
+    )?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
 
     let mut all: Vec<_> = build_info_messages("removed", &up.removed)

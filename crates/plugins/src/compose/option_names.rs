@@ -11,19 +11,20 @@ use serde_json::Value;
 
 use netpipe_spec::options::{DriverOptions, SettableOptions};
 use netpipe_spec::{
-    BridgeOptions, NetworkAddOptions, TunnelBridgeAndIpOptions, TunnelEncapOptions, list_options,
+    BridgeOptions, NetworkAddOptions, TunnelBridgeAndIpOptions, TunnelEncapOptions,
+    collect_given_option_values,
 };
 
 /// An option's name in its command, its name in a service, and its help there.
 type OptionRename = (&'static str, &'static str, &'static str);
 
-pub(super) trait ProviderOptionNames: SettableOptions + Serialize {
+pub(super) trait CliToComposeOptionRenames: SettableOptions + Serialize {
     /// The options that a service lacks, or that it declares itself.
     const OMITTED_OPTIONS: &str = "";
     const RENAMED_OPTIONS: &[OptionRename] = &[];
 }
 
-impl ProviderOptionNames for BridgeOptions {
+impl CliToComposeOptionRenames for BridgeOptions {
     const OMITTED_OPTIONS: &str = "ovs mac vlan-protocol";
     #[rustfmt::skip]
     const RENAMED_OPTIONS: &[OptionRename] = &[
@@ -36,7 +37,7 @@ impl ProviderOptionNames for BridgeOptions {
     ];
 }
 
-impl ProviderOptionNames for NetworkAddOptions {
+impl CliToComposeOptionRenames for NetworkAddOptions {
     const OMITTED_OPTIONS: &str =
         "bridge vlan tenant internal layer2 nat ipv6 default-route in out exit";
     #[rustfmt::skip]
@@ -49,9 +50,9 @@ impl ProviderOptionNames for NetworkAddOptions {
     ];
 }
 
-impl ProviderOptionNames for TunnelEncapOptions {}
+impl CliToComposeOptionRenames for TunnelEncapOptions {}
 
-impl ProviderOptionNames for TunnelBridgeAndIpOptions {
+impl CliToComposeOptionRenames for TunnelBridgeAndIpOptions {
     const OMITTED_OPTIONS: &str = "bridge vlan trunk no-learning";
     #[rustfmt::skip]
     const RENAMED_OPTIONS: &[OptionRename] = &[
@@ -62,14 +63,14 @@ impl ProviderOptionNames for TunnelBridgeAndIpOptions {
 
 /// The options of `T` among those of a service.
 #[derive(Debug, Clone)]
-pub(super) struct ParsedRenamedOptions<T> {
+pub(super) struct CliOptionsParsedFromCompose<T> {
     pub options: T,
     /// The given options as the service's record has them: `name=value`.
     pub asked: Vec<String>,
 }
 
 /// Each option of `T` that a service has: its declaration, and the service's form of it.
-fn build_renamed_clap_args<T: ProviderOptionNames>() -> Vec<(Arg, Arg)> {
+fn build_renamed_clap_args<T: CliToComposeOptionRenames>() -> Vec<(Arg, Arg)> {
     let find_row = |arg: &Arg| {
         T::RENAMED_OPTIONS
             .iter()
@@ -102,7 +103,7 @@ fn build_renamed_clap_args<T: ProviderOptionNames>() -> Vec<(Arg, Arg)> {
     declared.into_iter().map(respell).collect()
 }
 
-impl<T: ProviderOptionNames> Args for ParsedRenamedOptions<T> {
+impl<T: CliToComposeOptionRenames> Args for CliOptionsParsedFromCompose<T> {
     fn augment_args(command: Command) -> Command {
         command.args(
             build_renamed_clap_args::<T>()
@@ -116,7 +117,7 @@ impl<T: ProviderOptionNames> Args for ParsedRenamedOptions<T> {
     }
 }
 
-impl<T: ProviderOptionNames> FromArgMatches for ParsedRenamedOptions<T> {
+impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompose<T> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let args = build_renamed_clap_args::<T>();
         let mut values = BTreeMap::new();
@@ -139,7 +140,7 @@ impl<T: ProviderOptionNames> FromArgMatches for ParsedRenamedOptions<T> {
         let options = options.map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
 
         let mut asked = Vec::new();
-        for option in list_options(&options) {
+        for option in collect_given_option_values(&options) {
             match names.get(option.key.as_str()) {
                 Some(name) if option.is_switch => {
                     asked.push(format!("{name}={}", !option.values.is_empty()));

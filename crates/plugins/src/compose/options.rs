@@ -3,7 +3,7 @@
 use clap::Args;
 use clap::builder::BoolishValueParser;
 
-use super::option_names::ParsedRenamedOptions;
+use super::option_names::CliOptionsParsedFromCompose;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
     BridgeOptions, DeclaredNetworkResources, IfName, IpReservationSpec, LinkSpec,
@@ -18,7 +18,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "BRIDGE")]
     bridge: Option<LinkSpec>,
     #[command(flatten)]
-    bridge_part: ParsedRenamedOptions<BridgeOptions>,
+    bridge_part: CliOptionsParsedFromCompose<BridgeOptions>,
     /// The VLAN of the network on the bridge, and of a tunnel without a trunk
     #[arg(long, value_name = "N")]
     vlan: Option<VlanId>,
@@ -26,7 +26,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "NAME")]
     network: Option<NetworkName>,
     #[command(flatten)]
-    network_part: ParsedRenamedOptions<NetworkAddOptions>,
+    network_part: CliOptionsParsedFromCompose<NetworkAddOptions>,
     /// An address of the network to reserve, [LABEL=]IP or [LABEL=]auto; may be a list
     #[arg(long, value_name = "ADDRESS")]
     #[arg(value_delimiter = ',')]
@@ -38,7 +38,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "KIND", default_value = "gretap")]
     kind: TunnelKind,
     #[command(flatten)]
-    ends: ParsedRenamedOptions<TunnelEncapOptions>,
+    ends: CliOptionsParsedFromCompose<TunnelEncapOptions>,
     /// The VLANs that the tunnel carries with tags, such as 10,20-29; may be a list
     #[arg(long, value_name = "LIST")]
     trunk: Vec<String>,
@@ -46,7 +46,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     learning: Option<bool>,
     #[command(flatten)]
-    tunnel_link: ParsedRenamedOptions<TunnelBridgeAndIpOptions>,
+    tunnel_link: CliOptionsParsedFromCompose<TunnelBridgeAndIpOptions>,
     // Compose drops options that are not declared, so these two would be ignored in silence.
     /// Not supported: access lists need a tenant's network, which a provider does not create
     #[arg(long = "in", value_name = "LIST")]

@@ -12,9 +12,9 @@ use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{DeclaredNetworkResources, NetworkName};
-use netpipe_tenants::compose::ProviderEditCallbacks;
+use netpipe_tenants::compose::OptionParserAndNetworkUpdater;
 
-pub struct ServiceEditCallbacks;
+pub struct ClapOptionParserAndNetworkUpdater;
 
 #[derive(Parser)]
 #[command(no_binary_name = true)]
@@ -23,7 +23,7 @@ struct RecordedOptions {
     options: ProviderOptions,
 }
 
-impl ProviderEditCallbacks for ServiceEditCallbacks {
+impl OptionParserAndNetworkUpdater for ClapOptionParserAndNetworkUpdater {
     fn parse_options(&self, asked: &[String]) -> Result<DeclaredNetworkResources> {
         let unreadable = "cannot read the service's recorded options";
         // These two are recorded as the kernel's numbers, which their options do not all accept.
@@ -63,7 +63,7 @@ impl ProviderEditCallbacks for ServiceEditCallbacks {
 
 /// Releases the attachments of removed containers from a service's bridge and network. The agent keeps them for a
 /// while, for containers that are recreated.
-pub(super) fn detach_removed_containers(
+pub(super) fn free_attachments_of_deleted_containers(
     ctx: &Context,
     service: &ComposeServiceRecord,
 ) -> Result<()> {

@@ -14,7 +14,7 @@ use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_containers::Container;
 use netpipe_containers::{StartingContainer, read_labels_of_starting_containers, runc_init};
 use netpipe_context::Context;
-use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::access::AccessList;
 use netpipe_spec::labels::{compose_dns_alias, compose_project_and_service};
 use netpipe_spec::{AccessLists, ContainerLabels, DnsAlias, NetworkSpec, escape_truncated};
@@ -36,7 +36,7 @@ fn network_if_lists_enforceable(
 
 /// Records the lists and the names of the container in `sandbox`, which joins the network with the id `network`.
 /// Returns the container if it has labels for services or ports. An error fails the start.
-pub(super) fn apply_lists_and_names_at_join(
+pub(super) fn apply_acls_and_dns_names_at_join(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
@@ -79,11 +79,11 @@ pub(super) fn apply_lists_and_names_at_join(
     // Docker's start event replaces these names, so a container that is renamed later does not keep them.
     let names = collect_container_dns_names(ctx, &found, record, network, responds);
     let service = compose_dns_alias(labels);
-    let dns = ContainerDns {
+    let dns = ContainerDnsNamesAndServers {
         service: service.filter(|name| names.contains(name)),
         compose: compose_project_and_service(labels),
         names,
-        ..ContainerDns::default()
+        ..ContainerDnsNamesAndServers::default()
     };
     let (has_lists, name) = (!lists.is_empty(), escape_truncated(&found.container.name));
     let known = (Some(Box::new(dns)), found.container.compose_identity());

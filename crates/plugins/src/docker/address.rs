@@ -154,7 +154,7 @@ fn allocate_container_address(
             asker.ip,
         ) {
             (Some((own, holder)), _) if own.transfer_to_owner(ctx, &holder)? => {
-                match probe_and_free_if_in_use(ctx, &spec, own, holder)? {
+                match probe_retained_ip_and_free_if_taken(ctx, &spec, own, holder)? {
                     true => own.ip,
                     false => continue,
                 }
@@ -177,7 +177,7 @@ fn allocate_container_address(
             (None, Some(ip)) => {
                 let (note, link) = (
                     starting.to_note(&ctx.host),
-                    find_host_link_for_ip(ctx, &spec, ip)?,
+                    find_bridge_of_network_containing_ip(ctx, &spec, ip)?,
                 );
                 container_addresses::ContainerAddressRequest::new_on_link(
                     ctx,
@@ -197,7 +197,7 @@ fn allocate_container_address(
 
 /// Probes a kept address that has just gone to `holder`, and returns whether it is still free. One that another
 /// machine has taken is given up, unless the container asks for that very address.
-fn probe_and_free_if_in_use(
+fn probe_retained_ip_and_free_if_taken(
     ctx: &Context,
     spec: &NetworkSpec,
     before: &ContainerIpReservation,
@@ -210,7 +210,7 @@ fn probe_and_free_if_in_use(
     let (network, ip) = (before.network.clone(), before.ip);
     let (note, link) = (
         holder.to_note(&ctx.host),
-        find_host_link_for_ip(ctx, spec, ip)?,
+        find_bridge_of_network_containing_ip(ctx, spec, ip)?,
     );
     let request = container_addresses::ContainerAddressRequest::new_on_link(
         ctx,
@@ -358,7 +358,10 @@ fn take_ip_of_remote_stopped_container(
 
 /// Whether a request without a known holder may be an existing container's, whose own address has gone to another
 /// one that started at the same time. A starting Docker starts only existing containers.
-fn may_be_misidentified_container(driver: &DockerDriver, held: &[ContainerIpReservation]) -> bool {
+fn may_have_lost_ip_to_concurrent_start(
+    driver: &DockerDriver,
+    held: &[ContainerIpReservation],
+) -> bool {
     let ids = runc_init::list_starting_container_ids();
     let is_starting =
         |held: &ContainerIpReservation| held.holder.uses && ids.contains(&held.holder.id);
@@ -396,7 +399,7 @@ fn reserve_free_or_stopped_container_ip(
                 .filter(|_| pool.subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_some()),
         );
     }
-    let link = find_host_link_for_ip(ctx, &spec, pool.subnet.network())?;
+    let link = find_bridge_of_network_containing_ip(ctx, &spec, pool.subnet.network())?;
     if link.is_none() && !spec.is_routed() {
         warn_if_no_shared_store(ctx, pool, &spec)?;
     }
@@ -410,7 +413,9 @@ fn reserve_free_or_stopped_container_ip(
     let full = match request.reserve_free_addresses(&used, &beside) {
         Err(full) if full.kind() == ErrorKind::Conflict => full,
         // No new address can be had without the store, and Docker does not try a failed start again.
-        Err(error) if ctx.records.is_offline() && may_be_misidentified_container(driver, held) => {
+        Err(error)
+            if ctx.records.is_offline() && may_have_lost_ip_to_concurrent_start(driver, held) =>
+        {
             error
         }
         chosen => {
@@ -423,7 +428,7 @@ fn reserve_free_or_stopped_container_ip(
         if !held.holder.uses
             && !held.holder.fixed
             && held.transfer_to_owner(ctx, starting)?
-            && probe_and_free_if_in_use(ctx, &spec, held, starting.clone())?
+            && probe_retained_ip_and_free_if_taken(ctx, &spec, held, starting.clone())?
         {
             return address_with_subnet_prefix(&spec, &pool.network, held.ip);
         }
@@ -448,7 +453,11 @@ fn warn_if_no_shared_store(ctx: &Context, pool: &DockerPool, spec: &NetworkSpec)
 }
 
 /// The host's link to the machines with which a Docker network shares an address's subnet.
-fn find_host_link_for_ip(ctx: &Context, spec: &NetworkSpec, ip: IpAddr) -> Result<Option<IfName>> {
+fn find_bridge_of_network_containing_ip(
+    ctx: &Context,
+    spec: &NetworkSpec,
+    ip: IpAddr,
+) -> Result<Option<IfName>> {
     if spec.is_managed() {
         // It names its own bridge, and another tenant may have the same subnet.
         return Ok(None);

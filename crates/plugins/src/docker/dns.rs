@@ -17,20 +17,20 @@ use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_exec::dns::hosts_file;
 use netpipe_exec::dns::resolv_conf::{NetpipeNameserver, ResolvConf};
-use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_host::dns::server::{
     choose_nameserver, is_disabled_by_label, is_dns_enabled_on_host, needs_netpipe_dns,
 };
 use netpipe_host::dns::{bypass_guard, server};
-use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::{NetworkSpec, Target, labels};
 use netpipe_sys::netns::Netns;
 
 /// What the record of a running container's link says about its DNS.
-pub(super) fn build_container_dns_settings(
+pub(super) fn collect_container_names_and_servers(
     found: &Container,
     link: &ContainerEndpoint,
-) -> ContainerDns {
+) -> ContainerDnsNamesAndServers {
     let names = [
         found.id.get(..runc_init::SHORT_ID_LEN),
         found.hostname.as_deref(),
@@ -40,7 +40,7 @@ pub(super) fn build_container_dns_settings(
     names.dedup();
     let service = found.labels.get(labels::COMPOSE_SERVICE_LABEL);
     let service = service.filter(|name| link.aliases.contains(name));
-    ContainerDns {
+    ContainerDnsNamesAndServers {
         names,
         service: service.and_then(|name| name.parse().ok()),
         compose: labels::compose_project_and_service(&found.labels),
@@ -93,30 +93,30 @@ pub fn set_up_after_join(
     let starting = StartingContainer::find_by_netns_or_none(&netns);
     if let Some(found) = &starting {
         fix_mapped_ipv4_in_hosts_file(ctx, record, &found.docker_hosts_file());
-        if labels::requests_discovery(&found.container.labels) {
+        if labels::requests_discovery_api_access(&found.container.labels) {
             driver.serve_asker.wait()(&found.container, sandbox);
         }
     }
     let starting = starting.map(|found| found.container);
     let starting = starting
         .filter(|found| !is_disabled_by_label(&found.labels) || needs_netpipe_dns(ctx, record));
-    let dns = starting.as_ref().map(|found| ContainerDns {
+    let dns = starting.as_ref().map(|found| ContainerDnsNamesAndServers {
         servers: found.dns.clone(),
         compose: labels::compose_project_and_service(&found.labels),
-        ..ContainerDns::default()
+        ..ContainerDnsNamesAndServers::default()
     });
     let endpoint = records::endpoint_id(record);
     driver.sandboxes.write_attachment(endpoint, record, dns);
     let request = DnsControlRequest::Endpoint(endpoint.into());
     if starting.is_none() || !is_dns_enabled_on_host(ctx) {
-        agent::send_dns_control_request(&ctx.state_dir, &request);
+        agent::connect_and_write_dns_request(&ctx.state_dir, &request);
         return Ok(());
     }
     let cookie = netns.cookie()?;
     if start_dns_or_block_docker_dns(ctx, &request, cookie, sandbox) {
         return Ok(());
     }
-    FallbackDnsBlocker::new(&ctx.state_dir).unblock_docker_dns(cookie);
+    FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).unblock_docker_dns(cookie);
     if server::find_managed_network(ctx, record).is_none() {
         return Ok(());
     }
@@ -143,7 +143,7 @@ fn start_dns_or_block_docker_dns(
     sandbox: &Path,
 ) -> bool {
     agent::call_dns_server_with_retries(&ctx.state_dir, request).unwrap_or_else(|| {
-        FallbackDnsBlocker::new(&ctx.state_dir).block_docker_dns(cookie, sandbox);
+        FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).block_docker_dns(cookie, sandbox);
         true
     })
 }

@@ -153,12 +153,12 @@ impl EndpointLinkRequest<'_> {
         let local = tenant::addresses::docker_address_to_keep(ctx, spec, offered)?;
         // Such a network gives a starting Docker no earlier reason to load the driver.
         if !driver.api_responds.load(Ordering::Relaxed) {
-            delete_stale_endpoints(driver, ctx)?;
+            delete_endpoints_of_exited_containers(driver, ctx)?;
         }
         let mut lost = 0;
         loop {
             let choose = || {
-                tenant::addresses::choose_or_reclaim_addresses(
+                tenant::addresses::pick_offered_or_free_ips_with_gc(
                     driver, ctx, name, spec, offered, lost,
                 )
             };
@@ -278,10 +278,10 @@ pub fn handle_join(
     let record = records::find_endpoint_attachment(ctx, &call.endpoint)?
         .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(missing))?;
     let labelled =
-        access::apply_lists_and_names_at_join(driver, ctx, &record, &call.network, &sandbox)?;
+        access::apply_acls_and_dns_names_at_join(driver, ctx, &record, &call.network, &sandbox)?;
     if let Some(joining) = labelled {
         service_labels::apply_at_join(driver, ctx, &record, joining, || {
-            delete_stale_endpoints(driver, ctx)
+            delete_endpoints_of_exited_containers(driver, ctx)
         })?;
         service_labels::remove_service_routes_during_join(
             driver,
@@ -293,14 +293,19 @@ pub fn handle_join(
     let served = records::managed_network_of_attachment(ctx, &record)?;
     let routers = match &served {
         Some(spec) if spec.internal => {
-            // Docker would prefer a gateway of both families to an outbound gateway of one family: see `finish_join`.
+            // Docker would prefer a gateway of both families to an outbound gateway of one family: see
+            // `finish_link_name_routes_and_dns`.
             network.internal = true;
             Vec::new()
         }
         Some(spec) if !network.internal => records::gateways_for_attachment(spec, &record),
         _ => {
-            gateway::remove_nonexistent_gateways(ctx, &mut network, record.parent_link())?;
-            list_usable_gateways(ctx, &network, &record)?
+            gateway::drop_unanswering_gateways_from_record(
+                ctx,
+                &mut network,
+                record.parent_link(),
+            )?;
+            list_reachable_off_host_gateways(ctx, &network, &record)?
         }
     };
     dns::block_embedded_dns_if_needed(ctx, &record, served.as_ref(), &sandbox)?;
@@ -336,7 +341,7 @@ pub fn handle_join(
 /// The gateways that a network's containers reach over it. There are none if the gateway is the
 /// host or unreachable; Docker then connects the container to its own gateway network, which also
 /// publishes ports.
-fn list_usable_gateways(
+fn list_reachable_off_host_gateways(
     ctx: &Context,
     network: &DockerNetworkRecord,
     record: &AttachmentRecord,
@@ -385,14 +390,14 @@ pub fn finish_join_on_oper_info(
     let network = records::load_network(ctx, &call.network);
     let is_declared = network.is_ok_and(|it| it.declaration.is_some() && !it.gives_addresses);
     // Docker would not show the error.
-    if let Err(error) = finish_join(driver, ctx, &call.endpoint, is_declared) {
+    if let Err(error) = finish_link_name_routes_and_dns(driver, ctx, &call.endpoint, is_declared) {
         ctx.warn(format!("cannot finish connecting a container: {error}"));
     }
     json!({ "Value": {} })
 }
 
 /// Does what Docker cannot, after it has moved a link and before the container's first instruction.
-fn finish_join(
+fn finish_link_name_routes_and_dns(
     driver: &DockerDriver,
     ctx: &Context,
     endpoint: &str,
@@ -488,7 +493,7 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
 
 /// Deletes the endpoints whose containers have ended. After a crash, Docker removes its own without telling a driver
 /// that it has not loaded yet (`Endpoint.deleteEndpoint` in libnetwork).
-fn delete_stale_endpoints(driver: &DockerDriver, ctx: &Context) -> Result<()> {
+fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -> Result<()> {
     let _turn = lock_ignoring_poison(&driver.deletes_ended);
     for record in records::list_attachments(ctx)? {
         let state = || target_state::query_for_record(ctx, &record);
@@ -510,7 +515,7 @@ pub fn retry_after_deleting_stale<T>(
 ) -> Result<T> {
     match work() {
         Err(error) if error.kind() == ErrorKind::Conflict => {
-            delete_stale_endpoints(driver, ctx).and_then(|()| work())
+            delete_endpoints_of_exited_containers(driver, ctx).and_then(|()| work())
         }
         done => done,
     }

@@ -20,7 +20,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::address::{neighbour_probe, unrecorded_use};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_spec::{IfName, LinkArg, LinkKind};
-use netpipe_tenants::ipam::network::{self, ResolvedLinkArg};
+use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 
 /// The time in which Docker goes on from its question to the creation of that network.
 const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,7 +79,7 @@ pub(super) fn handle_gw_alloc_check(
         (Some(_), _) => [true; 2],
         (None, None) => [false; 2],
         (None, Some(link)) => {
-            let mut meant = network::resolve_link_arg(ctx, link.parse()?)?;
+            let mut meant = network::resolve_attach_link_arg(ctx, link.parse()?)?;
             meant.vlan = wanted.options.vlan.or(meant.vlan);
             let has_first = |v4| is_first_subnet_ip_in_use(ctx, &meant, v4);
             [has_first(true)?, has_first(false)?]
@@ -101,7 +101,7 @@ enum FirstSubnetIpUsage {
 
 fn infer_first_subnet_ip_usage(
     ctx: &Context,
-    meant: &ResolvedLinkArg,
+    meant: &ResolvedAttachLinkArg,
     v4: bool,
 ) -> Result<FirstSubnetIpUsage> {
     let registered = meant.network.as_ref().map(|name| network::find(ctx, name));
@@ -138,7 +138,11 @@ fn infer_first_subnet_ip_usage(
 }
 
 /// Whether something on a link has the first address of its subnet, as far as the host can tell.
-fn is_first_subnet_ip_in_use(ctx: &Context, meant: &ResolvedLinkArg, v4: bool) -> Result<bool> {
+fn is_first_subnet_ip_in_use(
+    ctx: &Context,
+    meant: &ResolvedAttachLinkArg,
+    v4: bool,
+) -> Result<bool> {
     match infer_first_subnet_ip_usage(ctx, meant, v4)? {
         FirstSubnetIpUsage::IsUsed(is_used) => Ok(is_used),
         FirstSubnetIpUsage::Assumed => Ok(true),
@@ -167,7 +171,7 @@ fn may_be_auto_assigned_gateway(
     if !firsts.any(|first| first == gateway) {
         return Ok(false);
     }
-    let mut meant = network::resolve_link_arg(ctx, network.link_arg()?)?;
+    let mut meant = network::resolve_attach_link_arg(ctx, network.link_arg()?)?;
     meant.vlan = network.link_config()?.vlan.or(meant.vlan);
     Ok(infer_first_subnet_ip_usage(ctx, &meant, gateway.is_ipv4())? == FirstSubnetIpUsage::Assumed)
 }
@@ -181,7 +185,7 @@ fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
 /// Docker or the link cannot be asked, they count, and the next container asks again.
 ///
 /// A gateway that may be either Docker's or the user's counts from the first time that it answers.
-pub(super) fn remove_nonexistent_gateways(
+pub(super) fn drop_unanswering_gateways_from_record(
     ctx: &Context,
     network: &mut DockerNetworkRecord,
     link: &IfName,

@@ -13,7 +13,7 @@ use super::{DockerDriver, dns, records};
 use netpipe_base::Result;
 use netpipe_containers::StartingContainer;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_host::dns::server::is_disabled_by_label;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::mounts;
@@ -31,7 +31,7 @@ pub(super) fn spawn_dns_setup_if_needed(
 ) -> Result<()> {
     let is_late = driver.sandboxes.read_netns_path(&call.endpoint).is_none();
     if is_late
-        && FallbackDnsBlocker::new(&ctx.state_dir).is_active()
+        && FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active()
         && let Some(record) = records::find_endpoint_attachment(ctx, &call.endpoint)?
     {
         let driver = Arc::clone(driver);
@@ -52,15 +52,14 @@ fn await_sandbox_and_set_up_dns(
         .build_context(StoreAccessMode::Report, Interrupt::default())
         .ok()?;
     let daemon = driver.daemon.load(Ordering::Relaxed);
-    let (sandbox, netns) =
-        mounts::retry_lookup_on_mount_changes(daemon, SANDBOX_WAIT_TIMEOUT, || {
-            let path = find_accessible_netns_path(driver, &call.sandbox_key);
-            Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
-        })?;
+    let (sandbox, netns) = mounts::watch_mounts_until_found(daemon, SANDBOX_WAIT_TIMEOUT, || {
+        let path = find_accessible_netns_path(driver, &call.sandbox_key);
+        Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
+    })?;
     StartingContainer::find_by_netns_or_none(&netns)
         .filter(|it| !is_disabled_by_label(&it.container.labels))?;
     let (fallbacks, cookie) = (
-        FallbackDnsBlocker::new(&ctx.state_dir),
+        FallbackDnsBlockSymlinkDir::new(&ctx.state_dir),
         netns.cookie().ok()?,
     );
     fallbacks.block_docker_dns(cookie, sandbox.as_ref());

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::networks::ListedNetwork;
 use netpipe_containers::{EngineClient, engine_socket, engine_status};
-use netpipe_context::{Context, agent, agent::AgentProblem};
+use netpipe_context::{Context, agent, agent::UnrepairedProblemReport};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::labels::{COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL};
@@ -17,7 +17,7 @@ use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, join_with_commas};
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_tenants::ipam::network;
 
-/// The label of a kept network. Its value is the [`format_mirror_label_value`].
+/// The label of a kept network. Its value is the [`format_subnets_and_gateways_label`].
 const MIRROR_LABEL: &str = "netpipe.kept";
 
 /// Docker has no network of this name, and creates none.
@@ -31,7 +31,7 @@ const OUTDATED_MIRROR_HINT: &str =
     " (stop its containers, repeat the command that changed it on their host, and start them)";
 
 /// The parts of a network that Docker is told, and cannot change later.
-fn format_mirror_label_value(spec: &NetworkSpec) -> String {
+fn format_subnets_and_gateways_label(spec: &NetworkSpec) -> String {
     let internal = if spec.internal { ", internal" } else { "" };
     let (subnets, gateways) = (
         join_with_commas(&spec.subnets),
@@ -43,7 +43,7 @@ fn format_mirror_label_value(spec: &NetworkSpec) -> String {
 /// Labels that make Compose replace a kept network with the one that its file declares, whose tenant netpipe then
 /// checks. Compose names networks `PROJECT_KEY`. Version 2 refuses a network without its key, and version 5 uses
 /// a network of another project unchecked.
-fn build_compose_labels(name: &NetworkName) -> Vec<(&'static str, &str)> {
+fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static str, &str)> {
     let (project, key) = name.as_str().rsplit_once('_').unzip();
     let mut labels = vec![
         ("com.docker.compose.network", key.unwrap_or(name.as_str())),
@@ -53,7 +53,7 @@ fn build_compose_labels(name: &NetworkName) -> Vec<(&'static str, &str)> {
     labels
 }
 
-fn spec_if_mirrored(record: NetworkRecord) -> Option<NetworkSpec> {
+fn spec_if_needs_docker_copy(record: NetworkRecord) -> Option<NetworkSpec> {
     record.is_mirrored_to_engines().then_some(record.spec)
 }
 
@@ -82,7 +82,8 @@ pub fn list_out_of_sync(ctx: &Context, socket: &Path) -> Result<BTreeSet<Network
     };
     let registry = ctx.registry()?;
     let wanted = registry.network_record_results()?.into_iter();
-    let wanted = wanted.filter_map(|(name, record)| Some((name, spec_if_mirrored(record.ok()?)?)));
+    let wanted =
+        wanted.filter_map(|(name, record)| Some((name, spec_if_needs_docker_copy(record.ok()?)?)));
     let mut wanted: BTreeMap<_, _> = wanted.collect();
     let mut names = BTreeSet::new();
     for found in there.iter().filter(|found| is_mirrored_network(found)) {
@@ -103,7 +104,7 @@ fn is_up_to_date(
     kept: &ListedNetwork,
     wanted: Option<&NetworkSpec>,
 ) -> Result<bool> {
-    if kept.labels.get(MIRROR_LABEL) != wanted.map(format_mirror_label_value).as_ref() {
+    if kept.labels.get(MIRROR_LABEL) != wanted.map(format_subnets_and_gateways_label).as_ref() {
         return Ok(false);
     }
     match super::records::load_network(ctx, &kept.id) {
@@ -117,7 +118,7 @@ pub fn sync_mirrored_network(
     ctx: &Context,
     socket: &Path,
     name: &NetworkName,
-) -> Result<Option<AgentProblem>> {
+) -> Result<Option<UnrepairedProblemReport>> {
     // Docker calls the drivers meanwhile, so they must not wait for this lock.
     let _running = lock::acquire_shared(&ctx.state_dir, SUSPEND_LOCK_CLASS, "all", &ctx.interrupt)?;
     let _lock = lock::acquire_exclusive(&ctx.state_dir, "kept", name.as_str(), &ctx.interrupt)?;
@@ -129,7 +130,9 @@ pub fn sync_mirrored_network(
         // The drivers need the store itself. Its return starts a full pass.
         return Ok(None);
     };
-    let wanted = registry.network_record(name)?.and_then(spec_if_mirrored);
+    let wanted = registry
+        .network_record(name)?
+        .and_then(spec_if_needs_docker_copy);
     let (kept, others): (Vec<_>, Vec<_>) = there.into_iter().partition(is_mirrored_network);
     for found in &kept {
         if is_up_to_date(ctx, found, wanted.as_ref())? {
@@ -154,8 +157,8 @@ pub fn sync_mirrored_network(
     match others.first() {
         Some(own) if own.leads_to.as_deref() == Some(name.as_str()) => Ok(None),
         None if name.as_str() != RESERVED_NETWORK_NAME => {
-            let definition = format_mirror_label_value(&spec);
-            let mut labels = build_compose_labels(name);
+            let definition = format_subnets_and_gateways_label(&spec);
+            let mut labels = build_labels_forcing_compose_recreate(name);
             labels.push((MIRROR_LABEL, &definition));
             let made = engine.create_network(name, &spec, &labels, &ctx.interrupt);
             // Docker finishes a request of an agent that has restarted meanwhile.
@@ -175,7 +178,9 @@ pub fn sync_mirrored_network(
                 "disconnect any containers from it, run `docker network rm {name}`, and connect them again when \
                  the agent has recreated it; or give netpipe's network another name"
             );
-            Ok(Some(AgentProblem::new("network", name, detail, &hint)))
+            Ok(Some(UnrepairedProblemReport::new(
+                "network", name, detail, &hint,
+            )))
         }
     }
 }
@@ -200,7 +205,7 @@ pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -
         && ctx
             .registry()?
             .network_record(&name)?
-            .and_then(spec_if_mirrored)
+            .and_then(spec_if_needs_docker_copy)
             .is_some()
         && engine.is_pruning(&ctx.interrupt)?
     {

@@ -106,7 +106,7 @@ pub struct DockerDriver {
     /// Recently allocated addresses, whose container may be unknown.
     allocated: Mutex<Vec<(NetworkName, IpAddr)>>,
     /// For each engine's socket, what was unclaimed and when.
-    unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::UnclaimedResources)>>,
+    unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::EndpointsAndIpsWithoutContainer)>>,
     /// For each endpoint, the services that its `Join` has created. They go again if the start fails.
     new_services: Mutex<BTreeMap<String, CreatedServiceIds>>,
     /// For each joining endpoint, the routes of other links that have made way for its addresses.
@@ -115,7 +115,7 @@ pub struct DockerDriver {
     /// A network that Docker began before this time is missing in `pending`.
     started: Instant,
     pending: tenant::pending::PendingTenantNetworks,
-    pub boot: reboot::RebootRecovery,
+    pub boot: reboot::PostRebootIpRetentionFlags,
 }
 
 impl DockerDriver {

@@ -160,7 +160,7 @@ fn build_tunnel_spec(
     args: &AttachLinkArgs,
 ) -> Result<TunnelSpec> {
     let (kind, prefix, number) = tunnel_kind_prefix_and_id(&ends);
-    let meant = network::resolve_link_arg(ctx, args.link.clone())?;
+    let meant = network::resolve_attach_link_arg(ctx, args.link.clone())?;
     let spec = ends.into_spec(kind, format!("{prefix}{number}").parse()?);
     let mut spec = spec.with_network_vlan(args.options.vlan.or(meant.vlan), trunk)?;
     spec.bridge = Some(meant.link.name);
@@ -201,7 +201,7 @@ fn record_and_create_host_links(
         network.bridge = is_missing.then(|| name.clone());
     }
     if let Some(TunnelSpec { name, .. }) = &tunnel {
-        if tunnel::list(ctx)?
+        if tunnel::list_recorded_and_foreign(ctx)?
             .iter()
             .any(|other| other.name() == name.as_str())
         {
@@ -304,7 +304,7 @@ impl CreateNetworkRequest {
         let all = || self.subnets();
         let given = all().filter_map(|subnet| subnet.gateway_with_prefix().transpose());
         let mut given: Vec<IpNetwork> = given.collect::<Result<_>>()?;
-        let meant = network::resolve_link_arg(ctx, args.link.clone())?;
+        let meant = network::resolve_attach_link_arg(ctx, args.link.clone())?;
         let gives_addresses = all().any(DockerIpamData::is_from_netpipe_ipam);
         let subnets: Vec<_> = all().filter_map(DockerIpamData::pool_subnet).collect();
         if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
@@ -338,7 +338,9 @@ impl CreateNetworkRequest {
         if let Some((subnet, link)) = builtin_driver_options::find_host_subnet_overlap(ctx, &given)?
         {
             let subnet = IpNetwork::new(subnet.network(), subnet.prefix()).unwrap_or(subnet);
-            return Err(builtin_driver_options::subnet_in_use_error(subnet, &link));
+            return Err(builtin_driver_options::subnet_used_by_host_link_error(
+                subnet, &link,
+            ));
         }
         Ok(DockerNetworkRecord {
             subnets,
@@ -383,7 +385,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     records::write_network(ctx, &network)?;
 
     for (object, is_creator) in object_claims::objects_of_docker_network(ctx, &network)? {
-        match release_object_claim(ctx, &network, &object, is_creator) {
+        match release_bridge_tunnel_or_network(ctx, &network, &object, is_creator) {
             // An object that someone else has replaced or attached to stays.
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 ctx.warn(format!("cannot remove all of a Docker network: {error}"));
@@ -406,7 +408,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     Ok(())
 }
 
-fn release_object_claim(
+fn release_bridge_tunnel_or_network(
     ctx: &Context,
     network: &DockerNetworkRecord,
     object: &NetworkBridgeOrTunnelName,
@@ -439,7 +441,7 @@ fn release_object_claim(
         _ => false,
     };
     if !stays {
-        object_claims::release_object(ctx, object, &user, is_creator)?;
+        object_claims::release_and_delete_if_last_user(ctx, object, &user, is_creator)?;
     }
     Ok(())
 }

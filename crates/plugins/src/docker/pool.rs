@@ -17,13 +17,15 @@ use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::PLACEHOLDER_NETWORK_NAME;
-use netpipe_registry::record::{EngineExcludedAddress, NetworkRecord};
+use netpipe_registry::record::{IpExcludedForEngineNetwork, NetworkRecord};
 use netpipe_spec::{
     IfName, NetworkName, NetworkSpec, VlanId, check_assignable_address, escape_truncated,
     subnets_overlap,
 };
 use netpipe_tenants::ipam::{self, address_with_subnet_prefix, network};
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, ObjectUser, release_object};
+use netpipe_tenants::object_claims::{
+    NetworkBridgeOrTunnelName, ObjectUser, release_and_delete_if_last_user,
+};
 
 /// The placeholder user of a network that was just added.
 const NEW_NETWORK_PLACEHOLDER_USER: &str = "new";
@@ -267,7 +269,7 @@ impl DockerPool {
             network::reclaim_and_check_gateway_ips(ctx, &self.network, &before.spec, &[ip])?;
         }
         let user = self.token.clone();
-        let kept = EngineExcludedAddress { ip, user };
+        let kept = IpExcludedForEngineNetwork { ip, user };
         update_network_record(ctx, &self.network, |record| {
             let NetworkRecord { spec, kept_off, .. } = record;
             if is_gateway_or_excluded(spec, ip) {
@@ -288,8 +290,8 @@ impl DockerPool {
     pub fn unregister(&self, ctx: &Context) -> Result<()> {
         update_network_record(ctx, &self.network, |record| {
             let (spec, users) = (&mut record.spec, &mut record.users);
-            let is_own = |kept: &mut EngineExcludedAddress| kept.user == self.token;
-            for EngineExcludedAddress { ip, .. } in
+            let is_own = |kept: &mut IpExcludedForEngineNetwork| kept.user == self.token;
+            for IpExcludedForEngineNetwork { ip, .. } in
                 Vec::from_iter(record.kept_off.extract_if(.., is_own))
             {
                 if !record.kept_off.iter().any(|other| other.ip == ip) {
@@ -342,7 +344,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     for (name, record) in registry.network_records()? {
         if record.users == [NetworkRecord::PLACEHOLDER_USER] {
             // The store's transactions order the users of a network, so this needs no lock.
-            match release_object(
+            match release_and_delete_if_last_user(
                 ctx,
                 &NetworkBridgeOrTunnelName::Network(name),
                 &ObjectUser::Pool(NetworkRecord::PLACEHOLDER_USER.into()),

@@ -39,7 +39,7 @@ pub(super) fn program_external_connectivity(
     let asked: Option<Vec<DockerPortBinding>> =
         deserialize_request(&options.remove(PORTMAP_OPTION).unwrap_or_default())?;
     let asked = asked.unwrap_or_default();
-    let Some((record, spec)) = records::find_managed_endpoint(ctx, endpoint)? else {
+    let Some((record, spec)) = records::find_attachment_and_managed_network(ctx, endpoint)? else {
         if asked.is_empty() {
             return Ok(());
         }
@@ -119,7 +119,7 @@ fn publish_or_warn_on_conflict(
 
 /// `RevokeExternalConnectivity`: removes Docker's ports and default routes from an endpoint's record.
 pub fn revoke_external_connectivity(ctx: &Context, endpoint: &str) -> Result<()> {
-    if records::find_managed_endpoint(ctx, endpoint)?.is_none() {
+    if records::find_attachment_and_managed_network(ctx, endpoint)?.is_none() {
         return Ok(());
     }
     publish_and_record_gateways(ctx, endpoint, &[], &[])

@@ -15,14 +15,14 @@ use netpipe_context::Context;
 const LAST_BOOT_ID_FILE: &str = "docker-boot";
 
 #[derive(Default)]
-pub struct RebootRecovery {
+pub struct PostRebootIpRetentionFlags {
     /// Whether this process is the first to serve Docker after a reboot.
     pub is_new: AtomicBool,
     /// Locked while the addresses are being kept, so that requests wait for that.
     is_done: Mutex<bool>,
 }
 
-impl RebootRecovery {
+impl PostRebootIpRetentionFlags {
     /// Keeps the addresses of an earlier boot for their containers. It works once in a boot, and must have
     /// succeeded before Docker gets an address: a note does not say of which boot it is.
     pub fn retain_previous_boot_addresses(&self, ctx: &Context) -> Result<()> {
@@ -36,7 +36,7 @@ impl RebootRecovery {
         if last.as_deref() != Some(Path::new(now)) {
             if last.is_some() {
                 self.is_new.store(true, Ordering::Relaxed);
-                release_previous_boot_state(ctx, now)?;
+                drop_old_endpoints_and_retain_ips(ctx, now)?;
             }
             write_boot_id(&file, now)?;
         }
@@ -46,7 +46,7 @@ impl RebootRecovery {
 }
 
 /// Does what Docker's calls would have done at the shutdown.
-fn release_previous_boot_state(ctx: &Context, boot_id: &str) -> Result<()> {
+fn drop_old_endpoints_and_retain_ips(ctx: &Context, boot_id: &str) -> Result<()> {
     let records = records::list_attachments(ctx)?;
     for record in records.iter().filter(|record| record.boot_id != boot_id) {
         // One record must not keep all containers from starting.

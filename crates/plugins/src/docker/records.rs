@@ -83,7 +83,7 @@ pub fn gateways_for_attachment(spec: &NetworkSpec, record: &AttachmentRecord) ->
 }
 
 /// The attachment of an endpoint in a served network, and that network.
-pub fn find_managed_endpoint(
+pub fn find_attachment_and_managed_network(
     ctx: &Context,
     endpoint: &str,
 ) -> Result<Option<(AttachmentRecord, NetworkSpec)>> {

@@ -148,7 +148,7 @@ pub fn start(
     let (end, is_over) = oneshot::channel();
     let (tell, ended) = mpsc::channel();
     std::thread::spawn(move || {
-        runtime.spawn(watchdog::start_if_systemd_enabled());
+        runtime.spawn(watchdog::start_systemd_pings_and_hang_killer());
         serving.recover_at_startup();
         if let Err(error) = runtime.block_on(run_accept_loop(listener, serving, is_over)) {
             tracing::error!(%error, "cannot answer Docker's calls any more");

@@ -132,7 +132,7 @@ pub(super) fn apply_at_join(
             }
             new => new?,
         };
-        service_labels::remove_duplicate_backends(ctx, &new, &links);
+        service_labels::deregister_other_links_as_backends(ctx, &new, &links);
         // A Docker that is starting listens already, but responds only after it has started its containers.
         let sockets = || Vec::from_iter(engine_socket::find(ctx.engine.as_deref()));
         let listens = || {
@@ -142,7 +142,7 @@ pub(super) fn apply_at_join(
         };
         if new.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) && !listens() {
             let hint = "specify Docker's socket with `netpipe setup --engine unix:///PATH`";
-            let new = agent::set_failure_warning(
+            let new = agent::raise_or_clear_failure_warning(
                 API_UNREACHABLE_WARNING,
                 Some(escape_truncated(&found.container.name)),
                 hint,
@@ -193,7 +193,7 @@ fn add_services_and_ports(
     let _lock = ctx.lock_target(&record.owner.target)?;
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
     let addresses = service_labels::list_service_addresses(ctx, &network, &own.services)?;
-    let mut now = update_attachment_record(ctx, record, |it| {
+    let mut now = edit_stored_attachment_fields(ctx, record, |it| {
         multihomed::add_reply_routes_to_record(it, &network);
         if own.services != it.service_names() {
             multihomed::add_service_routes_to_record(it, &network, &addresses, others);
@@ -230,11 +230,11 @@ fn publish_label_ports(
     merge_published_ports(&mut all, ports);
     publish::set_ports(ctx, record, all)
         .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))?;
-    update_attachment_record(ctx, record, |it| it.labelled_ports = ports.to_vec())
+    edit_stored_attachment_fields(ctx, record, |it| it.labelled_ports = ports.to_vec())
 }
 
 /// Changes fields of the current record that no router depends on.
-fn update_attachment_record(
+fn edit_stored_attachment_fields(
     ctx: &Context,
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),
@@ -369,7 +369,7 @@ pub(super) fn move_services_and_ports_to(
         &own,
         health.unwrap_or(BackendHealth::Starting),
     )?;
-    service_labels::remove_duplicate_backends(ctx, &new, &links);
+    service_labels::deregister_other_links_as_backends(ctx, &new, &links);
     Ok(())
 }
 
@@ -407,7 +407,7 @@ pub(super) fn apply_to_running_container(ctx: &Context, found: &Container) -> Re
             found.check.unwrap_or(BackendHealth::Healthy),
         ) {
             Ok(new) if !own.services.is_empty() => {
-                service_labels::remove_duplicate_backends(ctx, &new, &links);
+                service_labels::deregister_other_links_as_backends(ctx, &new, &links);
             }
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),

@@ -9,7 +9,8 @@ use super::records::{self, endpoint_id};
 use super::{DockerDriver, access, dns, endpoint, ports, service_labels};
 use netpipe_attach::change::{remove, repair};
 use netpipe_attach::engine_network::{
-    self, build_owner_mark_step, name_conflict_error, rename_running_attachment,
+    self, name_taken_by_container_error, owner_mark_step_after_rename,
+    rekey_record_and_update_link_mark,
 };
 use netpipe_attach::inspect;
 use netpipe_base::{Result, lock_ignoring_poison};
@@ -31,7 +32,7 @@ const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// The differences between the records and Docker's list of containers.
 #[derive(Default)]
-pub struct DockerRecordDiff {
+pub struct UnsyncedContainersAndEndpoints {
     /// The containers that need [`DockerDriver::sync_container`].
     pub containers: BTreeSet<String>,
     /// The endpoints that have a link but are unknown to Docker.
@@ -40,18 +41,18 @@ pub struct DockerRecordDiff {
 
 /// The links and addresses that no container had at one time.
 #[derive(Default)]
-pub(super) struct UnclaimedResources {
+pub(super) struct EndpointsAndIpsWithoutContainer {
     endpoints: Vec<String>,
     addresses: Vec<ContainerIpReservation>,
 }
 
 /// Compares the records with Docker's list. Docker is not asked on a host without endpoints.
-pub fn compare_records_with_docker(ctx: &Context) -> Result<DockerRecordDiff> {
+pub fn compare_records_with_docker(ctx: &Context) -> Result<UnsyncedContainersAndEndpoints> {
     if !ctx
         .registry()?
         .has_matching_attachment(AttachmentFilter::DockerNetwork)?
     {
-        return Ok(DockerRecordDiff::default());
+        return Ok(UnsyncedContainersAndEndpoints::default());
     }
     let listed = address_owner::list_containers_with_retries(ctx, None, || true)?;
     Ok(diff_records_and_containers(
@@ -61,24 +62,26 @@ pub fn compare_records_with_docker(ctx: &Context) -> Result<DockerRecordDiff> {
 }
 
 /// Whether a record has what only Docker's API tells. Those of earlier releases lack the DNS settings.
-fn is_record_synced_from_docker(record: &AttachmentRecord) -> bool {
+fn has_container_details_filled_in(record: &AttachmentRecord) -> bool {
     !record.awaits_engine_move() && record.dns.is_some()
 }
 
 fn diff_records_and_containers(
     records: &[AttachmentRecord],
     listed: &[ListedContainer],
-) -> DockerRecordDiff {
+) -> UnsyncedContainersAndEndpoints {
     let (mut by_endpoint, mut by_name) = (HashMap::new(), HashMap::new());
     for container in listed {
         by_name.insert(container.name.as_str(), container);
         by_endpoint.extend(container.endpoints.iter().map(|it| (&*it.id, container)));
     }
-    let mut found = DockerRecordDiff::default();
+    let mut found = UnsyncedContainersAndEndpoints::default();
     for record in records {
         let (name, endpoint) = (record.owner.target.to_string(), endpoint_id(record));
         let stale = match by_endpoint.get(endpoint) {
-            Some(container) if is_record_synced_from_docker(record) && container.name == name => {
+            Some(container)
+                if has_container_details_filled_in(record) && container.name == name =>
+            {
                 None
             }
             Some(container) => Some(container),
@@ -106,7 +109,7 @@ impl DockerDriver {
         let before = lock_ignoring_poison(&self.unclaimed).remove(socket);
         let (mut overdue, waiting) = match before {
             Some((since, before)) if since.elapsed() >= UNCLAIMED_GRACE_PERIOD => (before, None),
-            waiting => (UnclaimedResources::default(), waiting),
+            waiting => (EndpointsAndIpsWithoutContainer::default(), waiting),
         };
         for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
             self.delete_orphaned_endpoint(ctx, &id)?;
@@ -118,7 +121,7 @@ impl DockerDriver {
         if endpoints.is_empty() && addresses.is_empty() {
             return Ok(None);
         }
-        let unclaimed = UnclaimedResources {
+        let unclaimed = EndpointsAndIpsWithoutContainer {
             endpoints,
             addresses,
         };
@@ -206,7 +209,7 @@ fn sync_endpoint(
     sandbox: &Target,
 ) -> Result<Option<AttachmentRecord>> {
     let target = &Target::Container(found.name.clone());
-    if is_record_synced_from_docker(record) && record.owner.target == *target {
+    if has_container_details_filled_in(record) && record.owner.target == *target {
         return Ok(None);
     }
     let locks = ctx.lock_targets([&record.owner.target, target])?;
@@ -220,7 +223,9 @@ fn sync_endpoint(
         });
     }
     let record = &access::apply_access_lists_after_start(ctx, record, found)?;
-    let dns = Some(Box::new(dns::build_container_dns_settings(found, endpoint)));
+    let dns = Some(Box::new(dns::collect_container_names_and_servers(
+        found, endpoint,
+    )));
     let compose = record.compose.clone().or_else(|| found.compose_identity());
     if !record.awaits_engine_move() && record.owner.target == *target {
         let after = AttachmentRecord {
@@ -241,11 +246,11 @@ fn sync_endpoint(
         compose,
         ..after
     };
-    evict_record_with_same_name(ctx, &after.owner)?;
+    rename_or_remove_conflicting_record(ctx, &after.owner)?;
     registry.rename_attachment(record, &after)?;
     converge(ctx, ConvergeScope::Renamed(record, &after))?;
     site.executor(ctx)
-        .run_steps(&[build_owner_mark_step(record, &after)])?;
+        .run_steps(&[owner_mark_step_after_rename(record, &after)])?;
     if let Some(space) = &after.network {
         for ip in &after.reserved {
             address_owner::record_container_as_owner(ctx, space, *ip, found)?;
@@ -309,7 +314,7 @@ fn build_record_for_moved_link(
 
 /// Frees a name that another container's record has. That container may run under a new name, which
 /// Docker will report, or may have ended without an event.
-fn evict_record_with_same_name(ctx: &Context, owner: &AttachmentId) -> Result<()> {
+fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(former) = registry.attachment(owner)? else {
         return Ok(());
@@ -320,12 +325,12 @@ fn evict_record_with_same_name(ctx: &Context, owner: &AttachmentId) -> Result<()
             return engine_network::rename_record_to_id_with_alias(ctx, &former, &place);
         }
         TargetState::Here(_) | TargetState::Stopped if !former.is_docker_endpoint() => {
-            return Err(name_conflict_error(owner));
+            return Err(name_taken_by_container_error(owner));
         }
         _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &former),
     };
     let aside = records::driver_call_for_unknown_container(endpoint_id(&former))?.target;
-    rename_running_attachment(ctx, &former, &place, aside)
+    rekey_record_and_update_link_mark(ctx, &former, &place, aside)
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
     if let Some(servers) = network.network_dns_servers.take() {
         notes.insert(DNS_SERVERS_KEY.into(), join_ips_with_spaces(&servers));
     }
-    warn_of_missing_features(ctx, network, link);
+    warn_of_missing_nat_dns_or_ipv6(ctx, network, link);
     (network.dns_enabled, network.ipam_options) = (false, Some(notes));
     network
         .build_attach_args(&[], &IfName::eth_numbered(0))
@@ -197,7 +197,9 @@ fn fill_default_bridge_or_parent(
             ("parent", name, LinkChoice::Lan)
         }
         (_, Some((subnet, link))) => {
-            return Err(builtin_driver_options::subnet_in_use_error(subnet, &link));
+            return Err(builtin_driver_options::subnet_used_by_host_link_error(
+                subnet, &link,
+            ));
         }
         (Some(name), None) => ("bridge", name.clone(), LinkChoice::Own),
         (None, None) => match bridge::name_for_network_id(&network.id) {
@@ -217,13 +219,13 @@ fn fill_default_bridge_or_parent(
 }
 
 fn list_host_routes(ctx: &Context) -> Result<Vec<Route>> {
-    route::list(&mut ctx.open_host_netlink()?)
+    route::list_main_table(&mut ctx.open_host_netlink()?)
         .or_fail_with(|| "cannot read the host's routes".into())
 }
 
 /// Whether the link has a registered network, whose addresses go before those of DHCP.
 fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<bool> {
-    let link = networks::resolve_link_arg(ctx, args.link.clone())?
+    let link = networks::resolve_attach_link_arg(ctx, args.link.clone())?
         .link
         .name;
     let own = NetworkName::default_for_link(&link, args.options.vlan);
@@ -303,7 +305,7 @@ fn fill_missing_gateways(ctx: &Context, network: &mut NetavarkNetwork) -> Result
 }
 
 /// Says what Podman's own drivers would have done, and netpipe does not.
-fn warn_of_missing_features(ctx: &Context, network: &NetavarkNetwork, link: LinkChoice) {
+fn warn_of_missing_nat_dns_or_ipv6(ctx: &Context, network: &NetavarkNetwork, link: LinkChoice) {
     if link == LinkChoice::Own && !network.internal {
         ctx.warn(
             "this network has no NAT: its containers reach each other and the host, but not \

@@ -28,7 +28,7 @@ use netpipe_context::{
 };
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, EngineNetworkName};
-use netpipe_spec::labels::{intended_access_label, requests_discovery};
+use netpipe_spec::labels::{intended_access_label, requests_discovery_api_access};
 use netpipe_spec::{
     AccessLists, AddressSpec, AttachLinkOptions, AttachRequest, ContainerLabels, DhcpHostname,
     IPV6_MIN_MTU, IfName, LinkKind, NetworkSpec, ServicesAndPorts, Sysctl, Target,
@@ -86,7 +86,7 @@ fn dispatch_command(words: &[OsString], warn: WarningPrinter<'_>) -> Result<Opti
 }
 
 fn read_request_from_stdin<T: DeserializeOwned>() -> Result<T> {
-    let text = file::read_with_byte_limit(std::io::stdin(), MAX_REQUEST_BYTES + 1)
+    let text = file::read_stream_truncated(std::io::stdin(), MAX_REQUEST_BYTES + 1)
         .or_fail_with(|| "cannot read the request".into())?;
     if text.len() as u64 > MAX_REQUEST_BYTES {
         return Err(Error::usage("the request is longer than 4 MiB"));
@@ -211,8 +211,8 @@ fn handle_setup(
         let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
         save_compose_identity(ctx, &mut record, found.compose_identity());
         save_labels_unreadable_flag(ctx, &mut record, found.labels_unknown)?;
-        if requests_discovery(&found.labels) {
-            crate::discovery_client::register_or_warn(ctx, &request.container_id, &record);
+        if requests_discovery_api_access(&found.labels) {
+            crate::discovery_client::grant_api_access_or_warn(ctx, &request.container_id, &record);
         }
         if found.check.is_some()
             && record.backend.is_some()
@@ -273,7 +273,7 @@ fn connect_container(
     }
     let mut request = attach::build_request(ctx, target, args)?;
     (request.ranges, request.exclude) = (network.lease_ranges(), network.gateway_exclusions());
-    let (_, mut spec) = engine_host::find_network_for_request(ctx, &request)?;
+    let (_, mut spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
     if !network.internal {
         add_accept_ra_to_request(ctx, &mut request, &own.interface_name)?;
     }
@@ -303,8 +303,8 @@ fn connect_container(
     };
     let is_last = offer.is_empty() || connected()? + 1 >= container.networks as usize;
     let others = service_labels::apply_to_request(ctx, offer, &mut request, &spec, is_last)?;
-    let record = engine_network::connect_container(ctx, &request.validated()?)?.record;
-    service_labels::remove_duplicate_backends(ctx, &record, &others);
+    let record = engine_network::attach_for_plugin_call(ctx, &request.validated()?)?.record;
+    service_labels::deregister_other_links_as_backends(ctx, &record, &others);
     Ok(record)
 }
 
@@ -429,7 +429,7 @@ fn handle_teardown(
         .run_final_operation(warn, |ctx| {
             let ifname = &request.network_options.interface_name;
             ctx.retry_after_store_outage(|ctx| {
-                engine_network::disconnect_container(ctx, &target, ifname)
+                engine_network::detach_for_plugin_call(ctx, &target, ifname)
             })?;
             delete_bridge_if_unused(ctx, &request.network);
             Ok(())

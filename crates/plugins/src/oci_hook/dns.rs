@@ -19,7 +19,7 @@ use netpipe_containers::StartingContainer;
 use netpipe_context::{Context, agent};
 use netpipe_dns::{choose_nameserver, needs_netpipe_dns, netns_upstreams};
 use netpipe_exec::dns::resolv_conf::{self, NetpipeNameserver, ResolvConf};
-use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_host::dns::server::is_disabled_by_label;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::signal::Interrupt;
@@ -59,7 +59,7 @@ pub fn set_agent_as_first_nameserver(
     }
     if let Some(record) = needy.filter(|_| is_noted) {
         // The first query may go to 127.0.0.11, where Docker's server is closed.
-        agent::sync_dns_for_container(&ctx.state_dir, record.netns_cookie);
+        agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
     let may_change = own.is_empty() || is_alone && !starting.gets_dockers_server;
     let Some(file) = starting
@@ -92,9 +92,9 @@ pub fn set_agent_as_first_nameserver(
         (false, _) => ResolvConfSource::Podmans,
     };
     let cookie = records[0].netns_cookie;
-    agent::sync_dns_for_container(&ctx.state_dir, cookie);
-    let done = ResolvConfEdit {
-        hides_fallback: FallbackDnsBlocker::new(&ctx.state_dir)
+    agent::make_dns_server_reload_container(&ctx.state_dir, cookie);
+    let done = PrependAgentNameserverEdit {
+        hides_fallback: FallbackDnsBlockSymlinkDir::new(&ctx.state_dir)
             .are_other_nameservers_hidden(cookie),
         file,
         listed,
@@ -149,7 +149,7 @@ enum ResolvConfSource {
 
 /// The listing of netpipe before the engine's servers.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ResolvConfEdit {
+pub struct PrependAgentNameserverEdit {
     file: PathBuf,
     listed: NetpipeNameserver,
     /// Whether netpipe takes the place of all other servers.
@@ -160,7 +160,7 @@ pub struct ResolvConfEdit {
     engines: ResolvConfSource,
 }
 
-impl ResolvConfEdit {
+impl PrependAgentNameserverEdit {
     /// The option of `netpipe hook` that has one of these, as JSON.
     pub const CLI_OPTION_NAME: &str = "listing";
 
@@ -237,7 +237,7 @@ pub fn choose_search_domains(leased: &[String]) -> Vec<String> {
         [] => fs::read_to_string(HOST_RESOLV_CONF_FILES[0]).unwrap_or_default(),
         _ => format!("search {}", leased.join(" ")),
     };
-    let all = resolv_conf::search_list_with_internal_domain(&text).into_iter();
+    let all = resolv_conf::search_list_with_netpipe_domain_first(&text).into_iter();
     all.map(ToOwned::to_owned).collect()
 }
 

@@ -157,7 +157,7 @@ pub(super) fn add_services_and_ports_to_requests(
     let mut links = Vec::with_capacity(requests.len());
     // The last request gets the default route, so it is preferred for the ports.
     for request in requests.iter_mut().rev() {
-        let (_, network) = engine_host::find_network_for_request(ctx, request)?;
+        let (_, network) = engine_host::load_ipam_network_for_request(ctx, request)?;
         links.push((request, network));
     }
     // A line with --service takes the place of the label in its tenant.

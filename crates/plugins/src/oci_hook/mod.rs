@@ -7,7 +7,7 @@ use std::io::{IsTerminal, Read};
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::oci_hook::dns::ResolvConfEdit;
+use crate::oci_hook::dns::PrependAgentNameserverEdit;
 use labels::OciHookLabels;
 use netpipe_attach::access::save_labels_unreadable_flag;
 use netpipe_attach::attach::AttachOutcome;
@@ -18,7 +18,9 @@ use netpipe_containers::StartingContainer;
 use netpipe_containers::starting::{CALLED_BY_ENGINES_HINT, MAX_CONTAINER_JSON_BYTES};
 use netpipe_context::{Context, HostGlobalOptions, RequestOrigin, StoreAccessMode, WarningPrinter};
 use netpipe_host::setup::runc_wrapper::{HOOK_IGNORE_ERRORS_ENV_VAR, HOOK_TIMEOUT_SECS};
-use netpipe_spec::labels::{OPTIONAL_LABEL, PUBLISH_LABEL, parse_bool_label, requests_discovery};
+use netpipe_spec::labels::{
+    OPTIONAL_LABEL, PUBLISH_LABEL, parse_bool_label, requests_discovery_api_access,
+};
 use netpipe_spec::{NetworkName, ServicesAndPorts, Target, escape_truncated};
 use netpipe_sys::netns::PinnedProcDir;
 use netpipe_sys::signal::Interrupt;
@@ -97,14 +99,14 @@ pub fn connect_starting_container(
 /// The process that the hook leaves behind for a container's resolv.conf. Nobody reads its output.
 pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
     let cannot = || "cannot set the agent as a container's DNS server".to_owned();
-    let listing: ResolvConfEdit = serde_json::from_str(json).or_fail_with(cannot)?;
+    let listing: PrependAgentNameserverEdit = serde_json::from_str(json).or_fail_with(cannot)?;
     let done = listing.wait_and_apply().or_fail_with(cannot);
     done.inspect_err(|error| syslog::warn(&format!("{error}: {json}")))
 }
 
 /// Whether this process is the hook of a container that asks for nothing, which has to start whatever
 /// has failed here. The failure goes to the system's log then.
-pub fn log_error_if_ignorable(error: &str) -> bool {
+pub fn log_if_ignore_errors_env_is_set(error: &str) -> bool {
     let container = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR);
     let log = |id: String| syslog::warn(&format!("container {}: {error}", escape_truncated(&id)));
     container.map(log).is_ok()
@@ -169,9 +171,9 @@ fn attach_requested_links(
     crate::oci_hook::dns::set_agent_as_first_nameserver(ctx, starting, &records);
     for record in records
         .iter()
-        .filter(|_| requests_discovery(&starting.container.labels))
+        .filter(|_| requests_discovery_api_access(&starting.container.labels))
     {
-        crate::discovery_client::register_or_warn(ctx, &starting.container.id, record);
+        crate::discovery_client::grant_api_access_or_warn(ctx, &starting.container.id, record);
     }
     Ok(outcomes)
 }

@@ -86,7 +86,7 @@ pub struct ServiceCatalog {
 impl ServiceCatalog {
     /// A store without services costs one small read.
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let mut pairs = kv.get_prefix(&keys::service_data_prefix())?;
+        let mut pairs = kv.get_prefix(&keys::services_ports_and_drains_prefix())?;
         if !pairs.is_empty() {
             pairs.extend(kv.get_prefix(&keys::all_attachments_prefix())?);
         }
@@ -95,7 +95,7 @@ impl ServiceCatalog {
         ))
     }
 
-    /// From the keys behind [`keys::service_data_prefix`] and [`keys::all_attachments_prefix`]. Unreadable records are
+    /// From the keys behind [`keys::services_ports_and_drains_prefix`] and [`keys::all_attachments_prefix`]. Unreadable records are
     /// left out.
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
         let (mut all, attachments) = (Self::default(), keys::all_attachments_prefix());

@@ -29,7 +29,7 @@ pub struct ServiceRecord {
 /// A service as its backends record it. They have a copy of the [`ServiceRecord`], so a change of one backend needs
 /// no other record, and a host can give the service back to a restored store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackendServiceMembership {
+pub struct ServiceNameAndVips {
     pub name: ServiceName,
     /// Empty in a draft, until the service is claimed.
     #[serde(default)]
@@ -40,14 +40,14 @@ pub struct BackendServiceMembership {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRecord {
     /// Not empty. The attachment's published ports belong to the first.
-    pub services: Vec<BackendServiceMembership>,
+    pub services: Vec<ServiceNameAndVips>,
     pub health: BackendHealth,
 }
 
 impl BackendRecord {
     /// A healthy backend of services that have yet to be claimed; none without services.
     pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
-        let draft = |name: &ServiceName| BackendServiceMembership {
+        let draft = |name: &ServiceName| ServiceNameAndVips {
             name: name.clone(),
             addresses: Vec::new(),
         };
@@ -60,7 +60,7 @@ impl BackendRecord {
 
 impl AttachmentRecord {
     /// The services that it is a backend of.
-    pub fn services(&self) -> impl Iterator<Item = &BackendServiceMembership> {
+    pub fn services(&self) -> impl Iterator<Item = &ServiceNameAndVips> {
         self.backend.iter().flat_map(|backend| &backend.services)
     }
 

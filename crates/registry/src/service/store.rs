@@ -91,14 +91,17 @@ impl Registry<'_> {
 
     /// The readable services of all tenants.
     pub fn services(&self) -> Result<BTreeMap<ServiceId, ServiceRecord>> {
-        let all = self.list_readable_records(&keys::service_data_prefix(), keys::parse_service)?;
+        let all = self.list_readable_records(
+            &keys::services_ports_and_drains_prefix(),
+            keys::parse_service,
+        )?;
         Ok(all.into_iter().collect())
     }
 
     fn stored_services(&self) -> Result<Vec<StoredService>> {
         let pairs = self
             .kv
-            .get_prefix(&keys::service_data_prefix())?
+            .get_prefix(&keys::services_ports_and_drains_prefix())?
             .into_iter();
         let all = pairs.filter_map(|pair| {
             Some(StoredService {
@@ -114,7 +117,7 @@ impl Registry<'_> {
     pub fn local_backends(&self) -> Result<Vec<AttachmentRecord>> {
         let pairs = self
             .kv
-            .get_prefix(&keys::attachments_prefix(self.host))?
+            .get_prefix(&keys::one_host_attachments_prefix(self.host))?
             .into_iter();
         let all =
             pairs.filter_map(|pair| AttachmentRecord::decode_if_backend(&pair.key, &pair.value));
@@ -237,9 +240,9 @@ impl Registry<'_> {
 
     /// Frees the addresses that are reserved for a service which does not have them, and returns them.
     pub fn free_orphan_service_addresses(&self) -> Result<Vec<(NetworkName, IpAddr)>> {
-        let read = self
-            .kv
-            .range(&RangeRequest::for_prefix(keys::service_data_prefix()))?;
+        let read = self.kv.range(&RangeRequest::for_prefix(
+            keys::services_ports_and_drains_prefix(),
+        ))?;
         let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for pair in &read.kvs {
             if let Some((_, name)) = keys::parse_service(&pair.key) {
@@ -262,8 +265,10 @@ impl Registry<'_> {
             }
             let seen = self.read_versioned_address(&keys::address_key(&network, ip))?;
             if let Some(seen) = seen.filter(|seen| seen.held == held) {
-                let no_new =
-                    prefix_unchanged_since_guard(keys::service_data_prefix(), read.revision);
+                let no_new = prefix_unchanged_since_guard(
+                    keys::services_ports_and_drains_prefix(),
+                    read.revision,
+                );
                 let txn = Txn::when([no_new, seen.unchanged_guard()])
                     .then([seen.into_end_reservation_op()?]);
                 freed.extend(
@@ -322,7 +327,7 @@ impl Registry<'_> {
             if let Some(host) = keys::parse_drained_host(key)
                 && (*key == own
                     || self.kv.get(&keys::agent_key(&host))?.is_none()
-                        && self.kv.get(&keys::node_key(&host))?.is_some())
+                        && self.kv.get(&keys::node_enrolment_key(&host))?.is_some())
                 && self.kv.get(key)?.is_none()
             {
                 ops.push(Op::put(key.clone(), value.clone()));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    AccessEntry, AccessList, DomainPattern, InboundClient, InboundEntry, InboundList,
+    AccessEntryGrammar, AccessList, DomainPattern, InboundClient, InboundEntry, InboundList,
     InboundSource, OutboundDestination, OutboundEntry, OutboundList, OutboundPeer, PortRange,
     TrafficProtocolPort,
 };
@@ -29,7 +29,7 @@ const WIDENING_LEVELS: [(usize, bool); 8] = [
 
 /// How closely an extended list follows the traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ListExtensionOutcome {
+pub enum ListExtensionPrecision {
     Exact,
     /// Exact entries would pass the limits, so it allows more than was seen.
     Widened,
@@ -45,7 +45,7 @@ impl InboundList {
     pub fn extended_to_allow(
         &self,
         seen: &[(&InboundClient, TrafficProtocolPort)],
-    ) -> (Self, ListExtensionOutcome) {
+    ) -> (Self, ListExtensionPrecision) {
         let is_public = |client: &InboundClient| client.known_as.contains(&InboundSource::Internet);
         let mut public: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> = BTreeMap::new();
         for (client, traffic) in seen.iter().filter(|(client, _)| is_public(client)) {
@@ -92,7 +92,7 @@ impl OutboundList {
     pub fn extended_to_allow(
         &self,
         seen: &[(&OutboundPeer, TrafficProtocolPort)],
-    ) -> (Self, ListExtensionOutcome) {
+    ) -> (Self, ListExtensionPrecision) {
         let mut all = Vec::new();
         for (to, traffic) in seen {
             for own in to.preferred_destinations() {
@@ -134,12 +134,12 @@ fn parent_domain_wildcard(domain: &DomainPattern) -> Option<OutboundDestination>
 
 /// Takes the first attempt that gives a valid list. `write` gets the ports that each word needs: an empty list for
 /// all ports, and none if there was only the `incidental` traffic that any entry allows.
-fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntry>(
+fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntryGrammar>(
     list: &AccessList<E>,
     seen: &[ObservedTraffic<W>],
     incidental: TrafficProtocolPort,
     write: impl Fn(Vec<(W, Option<Vec<PortRange>>)>) -> Vec<E>,
-) -> (AccessList<E>, ListExtensionOutcome) {
+) -> (AccessList<E>, ListExtensionPrecision) {
     let with = |more: Vec<E>| AccessList::from_entries([list.entries.clone(), more].concat());
     for (width, as_ranges) in WIDENING_LEVELS {
         let mut all: BTreeMap<&W, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
@@ -156,14 +156,14 @@ fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntry>(
             return (
                 longer,
                 if is_exact {
-                    ListExtensionOutcome::Exact
+                    ListExtensionPrecision::Exact
                 } else {
-                    ListExtensionOutcome::Widened
+                    ListExtensionPrecision::Widened
                 },
             );
         }
     }
-    (with(Vec::new()), ListExtensionOutcome::Full)
+    (with(Vec::new()), ListExtensionPrecision::Full)
 }
 
 /// Joins neighbouring ports, or all of each protocol. The result is empty if some of the traffic has no port.
@@ -192,7 +192,7 @@ mod tests {
     fn extended_inbound_text(
         list: &str,
         seen: &[(InboundClient, TrafficProtocolPort)],
-    ) -> (String, ListExtensionOutcome) {
+    ) -> (String, ListExtensionPrecision) {
         let seen = Vec::from_iter(seen.iter().map(|(from, traffic)| (from, *traffic)));
         let (list, fit) = list
             .parse::<InboundList>()
@@ -202,7 +202,7 @@ mod tests {
             list.find_allowing_entry(from, *traffic).is_some()
         };
         assert!(
-            fit == ListExtensionOutcome::Full || seen.iter().all(is_allowed),
+            fit == ListExtensionPrecision::Full || seen.iter().all(is_allowed),
             "{list}"
         );
         (list.to_string(), fit)
@@ -211,7 +211,7 @@ mod tests {
     fn extended_outbound_text(
         list: &str,
         seen: &[(OutboundPeer, TrafficProtocolPort)],
-    ) -> (String, ListExtensionOutcome) {
+    ) -> (String, ListExtensionPrecision) {
         let seen = Vec::from_iter(seen.iter().map(|(to, traffic)| (to, *traffic)));
         let (list, fit) = list
             .parse::<OutboundList>()
@@ -227,11 +227,11 @@ mod tests {
     fn a_watched_list_without_traffic_becomes_none() {
         assert_eq!(
             extended_inbound_text("watch", &[]),
-            ("none".into(), ListExtensionOutcome::Exact)
+            ("none".into(), ListExtensionPrecision::Exact)
         );
         assert_eq!(
             extended_outbound_text("lan, watch", &[]),
-            ("lan".into(), ListExtensionOutcome::Exact)
+            ("lan".into(), ListExtensionPrecision::Exact)
         );
     }
 
@@ -280,7 +280,7 @@ mod tests {
         let expected = "22 from 203.0.113.9, 443 from lan internet";
         assert_eq!(
             extended_inbound_text("watch", &seen),
-            (expected.into(), ListExtensionOutcome::Exact)
+            (expected.into(), ListExtensionPrecision::Exact)
         );
     }
 
@@ -308,7 +308,7 @@ mod tests {
         let expected = "[2001:db8::1]:25, api.example.com:443, new.example.com";
         assert_eq!(
             extended_outbound_text("watch", &seen),
-            (expected.into(), ListExtensionOutcome::Exact)
+            (expected.into(), ListExtensionPrecision::Exact)
         );
     }
 
@@ -333,10 +333,10 @@ mod tests {
             (extended_outbound_text("watch", &names), "*.example.com:443"),
             (extended_outbound_text("watch", &addresses), "internet:443"),
         ] {
-            assert_eq!(found, (expected.into(), ListExtensionOutcome::Widened));
+            assert_eq!(found, (expected.into(), ListExtensionPrecision::Widened));
         }
         let full = Vec::from_iter((0..64).map(|nth| format!("d{nth}"))).join(" ");
         let found = extended_inbound_text(&full, &clients);
-        assert_eq!(found, (full, ListExtensionOutcome::Full));
+        assert_eq!(found, (full, ListExtensionPrecision::Full));
     }
 }

@@ -5,8 +5,8 @@ use std::fmt;
 use ipnetwork::IpNetwork;
 
 use super::{
-    AccessEntry, AccessList, PortRange, format_subnet, lint, looks_like_address, parse_subnet,
-    suggest,
+    AccessEntryGrammar, AccessList, PortRange, format_subnet, lint, looks_like_address,
+    parse_subnet, suggest,
 };
 use crate::{DnsAlias, NetworkName, invalid_value_error};
 use netpipe_base::Result;
@@ -67,7 +67,7 @@ impl InboundSource {
     }
 }
 
-impl AccessEntry for InboundEntry {
+impl AccessEntryGrammar for InboundEntry {
     fn split_entries(list: &str) -> Vec<&str> {
         let all = list.split([',', '\n']).map(str::trim_ascii);
         all.filter(|entry| !entry.is_empty()).collect()
@@ -102,7 +102,7 @@ impl AccessEntry for InboundEntry {
     }
 
     fn reject_misleading(&self) -> Result<()> {
-        lint::reject_negation(self)
+        lint::reject_english_negation_words(self)
     }
 
     fn lint_warnings(entries: &[Self]) -> Vec<String> {

@@ -4,11 +4,11 @@
 use ipnetwork::IpNetwork;
 
 use super::{
-    AccessEntry, AccessList, DomainPattern, InboundEntry, InboundSource, OutboundDestination,
-    OutboundEntry, PortRange,
+    AccessEntryGrammar, AccessList, DomainPattern, InboundEntry, InboundSource,
+    OutboundDestination, OutboundEntry, PortRange,
 };
 
-impl<E: AccessEntry> AccessList<E> {
+impl<E: AccessEntryGrammar> AccessList<E> {
     /// The list in force, given an `own` one and the one that it would replace.
     pub fn effective_list(own: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
         let Some((own, replaced)) = own.filter(|it| it.only_narrows).zip(replaced) else {
@@ -109,9 +109,9 @@ pub(super) fn intersect_outbound_entries(
 pub mod record_serde {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    use super::{AccessEntry, AccessList};
+    use super::{AccessEntryGrammar, AccessList};
 
-    pub fn serialize<E: AccessEntry, S: Serializer>(
+    pub fn serialize<E: AccessEntryGrammar, S: Serializer>(
         list: &Option<AccessList<E>>,
         out: S,
     ) -> Result<S::Ok, S::Error> {
@@ -120,7 +120,7 @@ pub mod record_serde {
         list.as_ref().map(text).serialize(out)
     }
 
-    pub fn deserialize<'de, E: AccessEntry, D: Deserializer<'de>>(
+    pub fn deserialize<'de, E: AccessEntryGrammar, D: Deserializer<'de>>(
         input: D,
     ) -> Result<Option<AccessList<E>>, D::Error> {
         let read = |text: String| {

@@ -21,7 +21,7 @@ fn is_source_name_one_of(words: &str, who: &InboundSource) -> bool {
 }
 
 /// Whether a word was meant to exclude what follows it.
-pub(super) fn is_negation(word: &str) -> bool {
+pub(super) fn is_english_negation_word(word: &str) -> bool {
     NEGATION_WORDS
         .split(' ')
         .chain(AMBIGUOUS_NEGATION_WORDS.split(' '))
@@ -42,7 +42,7 @@ fn negation_warning(word: &InboundSource) -> String {
 }
 
 /// A verb is refused only before clients outside the tenant, as in `block internet`.
-pub(super) fn reject_negation(entry: &InboundEntry) -> Result<()> {
+pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> {
     let verb = entry.from.array_windows().find_map(|[word, next]| {
         let is_inside = matches!(
             next,

@@ -12,7 +12,7 @@ mod outbound;
 mod ports;
 mod suggest;
 
-pub use extend::{ListExtensionOutcome, PING_PLACEHOLDER_PORT};
+pub use extend::{ListExtensionPrecision, PING_PLACEHOLDER_PORT};
 pub use inbound::{InboundEntry, InboundList, InboundSource};
 pub use intersect::record_serde;
 pub use lists::AccessLists;
@@ -78,7 +78,7 @@ impl<E: Display> Display for AccessList<E> {
 }
 
 /// The grammar of one direction.
-pub trait AccessEntry: Display + PartialEq + Clone {
+pub trait AccessEntryGrammar: Display + PartialEq + Clone {
     /// The texts of a list's entries.
     fn split_entries(list: &str) -> Vec<&str>;
 
@@ -105,7 +105,7 @@ pub trait AccessEntry: Display + PartialEq + Clone {
     fn intersection(&self, other: &Self) -> Vec<Self>;
 }
 
-impl<E: AccessEntry> FromStr for AccessList<E> {
+impl<E: AccessEntryGrammar> FromStr for AccessList<E> {
     type Err = Error;
 
     /// Reads a list that somebody has just written.
@@ -115,12 +115,12 @@ impl<E: AccessEntry> FromStr for AccessList<E> {
     }
 }
 
-impl<E: AccessEntry> AccessList<E> {
+impl<E: AccessEntryGrammar> AccessList<E> {
     /// Reads a list that may have been in force since an earlier release. The error has the corrected list, if the
     /// mistake is a common one.
     pub fn parse_lenient(text: &str) -> Result<Self> {
         if text.len() > MAX_LIST_BYTES {
-            return Err(list_too_long_error());
+            return Err(list_exceeds_byte_limit_error());
         }
         parse_list(text).map_err(|error| {
             let corrected = E::suggest_correction(text).and_then(|it| parse_list::<E>(&it).ok());
@@ -150,19 +150,19 @@ impl<E: AccessEntry> AccessList<E> {
     }
 }
 
-impl<E: AccessEntry> Serialize for AccessList<E> {
+impl<E: AccessEntryGrammar> Serialize for AccessList<E> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         out.collect_str(self)
     }
 }
 
-impl<'de, E: AccessEntry> Deserialize<'de> for AccessList<E> {
+impl<'de, E: AccessEntryGrammar> Deserialize<'de> for AccessList<E> {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         Self::parse_lenient(&String::deserialize(input)?).map_err(serde::de::Error::custom)
     }
 }
 
-fn parse_list<E: AccessEntry>(text: &str) -> Result<AccessList<E>> {
+fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
     let (mut list, mut has_none) = (AccessList::NONE, false);
     for written in E::split_entries(text) {
         match written.to_ascii_lowercase().as_str() {
@@ -194,12 +194,12 @@ fn parse_list<E: AccessEntry>(text: &str) -> Result<AccessList<E>> {
     }
     // A record holds the list as it is printed, and has to be read again.
     match list.to_string().len() > MAX_LIST_BYTES {
-        true => Err(list_too_long_error()),
+        true => Err(list_exceeds_byte_limit_error()),
         false => Ok(list),
     }
 }
 
-fn list_too_long_error() -> Error {
+fn list_exceeds_byte_limit_error() -> Error {
     Error::usage(format!(
         "the access list is longer than {MAX_LIST_BYTES} bytes"
     ))

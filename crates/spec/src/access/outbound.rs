@@ -5,8 +5,8 @@ use std::fmt;
 use ipnetwork::IpNetwork;
 
 use super::{
-    AccessEntry, AccessList, PortRange, format_subnet, lint, looks_like_address, parse_subnet,
-    suggest,
+    AccessEntryGrammar, AccessList, PortRange, format_subnet, lint, looks_like_address,
+    parse_subnet, suggest,
 };
 use crate::{DnsAlias, invalid_value_error};
 use netpipe_base::{Error, Result};
@@ -70,7 +70,7 @@ impl OutboundDestination {
             _ if PortRange::looks_like_ports(word) || suggest::intended_keyword(word).is_some() => {
                 return refuse(DESTINATION_SYNTAX_HINT);
             }
-            _ if lint::is_negation(word) => {
+            _ if lint::is_english_negation_word(word) => {
                 return refuse(
                     "list only the destinations to allow, or write `none`; all others are denied",
                 );
@@ -112,7 +112,7 @@ pub(super) fn split_host_and_ports(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-impl AccessEntry for OutboundEntry {
+impl AccessEntryGrammar for OutboundEntry {
     fn split_entries(list: &str) -> Vec<&str> {
         let all = list.split(|c: char| c == ',' || c.is_ascii_whitespace());
         all.filter(|entry| !entry.is_empty()).collect()

@@ -16,7 +16,7 @@ pub(super) fn intended_keyword(word: &str) -> Option<&'static str> {
 }
 
 /// Corrects a keyword, a subnet's host bits, and `tcp/80`. Other words stay.
-fn corrected_word(written: &str) -> String {
+fn correct_keyword_subnet_or_port(written: &str) -> String {
     let written = written.trim_matches(['"', '\'']);
     let lower = written.to_ascii_lowercase();
     if let Some(keyword) = intended_keyword(&lower) {
@@ -41,7 +41,10 @@ fn push_corrected_inbound_entries(
     all: &mut Vec<String>,
 ) -> Option<()> {
     let (mut ports, mut clients, mut has_from) = (std::mem::take(carried), Vec::new(), false);
-    let words = Vec::from_iter(text.split_ascii_whitespace().map(corrected_word));
+    let words = Vec::from_iter(
+        text.split_ascii_whitespace()
+            .map(correct_keyword_subnet_or_port),
+    );
     let mut end = |ports: &mut Vec<String>, clients: &mut Vec<String>| {
         let [ports, clients] = [ports, clients].map(|it| std::mem::take(it).join(" "));
         all.push(format!("{ports} from {clients}"));
@@ -114,7 +117,7 @@ pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
             _ => (None, None),
         };
         let (to, ports) = split_host_and_ports(rest.unwrap_or(&entry));
-        let ports = ports.or(usual).map(corrected_word);
+        let ports = ports.or(usual).map(correct_keyword_subnet_or_port);
         // `api.example.com :443` is the same as without the colon.
         let to = ports
             .as_deref()
@@ -135,7 +138,7 @@ pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
             _ if to.len() > 1 && to.starts_with(['.', '*']) => {
                 all.push((format!("*.{}", to.trim_start_matches(['.', '*'])), ports));
             }
-            _ => all.push((corrected_word(to), ports)),
+            _ => all.push((correct_keyword_subnet_or_port(to), ports)),
         }
     }
     // In `443 to a.example b.example`, the port may be meant for both.

@@ -156,7 +156,7 @@ fn a_wildcard_covers_only_names_below_its_domain() {
 }
 
 /// A text is a list whose print means the same, or gets a short error whose correction is a list.
-fn assert_round_trip_or_error<E: AccessEntry + Debug>(text: &str)
+fn assert_round_trip_or_error<E: AccessEntryGrammar + Debug>(text: &str)
 where
     AccessList<E>: FromStr<Err = Error> + Display,
 {
@@ -310,14 +310,14 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
     }
 }
 
-fn suggested_correction<E: AccessEntry + Debug>(text: &str) -> Option<AccessList<E>> {
+fn suggested_correction<E: AccessEntryGrammar + Debug>(text: &str) -> Option<AccessList<E>> {
     let error = text.parse::<AccessList<E>>().err()?;
     let meant = error.hints().last()?.strip_prefix("did you mean `")?;
     meant.strip_suffix("`?")?.parse().ok()
 }
 
 /// Whether each entry of `list` allows only traffic that one of `meant` allows.
-fn is_subset_of<E: AccessEntry>(list: &[E], meant: &[E]) -> bool {
+fn is_subset_of<E: AccessEntryGrammar>(list: &[E], meant: &[E]) -> bool {
     let is_covered = |one: &E| meant.iter().any(|it| one.intersection(it).contains(one));
     list.iter().all(is_covered)
 }
@@ -435,7 +435,7 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
 
 #[test]
 fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
-    fn narrowed_list_text<E: AccessEntry>(own: &str, replaced: &str) -> String {
+    fn narrowed_list_text<E: AccessEntryGrammar>(own: &str, replaced: &str) -> String {
         let own = AccessList::<E> {
             only_narrows: true,
             ..own.parse().unwrap()

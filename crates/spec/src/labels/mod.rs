@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use strsim::osa_distance;
 
-use crate::access::{AccessEntry, AccessList, MAX_SUGGESTION_BYTES};
+use crate::access::{AccessEntryGrammar, AccessList, MAX_SUGGESTION_BYTES};
 use crate::{
     AccessLists, ParsedServiceLabel, PortMapping, ServiceName, escape_truncated, find_similar_name,
     join_with_commas,
@@ -160,7 +160,7 @@ pub fn parse_bool_label(text: &str) -> Option<bool> {
 }
 
 /// Whether a container's own labels ask for discovery.
-pub fn requests_discovery(all: &BTreeMap<String, String>) -> bool {
+pub fn requests_discovery_api_access(all: &BTreeMap<String, String>) -> bool {
     all.get(DISCOVERY_LABEL)
         .and_then(|text| parse_bool_label(text))
         == Some(true)
@@ -246,7 +246,7 @@ fn parse_access_lists(all: &BTreeMap<String, String>) -> Result<AccessLists> {
     })
 }
 
-fn parse_access_list<E: AccessEntry>(
+fn parse_access_list<E: AccessEntryGrammar>(
     all: &BTreeMap<String, String>,
     label: &str,
 ) -> Result<Option<AccessList<E>>> {

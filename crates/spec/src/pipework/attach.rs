@@ -52,7 +52,7 @@ pub struct PipeworkAttachArgs {
 
 /// Resolves pipework's link argument on this host.
 #[derive(Debug, Clone)]
-pub struct PipeworkAttachRequest {
+pub struct TranslatedAttachRequest {
     pub request: AttachRequest,
     /// Whether its DHCP client is to stay and renew the lease.
     pub stays: bool,
@@ -116,7 +116,7 @@ impl PipeworkAttachArgs {
         self,
         name: &IfName,
         mut found: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
-    ) -> Result<PipeworkAttachRequest> {
+    ) -> Result<TranslatedAttachRequest> {
         let there = found(name)?;
         let kind = self.infer_link_kind(name, there)?;
         let warnings = self.ignored_arg_warnings(name, kind);
@@ -140,7 +140,7 @@ impl PipeworkAttachArgs {
         // Here is nowhere to allow it but by asking for a VLAN.
         request.vlan_filtering = there == ExistingLinkKind::Bridge && request.vlan.is_some();
         let stays = self.set_request_address(&mut request);
-        Ok(PipeworkAttachRequest {
+        Ok(TranslatedAttachRequest {
             request: request.validated()?,
             stays,
             warnings,

@@ -7,7 +7,7 @@ mod dhcp;
 use std::ffi::OsString;
 
 pub use address::PipeworkAddress;
-pub use attach::{ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, PipeworkAttachRequest};
+pub use attach::{ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, TranslatedAttachRequest};
 pub use dhcp::DhcpClientArgs;
 
 use crate::{IfName, Target, escape_truncated, invalid_value_error};

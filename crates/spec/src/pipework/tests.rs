@@ -1,6 +1,6 @@
 use super::{
     ExistingLinkKind, HostLinkArg, ParsedCommandLine, PipeworkAction, PipeworkAttachArgs,
-    PipeworkAttachRequest, parse,
+    TranslatedAttachRequest, parse,
 };
 use crate::IfName;
 use netpipe_base::Result;
@@ -17,7 +17,7 @@ fn parse_attach_args(line: &str) -> PipeworkAttachArgs {
 }
 
 /// The meaning of a line if the first word's link is `there`, and there is no other.
-fn line_to_attach_request(line: &str, there: ExistingLinkKind) -> Result<PipeworkAttachRequest> {
+fn line_to_attach_request(line: &str, there: ExistingLinkKind) -> Result<TranslatedAttachRequest> {
     let plug = parse_attach_args(line);
     let name: IfName = match &plug.link {
         HostLinkArg::Name(name) => name.clone(),
@@ -41,7 +41,7 @@ fn comma_joined(things: impl IntoIterator<Item = impl ToString>) -> String {
     texts.join(",")
 }
 
-fn format_request(meaning: &PipeworkAttachRequest) -> String {
+fn format_request(meaning: &TranslatedAttachRequest) -> String {
     let request = &meaning.request;
     [
         request.target.to_string(),

@@ -3,10 +3,11 @@
 use std::sync::LazyLock;
 
 use super::field_reader::{
-    AllowedYamlKeys, MappingFields, allowed_keys_from_names, join_key_path, parse_mapping,
-    parse_one_or_many, parse_scalar, parse_u32, parse_wait_seconds, parse_yaml_bool,
+    AllowedYamlKeys, MappingFields, allowed_keys_from_names, join_key_path,
+    parse_mapping_with_known_keys, parse_one_or_many, parse_scalar, parse_u32, parse_wait_seconds,
+    parse_yaml_bool,
 };
-use super::option_keys::OptionKeys;
+use super::option_keys::CliOptionsAsYamlKeys;
 use super::problem::{FilePosition, FileProblems};
 use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
 use super::yaml_writer::MappingBuilder;
@@ -22,8 +23,10 @@ const DEFAULT_WAIT_SECS: u32 = 60;
 /// The longest wait, a day.
 const MAX_WAIT_SECS: u32 = 86_400;
 
-static ATTACH_OPTIONS: LazyLock<OptionKeys<AttachLinkOptions>> = LazyLock::new(OptionKeys::new);
-static SHAPE_OPTIONS: LazyLock<OptionKeys<TrafficShape>> = LazyLock::new(OptionKeys::new);
+static ATTACH_OPTIONS: LazyLock<CliOptionsAsYamlKeys<AttachLinkOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
+static SHAPE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TrafficShape>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
 
 /// The keys of an attachment.
 pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
@@ -106,7 +109,7 @@ fn parse_attachment(
     target: Option<&TargetArg>,
     problems: &mut FileProblems,
 ) -> Option<AttachmentItem> {
-    let found = parse_mapping(node, path, &ATTACHMENT_KEYS, problems)?;
+    let found = parse_mapping_with_known_keys(node, path, &ATTACHMENT_KEYS, problems)?;
     let before = problems.count();
     let target = parse_target(&found, target, problems);
     let link: Option<LinkArg> = found.parse_one("link", problems);
@@ -256,7 +259,7 @@ fn parse_shape(
     let node = found.value_node(key)?;
     let path = found.key_path(key);
     let before = problems.count();
-    let found = parse_mapping(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
+    let found = parse_mapping_with_known_keys(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
     let shape = SHAPE_OPTIONS.read_options(&found, &[], problems)?;
     if problems.count() > before {
         return None;

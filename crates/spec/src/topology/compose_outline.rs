@@ -8,9 +8,9 @@ use crate::{ComposeName, Mac};
 
 /// The services that a project has at least, each with the number of `post_start` hooks that it has at least.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ServiceHookCounts(pub BTreeMap<ComposeName, usize>);
+pub struct PostStartHookCountByService(pub BTreeMap<ComposeName, usize>);
 
-fn find_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n YamlNode> {
+fn find_yaml_mapping_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n YamlNode> {
     let YamlValue::Map(entries) = &node.value else {
         return None;
     };
@@ -25,28 +25,33 @@ fn find_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n YamlNode> {
 pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
     files.iter().rev().find_map(|text| {
         let root = yaml_tree::parse(text, &mut FileProblems::default())?;
-        let service = find_value(find_value(&root, "services")?, service.as_str())?;
-        match &find_value(service, "mac_address")?.value {
+        let service = find_yaml_mapping_value(
+            find_yaml_mapping_value(&root, "services")?,
+            service.as_str(),
+        )?;
+        match &find_yaml_mapping_value(service, "mac_address")?.value {
             YamlValue::Text(text) => text.parse().ok(),
             _ => None,
         }
     })
 }
 
-impl ServiceHookCounts {
+impl PostStartHookCountByService {
     /// Merges a project's files. None if one has a tag such as `!reset`, which may take something away.
     pub fn parse(files: &[String]) -> Option<Self> {
         let mut outline = Self::default();
         for text in files {
             let root = yaml_tree::parse(text, &mut FileProblems::default())?;
             let Some(YamlValue::Map(services)) =
-                find_value(&root, "services").map(|node| &node.value)
+                find_yaml_mapping_value(&root, "services").map(|node| &node.value)
             else {
                 continue;
             };
 
             for service in services {
-                let hooks = match find_value(&service.node, "post_start").map(|node| &node.value) {
+                let hooks = match find_yaml_mapping_value(&service.node, "post_start")
+                    .map(|node| &node.value)
+                {
                     Some(YamlValue::List(hooks)) => hooks.len(),
                     _ => 0,
                 };
@@ -60,11 +65,12 @@ impl ServiceHookCounts {
 
 #[cfg(test)]
 mod tests {
-    use super::ServiceHookCounts;
+    use super::PostStartHookCountByService;
 
     fn hook_counts_as_text(files: &[&str]) -> Option<String> {
-        let outline =
-            ServiceHookCounts::parse(&Vec::from_iter(files.iter().map(ToString::to_string)))?;
+        let outline = PostStartHookCountByService::parse(&Vec::from_iter(
+            files.iter().map(ToString::to_string),
+        ))?;
         Some(
             outline
                 .0

@@ -73,7 +73,7 @@ fn not_a_mapping_error(node: &YamlNode, known: &[AllowedYamlKey]) -> Error {
 }
 
 /// Reads a mapping; what of it is no known key is a problem.
-pub(super) fn parse_mapping<'n>(
+pub(super) fn parse_mapping_with_known_keys<'n>(
     node: &'n YamlNode,
     path: &str,
     known: &[AllowedYamlKey],

@@ -11,13 +11,13 @@ mod yaml_tree;
 mod yaml_writer;
 
 pub use attachment::{AttachmentItem, add_link_config_to_yaml};
-pub use compose_outline::{ServiceHookCounts, find_mac_address};
+pub use compose_outline::{PostStartHookCountByService, find_mac_address};
 pub use problem::{FilePosition, FileProblem, FileProblems};
 pub use sections::{BridgeItem, BridgePortItem, NetworkItem, PortVlanItem, TunnelItem};
 pub use yaml_writer::{MappingBuilder, YamlOutputNode};
 
 use crate::{is_valid_name, validated_string_type};
-use field_reader::{AllowedYamlKeys, parse_mapping};
+use field_reader::{AllowedYamlKeys, parse_mapping_with_known_keys};
 use netpipe_base::Error;
 
 /// The version of the format.
@@ -70,7 +70,7 @@ impl Topology {
             problems.add(root.spot, "", empty_file_error());
             return None;
         }
-        let found = parse_mapping(root, "", &TOP_LEVEL_KEYS, problems)?;
+        let found = parse_mapping_with_known_keys(root, "", &TOP_LEVEL_KEYS, problems)?;
         found.parse_one_with("version", problems, |text| match text {
             FORMAT_VERSION => Ok(()),
             _ => Err(Error::usage(format!(

@@ -4,17 +4,17 @@ use clap::{Arg, Command};
 
 use super::field_reader::{AllowedYamlKey, MappingFields};
 use super::problem::FileProblems;
-use crate::options::{DriverOptions, OptionValueSource, SettableOptions};
+use crate::options::{DriverOptions, OptionValueReader, SettableOptions};
 use netpipe_base::Result;
 
 /// The options of `T`, prepared once for all mappings of a file.
-pub(super) struct OptionKeys<T> {
+pub(super) struct CliOptionsAsYamlKeys<T> {
     /// Each option, with the name of its field written with dashes.
     args: Vec<(Arg, String)>,
     defaults: Option<T>,
 }
 
-impl<T: SettableOptions + Clone> OptionKeys<T> {
+impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
     pub fn new() -> Self {
         let command = T::augment_args(Command::new("netpipe"));
         let with_field = |arg: &Arg| (arg.clone(), arg.get_id().as_str().replace('_', "-"));
@@ -71,7 +71,7 @@ struct YamlOptionValue<'a> {
     problems: &'a mut FileProblems,
 }
 
-impl OptionValueSource for YamlOptionValue<'_> {
+impl OptionValueReader for YamlOptionValue<'_> {
     type Error = ();
 
     fn read_flag(&mut self) -> Result<bool, ()> {

@@ -3,10 +3,10 @@
 use std::sync::LazyLock;
 
 use super::field_reader::{
-    AllowedYamlKeys, MappingFields, allowed_keys_from_names, join_key_path, parse_mapping,
-    parse_one_or_many, parse_scalar, parse_wait_seconds,
+    AllowedYamlKeys, MappingFields, allowed_keys_from_names, join_key_path,
+    parse_mapping_with_known_keys, parse_one_or_many, parse_scalar, parse_wait_seconds,
 };
-use super::option_keys::OptionKeys;
+use super::option_keys::CliOptionsAsYamlKeys;
 use super::problem::{FilePosition, FileProblems};
 use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
 use crate::{
@@ -16,12 +16,14 @@ use crate::{
 };
 use netpipe_base::Error;
 
-static NETWORK_OPTIONS: LazyLock<OptionKeys<NetworkAddOptions>> = LazyLock::new(OptionKeys::new);
-static BRIDGE_OPTIONS: LazyLock<OptionKeys<BridgeOptions>> = LazyLock::new(OptionKeys::new);
-static TUNNEL_ENCAP_OPTIONS: LazyLock<OptionKeys<TunnelEncapOptions>> =
-    LazyLock::new(OptionKeys::new);
-static TUNNEL_LINK_OPTIONS: LazyLock<OptionKeys<TunnelBridgeAndIpOptions>> =
-    LazyLock::new(OptionKeys::new);
+static NETWORK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<NetworkAddOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
+static BRIDGE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<BridgeOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
+static TUNNEL_ENCAP_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelEncapOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
+static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelBridgeAndIpOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
 
 /// The keys of a network.
 pub(super) static NETWORK_KEYS: AllowedYamlKeys =
@@ -152,7 +154,7 @@ pub(super) fn parse_networks(
 ) -> Vec<NetworkItem> {
     parse_named_entries(node, "networks", problems, |entry, path, problems| {
         let name: Option<NetworkName> = problems.ok_or_add(entry.spot, path, entry.key.parse());
-        let found = parse_mapping(&entry.node, path, &NETWORK_KEYS, problems)?;
+        let found = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
         let before = problems.count();
         let options = NETWORK_OPTIONS.read_options(&found, &[], problems)?;
         if !options.nat && found.value_node("tenant").is_none() {
@@ -180,7 +182,7 @@ pub(super) fn parse_bridges(
     parse_named_entries(node, "bridges", problems, |entry, path, problems| {
         let before = problems.count();
         let name: Option<LinkSpec> = problems.ok_or_add(entry.spot, path, entry.key.parse());
-        let found = parse_mapping(&entry.node, path, &BRIDGE_KEYS, problems)?;
+        let found = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
         let options = BRIDGE_OPTIONS.read_options(&found, &["port"], problems)?;
         let ports = parse_bridge_ports(&found, problems);
         if found.value_node("vlan-protocol").is_some() && !options.vlan_filtering {
@@ -220,7 +222,7 @@ fn parse_bridge_port(
     if !matches!(node.value, YamlValue::Map(_)) {
         return parse_scalar(node, path, problems, str::parse::<IfName>).map(BridgePortItem::from);
     }
-    let found = parse_mapping(node, path, &BRIDGE_PORT_KEYS, problems)?;
+    let found = parse_mapping_with_known_keys(node, path, &BRIDGE_PORT_KEYS, problems)?;
     found.require_key("name", "specify the link: name: eth0", problems);
     let take = found.parse_flag("take-address", problems);
     let confirm = found.parse_one_with("confirm", problems, |text| {
@@ -245,7 +247,7 @@ pub(super) fn parse_tunnels(
     parse_named_entries(node, "tunnels", problems, |entry, path, problems| {
         let before = problems.count();
         let name: Option<IfName> = problems.ok_or_add(entry.spot, path, entry.key.parse());
-        let found = parse_mapping(&entry.node, path, &TUNNEL_KEYS, problems)?;
+        let found = parse_mapping_with_known_keys(&entry.node, path, &TUNNEL_KEYS, problems)?;
         let spec = parse_tunnel(&found, name, problems)?;
         if problems.count() > before {
             return None;
@@ -280,7 +282,7 @@ pub(super) fn parse_vlans(
 ) -> Vec<PortVlanItem> {
     parse_named_entries(node, "vlans", problems, |entry, path, problems| {
         let port = problems.ok_or_add(entry.spot, path, entry.key.parse());
-        let found = parse_mapping(&entry.node, path, &VLAN_KEYS, problems)?;
+        let found = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
         found.require_key("bridge", "specify the port's bridge", problems);
         let mut added = PortVlans::default();
         for (key, untagged) in [("tagged", false), ("untagged", true)] {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde::ser::{Serialize, Serializer};
 
-use crate::{join_with_commas, list_options};
+use crate::{collect_given_option_values, join_with_commas};
 
 /// A part of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl MappingBuilder {
 
     /// Adds the declared options that differ from their defaults.
     pub fn add_options(&mut self, options: &(impl clap::Args + Serialize)) {
-        for option in list_options(options) {
+        for option in collect_given_option_values(options) {
             self.add_values(&option.key, option.values);
         }
     }

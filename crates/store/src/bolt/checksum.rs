@@ -12,14 +12,14 @@ use netpipe_base::{Error, Result, ResultExt as _};
 const SECTOR_BYTES: u64 = 512;
 
 /// The sum of what has come so far, which may end with the sum itself.
-pub struct SnapshotChecksum {
+pub struct SnapshotChecksumVerifier {
     /// The checksum of everything before `tail`.
     whole: Context,
     tail: Vec<u8>,
     size: u64,
 }
 
-impl Default for SnapshotChecksum {
+impl Default for SnapshotChecksumVerifier {
     fn default() -> Self {
         Self {
             whole: Context::new(&SHA256),
@@ -29,7 +29,7 @@ impl Default for SnapshotChecksum {
     }
 }
 
-impl SnapshotChecksum {
+impl SnapshotChecksumVerifier {
     pub fn update(&mut self, bytes: &[u8]) {
         self.size += bytes.len() as u64;
         self.tail.extend_from_slice(bytes);
@@ -56,7 +56,7 @@ pub fn verify_checksum(path: &Path) -> Result<bool> {
     if !has_checksum_trailer(file.metadata().or_fail_with(cannot)?.len()) {
         return Ok(false);
     }
-    let (mut sum, mut buffer) = (SnapshotChecksum::default(), vec![0; 1 << 16]);
+    let (mut sum, mut buffer) = (SnapshotChecksumVerifier::default(), vec![0; 1 << 16]);
     loop {
         match file.read(&mut buffer) {
             Ok(0) => break,

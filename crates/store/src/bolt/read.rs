@@ -104,7 +104,7 @@ impl BoltReader {
         match u64_at(bucket, 0)? {
             0 => {
                 let page = bucket.get(BUCKET_HEADER_BYTES..).unwrap_or_default();
-                visit_leaf_elements(page, left, &mut inner)
+                visit_entries_of_leaf_page(page, left, &mut inner)
             }
             root => self.walk_tree(root, 0, left, &mut inner),
         }
@@ -123,7 +123,7 @@ impl BoltReader {
         }
         let page = self.read_page(id, left)?;
         match u16_at(&page, 8)? {
-            LEAF_PAGE_FLAG => visit_leaf_elements(&page, left, visit),
+            LEAF_PAGE_FLAG => visit_entries_of_leaf_page(&page, left, visit),
             BRANCH_PAGE_FLAG => (0..u16_at(&page, 10)?.into()).try_for_each(|index| {
                 let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
                 self.walk_tree(u64_at(&page, element + 8)?, depth + 1, left, visit)
@@ -162,7 +162,11 @@ pub type KeyValueVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<()>;
 /// Told of each element of a leaf: its flags, its key, its value, and the pages left to read.
 type LeafElementVisitor<'a> = &'a mut dyn FnMut(u32, &[u8], &[u8], &mut u64) -> Result<()>;
 
-fn visit_leaf_elements(page: &[u8], left: &mut u64, visit: LeafElementVisitor<'_>) -> Result<()> {
+fn visit_entries_of_leaf_page(
+    page: &[u8],
+    left: &mut u64,
+    visit: LeafElementVisitor<'_>,
+) -> Result<()> {
     if u16_at(page, 8)? != LEAF_PAGE_FLAG {
         return Err(damaged_snapshot_error("a bucket is not a leaf"));
     }

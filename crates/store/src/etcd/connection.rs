@@ -34,7 +34,7 @@ const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The requests of a call that go on after the first one, as long as the sender is there: a proxy of
 /// etcd's takes their end for that of the answers. If they never ended, the call would not either.
-pub fn new_request_stream<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
+pub fn new_channel_with_first_request<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
     let (sender, requests) = mpsc::channel(4);
     // There is room for it.
     let _ = sender.try_send(first);
@@ -131,7 +131,8 @@ impl EtcdConnection {
         within: Duration,
     ) -> std::result::Result<Response<pb::LeaseKeepAliveResponse>, Status> {
         let exchange = async {
-            let (_open, requests) = new_request_stream(pb::LeaseKeepAliveRequest { id });
+            let (_open, requests) =
+                new_channel_with_first_request(pb::LeaseKeepAliveRequest { id });
             let mut answers = self.lease().lease_keep_alive(requests).await?.into_inner();
             let answer = answers.message().await?;
             answer.ok_or_else(|| Status::unavailable("the server ended the stream"))

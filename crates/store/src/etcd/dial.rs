@@ -11,7 +11,7 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
 use super::transport::FailoverTransport;
 use super::{EtcdConnection, cert_verifier, srv};
-use crate::KvUrl;
+use crate::MemberEndpointUrl;
 use crate::client_config::KvClientConfig;
 use netpipe_base::{Error, Result, ResultExt as _, strip_bom};
 
@@ -113,7 +113,7 @@ impl KvClientConfig {
     }
 
     /// The given members, and behind them those that only the directory has.
-    fn list_member_urls(&self) -> Vec<KvUrl> {
+    fn list_member_urls(&self) -> Vec<MemberEndpointUrl> {
         let current = self.directory.iter().flat_map(|it| it.list_member_urls());
         let new = current.filter(|url| !self.endpoints.contains(url));
         self.endpoints.iter().cloned().chain(new).collect()
@@ -135,7 +135,7 @@ impl KvClientConfig {
             return Err(Error::usage("no member of the store is given"));
         }
         let secured = self.tls.is_configured();
-        let encrypts = |url: &KvUrl| url.format_url(secured).starts_with("https:");
+        let encrypts = |url: &MemberEndpointUrl| url.format_url(secured).starts_with("https:");
         let tls = match self.endpoints.iter().any(encrypts) {
             true => Some(self.load_tls_config()?),
             false => None,

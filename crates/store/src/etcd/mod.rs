@@ -20,11 +20,11 @@ mod watch;
 pub use crate::client_config::{ClientTlsFiles, KvClientConfig, UserCredentials};
 pub use cert_verifier::SelfSignedAwareVerifier;
 pub use coalescing_stream::WriteCoalescingStream;
-pub use connection::{EtcdConnection, new_request_stream};
+pub use connection::{EtcdConnection, new_channel_with_first_request};
 pub use grpc_error::{
     is_auth_token_error_text, is_member_unavailable, status_to_user_error, was_not_executed,
 };
 pub use namespace::KeyNamespace;
 pub use store::EtcdKv;
-pub use transport::{FailoverTransport, find_tls_hint, is_long_running_method, was_not_sent};
+pub use transport::{FailoverTransport, find_tls_hint, is_streaming_or_blocking_rpc, was_not_sent};
 pub use watch::request_requiring_leader;

@@ -40,7 +40,7 @@ const LONG_RUNNING_METHODS: [&str; 7] = [
 ];
 
 /// Whether a method answers when something happens, or goes on: its silence says nothing of the member.
-pub fn is_long_running_method(method: &str) -> bool {
+pub fn is_streaming_or_blocking_rpc(method: &str) -> bool {
     LONG_RUNNING_METHODS.contains(&method)
 }
 
@@ -277,7 +277,7 @@ impl TransportInner {
         &self,
         mut request: Request<Body>,
     ) -> std::result::Result<Response<Body>, Status> {
-        let endless = is_long_running_method(request.uri().path());
+        let endless = is_streaming_or_blocking_rpc(request.uri().path());
         if request.uri().path() != AUTHENTICATE_METHOD
             && let Some(token) = &*self.token.read().unwrap_or_else(PoisonError::into_inner)
         {

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use super::{EtcdConnection, EtcdKv, grpc_error, new_request_stream};
+use super::{EtcdConnection, EtcdKv, grpc_error, new_channel_with_first_request};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::event::EventType;
@@ -100,7 +100,7 @@ async fn create_watch(
 ) -> KvResult<WatchStream, Status> {
     let limit = to.transport().request_timeout();
     let created = async {
-        let (sender, requests) = new_request_stream(build_watch_request(
+        let (sender, requests) = new_channel_with_first_request(wrap_union_in_watch_request(
             RequestUnion::CreateRequest(request.clone()),
         ));
         // The transport leaves a member that fails here.
@@ -142,7 +142,7 @@ async fn receive_response_or_fail_over(
     Err(broken)
 }
 
-fn build_watch_request(request: RequestUnion) -> pb::WatchRequest {
+fn wrap_union_in_watch_request(request: RequestUnion) -> pb::WatchRequest {
     pb::WatchRequest {
         request_union: Some(request),
     }
@@ -163,7 +163,7 @@ impl KvWatch for EtcdWatch {
                         while woken.try_recv(&mut [0]).is_ok() {}
                         if asks_progress {
                             let ask = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                            let _ = requests.try_send(build_watch_request(ask));
+                            let _ = requests.try_send(wrap_union_in_watch_request(ask));
                         }
                         return Ok(batch);
                     }

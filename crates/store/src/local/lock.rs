@@ -44,13 +44,13 @@ impl StoreFileLock {
             let file = match open_store_file(path, create) {
                 Ok(file) => file,
                 Err(error) if !create && error.kind() == ErrorKind::NotFound => return Ok(None),
-                Err(error) => return Err(cannot_open_error(path, error)),
+                Err(error) => return Err(cannot_open_store_error(path, error)),
             };
             let left = end.saturating_duration_since(Instant::now());
             let mut lock = match lock_with_timeout(file, share, left) {
                 Ok(Some(lock)) => lock,
                 Ok(None) => return Err(lock_timeout_error(path, wait)),
-                Err(error) => return Err(cannot_open_error(path, error)),
+                Err(error) => return Err(cannot_open_store_error(path, error)),
             };
             // The file may have been moved away while this waited; a lock on it locks nobody.
             lock.inode = device_and_inode(&lock.file.metadata()?);
@@ -67,7 +67,7 @@ impl StoreFileLock {
         inode: DeviceAndInode,
         share: FlockMode,
     ) -> KvResult<Option<Self>> {
-        if !try_flock(file, share).map_err(|error| cannot_open_error(path, error))? {
+        if !try_flock(file, share).map_err(|error| cannot_open_store_error(path, error))? {
             return Ok(None);
         }
         let lock = Self {
@@ -165,7 +165,7 @@ fn locked_file_to_guard(file: File) -> StoreFileLock {
     }
 }
 
-fn cannot_open_error(path: &Path, error: io::Error) -> KvError {
+fn cannot_open_store_error(path: &Path, error: io::Error) -> KvError {
     let out = Error::failed(format!(
         "cannot open the key-value store {}",
         path.display()

@@ -14,7 +14,7 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use super::LocalKv;
 use crate::state::EventHistoryRequest;
 use crate::watch::{
-    KvWatch, WatchBatch, WatchWaker, WatchableKv, drain_wakeups, wait_until_readable,
+    KvWatch, WatchBatch, WatchWaker, WatchableKv, drain_waker_socket, wait_until_readable,
 };
 use crate::{KeyRange, KvError, KvResult, Revision};
 use netpipe_base::Error;
@@ -124,7 +124,7 @@ impl LocalWatch {
         let first = Instant::now();
         loop {
             while self.inotify.read_events().is_ok() {}
-            if drain_wakeups(&self.woken)
+            if drain_waker_socket(&self.woken)
                 || first.elapsed() >= MAX_DEBOUNCE_DELAY
                 || !wait_until_readable(&files, Some(DEBOUNCE_INTERVAL))?
             {

@@ -41,7 +41,7 @@ pub(super) fn encode_record(numbers: &KeyValue, value: &[u8]) -> Vec<u8> {
     row
 }
 
-pub(super) fn record_value(record: &[u8]) -> &[u8] {
+pub(super) fn value_bytes_of_encoded_record(record: &[u8]) -> &[u8] {
     record.get(RECORD_HEADER_BYTES..).unwrap_or_default()
 }
 

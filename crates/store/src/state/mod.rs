@@ -40,7 +40,7 @@ pub use snapshot_rows::{
     iter_uncompacted_rows,
 };
 pub use tables::MvccTables;
-pub use txn_validation::{check_txn, check_txn_size_limits};
+pub use txn_validation::{check_txn_is_well_formed, check_txn_size_limits};
 pub use write::MvccWriter;
 
 /// The most compares, or operations in one branch, that a transaction may have (etcd's

@@ -13,7 +13,7 @@ impl MvccReader<'_> {
         &self,
         txn: &'a Txn,
     ) -> KvResult<(TxnResponse, Vec<RangeScan<'a>>)> {
-        txn_validation::check_txn(txn)?;
+        txn_validation::check_txn_is_well_formed(txn)?;
         let succeeded =
             txn_compare::choose_branches(self.tables(), self.revisions(), txn)?.succeeded;
         let walks = txn_compare::branch_ops(txn, succeeded)

@@ -11,7 +11,7 @@ use super::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 /// requests: what was agreed on once is done by all members alike.
 ///
 /// # Errors
-/// [`KvError::RequestTooLarge`], [`KvError::TooManyOps`], and some of [`check_txn`]'s.
+/// [`KvError::RequestTooLarge`], [`KvError::TooManyOps`], and some of [`check_txn_is_well_formed`]'s.
 pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
     if estimate_txn_bytes(txn) > MAX_REQUEST_BYTES {
         return Err(KvError::RequestTooLarge);
@@ -24,7 +24,7 @@ pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
 /// # Errors
 /// [`KvError::EmptyKey`], [`KvError::ValueProvided`], [`KvError::LeaseProvided`] or
 /// [`KvError::DuplicateKey`].
-pub fn check_txn(txn: &Txn) -> KvResult<()> {
+pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
     check_op_count_and_empty_keys(txn, usize::MAX)?;
     if let ([_] | [], []) = (txn.success.as_slice(), txn.failure.as_slice())
         && !matches!(txn.success.first(), Some(Op::Txn(_)))
@@ -52,7 +52,7 @@ fn check_op_count_and_empty_keys(txn: &Txn, limit: usize) -> KvResult<()> {
         .iter()
         .chain(&txn.failure)
         .try_for_each(|op| match op {
-            Op::Put(put) => check_put(put),
+            Op::Put(put) => check_put_key_and_ignore_flags(put),
             Op::DeleteRange(DeleteRequest { key, .. }) | Op::Range(RangeRequest { key, .. }) => {
                 if key.is_empty() {
                     Err(KvError::EmptyKey)
@@ -64,7 +64,7 @@ fn check_op_count_and_empty_keys(txn: &Txn, limit: usize) -> KvResult<()> {
         })
 }
 
-fn check_put(put: &PutRequest) -> KvResult<()> {
+fn check_put_key_and_ignore_flags(put: &PutRequest) -> KvResult<()> {
     if put.key.is_empty() {
         return Err(KvError::EmptyKey);
     }

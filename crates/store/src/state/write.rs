@@ -8,7 +8,8 @@ use crate::{
 };
 
 use super::codec::{
-    decode_record, encode_change_log_key, encode_history_key, encode_record, record_value,
+    decode_record, encode_change_log_key, encode_history_key, encode_record,
+    value_bytes_of_encoded_record,
 };
 use super::events::{ChangeLogRow, KvEvent};
 use super::layered_table::RowBytes;
@@ -89,7 +90,7 @@ impl<'t> MvccWriter<'t> {
     /// # Errors
     /// As [`crate::Kv::txn`]; nothing was changed if the error is not a storage failure.
     pub fn txn(&mut self, txn: &Txn) -> KvResult<TxnResponse> {
-        txn_validation::check_txn(txn)?;
+        txn_validation::check_txn_is_well_formed(txn)?;
         let path = choose_branches(self.tables, self.meta, txn)?;
         self.check_branch(txn, &path)?;
         let mut response = self.execute_branch(txn, &path)?;
@@ -160,7 +161,7 @@ impl<'t> MvccWriter<'t> {
         let numbers = metadata_after_put(put, old.as_ref(), revision);
         let old = old.unwrap_or_default();
         let value = match record {
-            Some(record) if put.ignore_value => record_value(record),
+            Some(record) if put.ignore_value => value_bytes_of_encoded_record(record),
             _ => put.value.as_slice(),
         };
         let row = encode_record(&numbers, value);

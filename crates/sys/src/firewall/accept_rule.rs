@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::bridge_name::RuleBridgeName;
+use super::bridge_name::IptablesSafeBridgeName;
 use super::nat_subnet_accept::LinkAndSubnetMatch;
 use super::route_accept::{MatchDirection, RouteAcceptRule, RuleSubnet};
 use super::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
@@ -84,12 +84,12 @@ impl fmt::Display for FirewallBackend {
 /// and what a record says must never become another table or a program's option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum IptablesTableName {
+pub enum IptablesFilterTable {
     /// `filter`, iptables' default table.
     Filter,
 }
 
-impl IptablesTableName {
+impl IptablesFilterTable {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Filter => "filter",
@@ -97,7 +97,7 @@ impl IptablesTableName {
     }
 }
 
-/// The chain a rule sits in; see [`IptablesTableName`] for why it is a type.
+/// The chain a rule sits in; see [`IptablesFilterTable`] for why it is a type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum IptablesChainName {
     /// The chain Docker keeps for its user's rules and never flushes. Earlier netpipes put
@@ -129,9 +129,9 @@ impl IptablesChainName {
 pub struct BridgeAcceptRule {
     pub family: IpFamily,
     pub backend: FirewallBackend,
-    pub table: IptablesTableName,
+    pub table: IptablesFilterTable,
     pub chain: IptablesChainName,
-    pub bridge: RuleBridgeName,
+    pub bridge: IptablesSafeBridgeName,
 }
 
 impl fmt::Display for BridgeAcceptRule {
@@ -142,7 +142,7 @@ impl fmt::Display for BridgeAcceptRule {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AcceptRuleMatch {
-    Bridge(RuleBridgeName),
+    Bridge(IptablesSafeBridgeName),
     Route(RuleSubnet, MatchDirection),
     Nat(LinkAndSubnetMatch),
 }
@@ -181,7 +181,7 @@ impl AcceptRuleMatch {
 pub struct ForwardAcceptRule {
     pub family: IpFamily,
     pub backend: FirewallBackend,
-    pub table: IptablesTableName,
+    pub table: IptablesFilterTable,
     pub chain: IptablesChainName,
     pub subject: AcceptRuleMatch,
 }
@@ -196,7 +196,7 @@ impl ForwardAcceptRule {
         Self {
             family,
             backend,
-            table: IptablesTableName::Filter,
+            table: IptablesFilterTable::Filter,
             chain,
             subject,
         }
@@ -286,11 +286,11 @@ mod tests {
         backend: FirewallBackend,
         chain: IptablesChainName,
     ) -> BridgeAcceptRule {
-        let bridge = RuleBridgeName::new("br0").unwrap();
+        let bridge = IptablesSafeBridgeName::new("br0").unwrap();
         BridgeAcceptRule {
             family,
             backend,
-            table: IptablesTableName::Filter,
+            table: IptablesFilterTable::Filter,
             chain,
             bridge,
         }

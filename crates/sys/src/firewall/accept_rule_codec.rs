@@ -7,7 +7,7 @@
 use ipnetwork::IpNetwork;
 
 use super::accept_rule::{AcceptRuleMatch, IpFamily};
-use super::bridge_name::{IFNAMSIZ, RuleBridgeName};
+use super::bridge_name::{IFNAMSIZ, IptablesSafeBridgeName};
 use super::foreign_rules::find_verdict_attribute;
 use super::nat_subnet_accept::LinkAndSubnetMatch;
 use super::nft_expr::{self, NftExpr};
@@ -126,7 +126,9 @@ impl<'a> AcceptRuleParser<'a> {
     fn matched_traffic(&self) -> Option<AcceptRuleMatch> {
         match (&self.input, &self.output, self.route) {
             (Some(input), Some(output), None) if input == output => {
-                RuleBridgeName::new(input).ok().map(AcceptRuleMatch::Bridge)
+                IptablesSafeBridgeName::new(input)
+                    .ok()
+                    .map(AcceptRuleMatch::Bridge)
             }
             (None, None, Some((subnet, direction))) => {
                 Some(AcceptRuleMatch::Route(subnet, direction))
@@ -259,7 +261,7 @@ mod tests {
     use super::*;
 
     fn round_trip_bridge_rule(name: &str, edit: impl FnOnce(&mut Vec<u8>)) -> Option<String> {
-        let subject = AcceptRuleMatch::Bridge(RuleBridgeName::new(name).unwrap());
+        let subject = AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(name).unwrap());
         match round_trip_rule(&subject, edit)? {
             AcceptRuleMatch::Bridge(bridge) => Some(bridge.as_str().to_owned()),
             other => panic!("{other:?}"),

@@ -2,7 +2,7 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
-use super::accept_rule::{FirewallBackend, IpFamily, IptablesChainName, IptablesTableName};
+use super::accept_rule::{FirewallBackend, IpFamily, IptablesChainName, IptablesFilterTable};
 use super::forward_state::{ChainPolicy, FilterTableForwardPolicy};
 use super::nfnetlink::NfnetlinkSocket;
 use super::table::{TABLE_NAME_PREFIX, family_name};
@@ -16,7 +16,7 @@ const HOOK_FORWARD: u32 = 2;
 /// The filter table that iptables-nft uses; `None` if neither of its two chains is there.
 ///
 /// Asks for the two chains by name, because a node of a Kubernetes cluster has tens of thousands of chains.
-pub(super) fn read_filter_table_state(
+pub(super) fn read_filter_forward_policy(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<Option<FilterTableForwardPolicy>> {
@@ -45,7 +45,7 @@ fn query_chain_policy(
     family: IpFamily,
     chain: IptablesChainName,
 ) -> KernelResult<Option<Option<ChainPolicy>>> {
-    let mut table = nf.table_reader(family.nfproto(), IptablesTableName::Filter.as_str());
+    let mut table = nf.table_reader(family.nfproto(), IptablesFilterTable::Filter.as_str());
     table.get_chain(chain.as_str(), &|chain| Some(parse_forward_policy(chain)))
 }
 
@@ -80,7 +80,7 @@ impl BaseChain {
 
     pub(super) fn is_iptables_filter_chain(&self) -> bool {
         matches!(self.family, NFPROTO_IPV4 | NFPROTO_IPV6)
-            && self.table == IptablesTableName::Filter.as_str()
+            && self.table == IptablesFilterTable::Filter.as_str()
             && ["INPUT", "FORWARD", "OUTPUT"].contains(&self.name.as_str())
     }
 }

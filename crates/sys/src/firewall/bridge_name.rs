@@ -16,9 +16,9 @@ const RULE_COMMENT_PREFIX: &str = "netpipe:";
 /// interface and not as an option, a negation or a wildcard.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub struct RuleBridgeName(String);
+pub struct IptablesSafeBridgeName(String);
 
-impl RuleBridgeName {
+impl IptablesSafeBridgeName {
     pub fn new(name: &str) -> Result<Self> {
         match invalid_name_reason(name) {
             None => Ok(Self(name.to_owned())),
@@ -61,7 +61,7 @@ fn invalid_name_reason(name: &str) -> Option<&'static str> {
     None
 }
 
-impl TryFrom<String> for RuleBridgeName {
+impl TryFrom<String> for IptablesSafeBridgeName {
     type Error = Error;
 
     fn try_from(name: String) -> Result<Self> {
@@ -69,7 +69,7 @@ impl TryFrom<String> for RuleBridgeName {
     }
 }
 
-impl fmt::Display for RuleBridgeName {
+impl fmt::Display for IptablesSafeBridgeName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -85,11 +85,17 @@ mod tests {
         for bad in [
             "", ".", "..", "a/b", "a b", "a\tb", "a\u{a0}b", "a\0", "-j", "!x", "br+", "*",
         ] {
-            assert!(RuleBridgeName::new(bad).is_err(), "{bad:?} was accepted");
+            assert!(
+                IptablesSafeBridgeName::new(bad).is_err(),
+                "{bad:?} was accepted"
+            );
         }
-        assert!(RuleBridgeName::new(&long).is_err());
+        assert!(IptablesSafeBridgeName::new(&long).is_err());
         for good in ["br0", "br-1a2b3c", "a+b", "lan.10", &long[1..]] {
-            assert!(RuleBridgeName::new(good).is_ok(), "{good:?} was refused");
+            assert!(
+                IptablesSafeBridgeName::new(good).is_ok(),
+                "{good:?} was refused"
+            );
         }
     }
 }

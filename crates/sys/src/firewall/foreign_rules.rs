@@ -153,7 +153,7 @@ pub(super) fn is_own_rule_after_blockers(
 }
 
 /// Reads somebody else's rule from the kernel; none if it stops nothing of netpipe's.
-pub(super) fn parse_foreign_rule(rule: AttributeReader<'_>) -> Option<ForwardChainEntry> {
+pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<ForwardChainEntry> {
     let mut found = ForeignBlockingRule::default();
     let (mut loaded, mut target) = (None, None);
     // One that only counts, logs or marks has no verdict.
@@ -220,7 +220,7 @@ fn parse_ifname_match(cmp: AttributeReader<'_>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::firewall::RuleBridgeName;
+    use crate::firewall::IptablesSafeBridgeName;
 
     #[test]
     fn a_rule_that_stops_nothing_is_no_obstacle() {
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_rule_is_settled_behind_all_that_may_stop_its_packets() {
-        let subject = AcceptRuleMatch::Bridge(RuleBridgeName::new("br0").unwrap());
+        let subject = AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new("br0").unwrap());
         let own = || ForwardChainEntry::Own {
             chain: IptablesChainName::Forward,
             handle: 1,

@@ -79,20 +79,22 @@ impl ForwardFilterState {
         let links = link::list(&mut netlink).or_fail_with(|| "cannot list the links".into())?;
         let families = IpFamily::ALL
             .into_iter()
-            .map(|family| read_ip_family_filter_state(family, &links, &mut nft));
+            .map(|family| read_policy_and_br_netfilter(family, &links, &mut nft));
         Ok(Self {
             families: families.collect::<Result<_>>()?,
         })
     }
 }
 
-fn read_ip_family_filter_state(
+fn read_policy_and_br_netfilter(
     family: IpFamily,
     links: &[Link],
     nft: &mut NftBackend,
 ) -> Result<IpFamilyFilterState> {
-    let mut filters: Vec<FilterTableForwardPolicy> =
-        nft.read_filter_table_state(family)?.into_iter().collect();
+    let mut filters: Vec<FilterTableForwardPolicy> = nft
+        .read_filter_forward_policy(family)?
+        .into_iter()
+        .collect();
     let mut unread = None;
     match iptables_legacy::read_filter_table(family) {
         Ok(found) => filters.extend(found.map(|found| found.filter)),

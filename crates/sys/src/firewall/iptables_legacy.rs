@@ -15,9 +15,9 @@ use std::process::{Command, Stdio};
 
 use super::accept_rule::{
     AcceptRuleMatch, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName,
-    IptablesTableName,
+    IptablesFilterTable,
 };
-use super::bridge_name::RuleBridgeName;
+use super::bridge_name::IptablesSafeBridgeName;
 use super::foreign_rules::{
     self, ForeignBlockingRule, ForwardChainEntry, is_own_rule_after_blockers,
 };
@@ -51,7 +51,7 @@ pub(super) fn has_filter_table(family: IpFamily) -> Result<bool> {
     match procfile::read(path) {
         Ok(names) => Ok(names
             .lines()
-            .any(|name| name == IptablesTableName::Filter.as_str())),
+            .any(|name| name == IptablesFilterTable::Filter.as_str())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(Error::failed(format!("cannot read {path}"))
             .with_cause(error)
@@ -106,7 +106,7 @@ pub(super) fn list_own_rules(family: IpFamily) -> Result<Vec<ForwardAcceptRule>>
 
 /// Appends a rule to its chain and removes earlier ones for the same packets, unless one is already
 /// in position.
-pub(super) fn add_rule(rule: &ForwardAcceptRule) -> Result<()> {
+pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()> {
     let Some(found) = read_filter_table(rule.family)? else {
         return append_or_delete_rule("-A", rule);
     };
@@ -216,7 +216,7 @@ fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     let chain = IptablesChainName::from_name(words.next()?)?;
     let (option, value) = (words.next()?, words.next()?);
     let subject = match option {
-        "-i" => AcceptRuleMatch::Bridge(RuleBridgeName::new(value).ok()?),
+        "-i" => AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(value).ok()?),
         _ => {
             let known = MatchDirection::BOTH.into_iter();
             let direction = known
@@ -275,7 +275,7 @@ fn run_iptables(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Resul
     let output = command
         .args(args)
         .args(
-            ["-t", IptablesTableName::Filter.as_str()]
+            ["-t", IptablesFilterTable::Filter.as_str()]
                 .iter()
                 .filter(|_| args != [NAT_TABLE_ARG]),
         )

@@ -55,9 +55,9 @@ use nft_backend::NftBackend;
 
 pub use accept_rule::{
     AcceptRuleMatch, BridgeAcceptRule, FirewallBackend, ForwardAcceptRule, IpFamily,
-    IptablesChainName, IptablesTableName,
+    IptablesChainName, IptablesFilterTable,
 };
-pub use bridge_name::RuleBridgeName;
+pub use bridge_name::IptablesSafeBridgeName;
 pub use conntrack_helper::ConntrackHelper;
 pub use drop_counters::{DropRule, list_counted_drop_rules, rules_with_new_drops};
 pub use forward_state::{
@@ -74,7 +74,7 @@ pub use route_accept::{MatchDirection, RouteAcceptRule, RuleSubnet};
 pub use rule_scan::{addresses_in_foreign_rules, list_dnat_ports};
 pub use set::{NftDataType, NftSet, NftValue, NftVerdict, SetElement, SetElementChanges};
 pub use simulate::{
-    AllowRuleConditions, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlockerAdvice,
+    AllowRuleLinksAndSubnets, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlockerAdvice,
     FirewallSimulator, FlowProtocol, SimulatedFlow,
 };
 pub use table::{
@@ -96,7 +96,11 @@ pub fn missing_bridge_accept_rules(
         if !is_bridge_netfilter_on(family, own)? {
             continue;
         }
-        let subjects = || Ok(vec![AcceptRuleMatch::Bridge(RuleBridgeName::new(bridge)?)]);
+        let subjects = || {
+            Ok(vec![AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(
+                bridge,
+            )?)])
+        };
         let rules = plan_forward_accept_rules(family, subjects, true)?.into_iter();
         missing.extend(rules.filter_map(ForwardAcceptRule::into_bridge_rule));
     }
@@ -111,7 +115,7 @@ pub fn is_bridge_netfilter_on(family: IpFamily, own: BridgeNfCallFlags) -> Resul
 
 /// Whether nf_tables has a table of somebody other than iptables and the engines. It costs one
 /// question, however many chains there are.
-pub fn has_third_party_tables() -> Result<bool> {
+pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
     const IPTABLES_AND_ENGINE_TABLES: [&str; 7] = [
         "filter",
         "nat",
@@ -239,7 +243,9 @@ where
     if !modern.is_empty() {
         NftBackend::open()?.add_rules(&modern)?;
     }
-    legacy.into_iter().try_for_each(iptables_legacy::add_rule)
+    legacy
+        .into_iter()
+        .try_for_each(iptables_legacy::ensure_accept_rule_appended)
 }
 
 /// Removes each rule that carries netpipe's mark, and copies of it, should a restored table

@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::bridge_name::RuleBridgeName;
+use super::bridge_name::IptablesSafeBridgeName;
 use super::route_accept::{MatchDirection, RuleSubnet};
 use netpipe_base::Result;
 
@@ -22,7 +22,7 @@ impl LinkAndSubnetMatch {
         subnet: IpNetwork,
         direction: MatchDirection,
     ) -> Result<Self> {
-        RuleBridgeName::new(link.strip_suffix('*').unwrap_or(link))?;
+        IptablesSafeBridgeName::new(link.strip_suffix('*').unwrap_or(link))?;
         Ok(Self {
             link: link.to_owned(),
             subnet: RuleSubnet::new(subnet)?.get(),

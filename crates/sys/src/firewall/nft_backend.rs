@@ -4,7 +4,7 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use nix::errno::Errno;
 
 use super::accept_rule::{
-    FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName, IptablesTableName,
+    FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName, IptablesFilterTable,
 };
 use super::accept_rule_codec;
 use super::base_chains;
@@ -34,12 +34,12 @@ impl NftBackend {
         }
     }
 
-    pub(super) fn read_filter_table_state(
+    pub(super) fn read_filter_forward_policy(
         &mut self,
         family: IpFamily,
     ) -> Result<Option<FilterTableForwardPolicy>> {
         self.query_or_default("cannot look up the nf_tables chains", |nf| {
-            base_chains::read_filter_table_state(nf, family)
+            base_chains::read_filter_forward_policy(nf, family)
         })
     }
 
@@ -74,7 +74,7 @@ impl NftBackend {
             if is_own_rule_after_blockers(all, &rule.subject) {
                 return Vec::new();
             }
-            let mut edits = build_delete_requests(rule, all, &IptablesChainName::ALL);
+            let mut edits = build_own_rule_delete_requests(rule, all, &IptablesChainName::ALL);
             edits.push(build_append_request(rule));
             edits
         });
@@ -95,7 +95,7 @@ impl NftBackend {
     /// Deletes each rule, every copy of it, all at once; success if there is none.
     pub(super) fn remove_rules(&mut self, rules: &[&ForwardAcceptRule]) -> Result<()> {
         let outcome = self.commit_edits_with_retry(rules, |rule, all| {
-            build_delete_requests(rule, all, &[rule.chain])
+            build_own_rule_delete_requests(rule, all, &[rule.chain])
         });
         let what = || {
             format!(
@@ -164,7 +164,7 @@ fn list_forward_rules(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<Vec<ForwardChainEntry>> {
-    let mut table = nf.table_reader(family.nfproto(), IptablesTableName::Filter.as_str());
+    let mut table = nf.table_reader(family.nfproto(), IptablesFilterTable::Filter.as_str());
     let mut all = Vec::new();
     for chain in IptablesChainName::ALL {
         let read = |rule: AttributeReader<'_>| {
@@ -175,7 +175,7 @@ fn list_forward_rules(
                     subject,
                 }
             });
-            own.or_else(|| foreign_rules::parse_foreign_rule(rule))
+            own.or_else(|| foreign_rules::parse_rule_if_it_may_block(rule))
         };
         all.extend(table.list_rules(chain.as_str(), &read)?);
     }
@@ -183,7 +183,7 @@ fn list_forward_rules(
 }
 
 /// The requests that delete netpipe's rules for the same packets from these chains.
-fn build_delete_requests(
+fn build_own_rule_delete_requests(
     rule: &ForwardAcceptRule,
     all: &[ForwardChainEntry],
     from: &[IptablesChainName],
@@ -220,7 +220,7 @@ fn build_append_request(rule: &ForwardAcceptRule) -> NetlinkRequest {
 
 fn encode_table_and_chain(
     body: &mut AttributeWriter,
-    table: IptablesTableName,
+    table: IptablesFilterTable,
     chain: IptablesChainName,
 ) {
     body.put_str(NFTA_TABLE, table.as_str());

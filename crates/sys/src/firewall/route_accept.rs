@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::accept_rule::{
-    FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName, IptablesTableName,
+    FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName, IptablesFilterTable,
 };
 use super::nft_expr::PacketSide;
 use netpipe_base::{Error, Result};
@@ -92,7 +92,7 @@ impl MatchDirection {
 pub struct RouteAcceptRule {
     pub family: IpFamily,
     pub backend: FirewallBackend,
-    pub table: IptablesTableName,
+    pub table: IptablesFilterTable,
     pub chain: IptablesChainName,
     pub subnet: RuleSubnet,
     pub direction: MatchDirection,
@@ -107,7 +107,7 @@ impl fmt::Display for RouteAcceptRule {
 #[cfg(test)]
 mod tests {
     use super::{MatchDirection, RouteAcceptRule, RuleSubnet};
-    use crate::firewall::{FirewallBackend, IptablesChainName, IptablesTableName};
+    use crate::firewall::{FirewallBackend, IptablesChainName, IptablesFilterTable};
 
     #[test]
     fn shows_the_command_it_equals_and_a_record_smuggles_nothing_in() {
@@ -115,7 +115,7 @@ mod tests {
         let rule = RouteAcceptRule {
             family: subnet.family(),
             backend: FirewallBackend::Nft,
-            table: IptablesTableName::Filter,
+            table: IptablesFilterTable::Filter,
             chain: IptablesChainName::DockerUser,
             subnet,
             direction: MatchDirection::From,

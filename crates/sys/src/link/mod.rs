@@ -15,7 +15,7 @@ use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, Link
 
 use crate::netlink::{KernelResult, NetlinkSocket, false_if_not_found};
 use netpipe_spec::{
-    BridgeFlag, IfName, Mac, NicSubinterfaceMode, StoreId, VlanId, VlanProtocol,
+    BridgeOrPortFlag, IfName, Mac, NicSubinterfaceMode, StoreId, VlanId, VlanProtocol,
     link_creation_group_for_owner_mark,
 };
 
@@ -67,7 +67,7 @@ pub struct Link {
     /// A bridge port's state ([`BR_STATE_FORWARDING`] or less).
     pub port_state: Option<u8>,
     /// The switches that are on.
-    pub flags: Vec<BridgeFlag>,
+    pub flags: Vec<BridgeOrPortFlag>,
     /// Whether it has IPv6, if only to have it disabled by a setting.
     pub ipv6: bool,
 }
@@ -336,13 +336,13 @@ pub fn rename_keeping_altname(
 pub fn set_hairpin_isolated_or_promisc(
     netlink: &mut NetlinkSocket,
     index: u32,
-    flag: BridgeFlag,
+    flag: BridgeOrPortFlag,
     on: bool,
 ) -> KernelResult<()> {
     let port = match flag {
-        BridgeFlag::Hairpin => LinkBridgePort::new(index).hairpin(on),
-        BridgeFlag::Isolated => LinkBridgePort::new(index).isolated(on),
-        BridgeFlag::Promiscuous => {
+        BridgeOrPortFlag::Hairpin => LinkBridgePort::new(index).hairpin(on),
+        BridgeOrPortFlag::Isolated => LinkBridgePort::new(index).isolated(on),
+        BridgeOrPortFlag::Promiscuous => {
             return send_setlink(netlink, LinkUnspec::new_with_index(index).promiscuous(on));
         }
     };

@@ -117,7 +117,7 @@ fn builder_with_macvlan_mode(
 ///
 /// # Errors
 /// ENODEV; EINVAL to or from `passthru`; or another refusal.
-pub fn set_macvlan_or_ipvlan_mode(
+pub fn change_existing_macvlan_or_ipvlan_mode(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     mode: NicSubinterfaceMode,

@@ -7,7 +7,7 @@ use crate::netlink::attribute::{
     AttributeReader, find_attribute, parse_string_lossy, parse_u32, strip_trailing_nul,
 };
 use crate::procfile::escape_invalid_utf8;
-use netpipe_spec::{BridgeFlag, Mac, NicSubinterfaceMode, VlanId, VlanProtocol};
+use netpipe_spec::{BridgeOrPortFlag, Mac, NicSubinterfaceMode, VlanId, VlanProtocol};
 
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
 pub(crate) const IFINFOMSG_BYTES: usize = 16;
@@ -44,7 +44,7 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
         up: flags & libc::IFF_UP as u32 != 0,
         carrier: flags & libc::IFF_LOWER_UP as u32 != 0,
         flags: Vec::from_iter(
-            (flags & libc::IFF_PROMISC as u32 != 0).then_some(BridgeFlag::Promiscuous),
+            (flags & libc::IFF_PROMISC as u32 != 0).then_some(BridgeOrPortFlag::Promiscuous),
         ),
         ..Link::default()
     };
@@ -119,8 +119,8 @@ fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
         link.port_state = state.and_then(|state| state.first().copied());
         for (kind, value) in AttributeReader(port.unwrap_or_default()) {
             match (kind, value) {
-                (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeFlag::Hairpin),
-                (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeFlag::Isolated),
+                (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeOrPortFlag::Hairpin),
+                (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeOrPortFlag::Isolated),
                 _ => {}
             }
         }

@@ -166,7 +166,7 @@ fn gen_and_round_trip_port_vlans(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
         ..PortVlans::default()
     };
     assert_eq!(
-        bridge_vlan::parse_vlan_membership(&body).unwrap().vlans,
+        bridge_vlan::parse_port_with_vlans(&body).unwrap().vlans,
         vlans
     );
     body
@@ -207,7 +207,8 @@ fn gen_and_round_trip_qdisc(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body.put_str(libc::TCA_KIND, kind);
     body.put(libc::TCA_OPTIONS, &options);
     let found =
-        qdisc::find_root(&[qdisc::parse_qdisc_message(&body.0).unwrap()], 7).netpipe_shaping();
+        qdisc::classify_root_qdisc_ownership(&[qdisc::parse_qdisc_message(&body.0).unwrap()], 7)
+            .netpipe_shaping();
     assert!(
         wanted.matches_within_rounding(&found),
         "{wanted:?} {found:?}"
@@ -250,13 +251,13 @@ fn fuzz_rtnetlink_parsers() {
         if let Some(found) = tunnel::parse_tunnel_message(body) {
             assert_eq!(Some(found.link), link);
         }
-        if let Some(port) = bridge_vlan::parse_vlan_membership(body) {
+        if let Some(port) = bridge_vlan::parse_port_with_vlans(body) {
             let (tagged, untagged) = (&port.vlans.tagged, &port.vlans.untagged);
             assert_eq!(tagged.without(untagged), *tagged);
         }
         if let Some(queue) = qdisc::parse_qdisc_message(body) {
             let root: RootQdiscOwnership =
-                qdisc::find_root(std::slice::from_ref(&queue), queue.link);
+                qdisc::classify_root_qdisc_ownership(std::slice::from_ref(&queue), queue.link);
             netpipe_fuzz::assert_printable(&root.to_string());
         }
     });

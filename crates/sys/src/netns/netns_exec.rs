@@ -22,13 +22,13 @@ const SYSFS_DIR: &str = "/sys";
 /// /sys (cgroups, bpf, tracing) stay there. Returns the mounts that could not be kept.
 pub fn enter_netns_and_remount_sysfs(netns: &Netns) -> Result<Vec<String>> {
     setns(netns, CloneFlags::CLONE_NEWNET)
-        .map_err(|errno| syscall_error("cannot enter the network namespace", errno))?;
+        .map_err(|errno| error_with_root_hint("cannot enter the network namespace", errno))?;
     unshare(CloneFlags::CLONE_NEWNS)
-        .map_err(|errno| syscall_error("cannot create a mount namespace", errno))?;
+        .map_err(|errno| error_with_root_hint("cannot create a mount namespace", errno))?;
     // A slave still sees what the host mounts later, and the host sees nothing of ours.
     let flags = MsFlags::MS_SLAVE | MsFlags::MS_REC;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
-        .map_err(|errno| syscall_error("cannot keep mounts from the host", errno))?;
+        .map_err(|errno| error_with_root_hint("cannot keep mounts from the host", errno))?;
     remount_sysfs()
 }
 
@@ -45,7 +45,7 @@ fn remount_sysfs() -> Result<Vec<String>> {
         }
         match clone_mount_tree(point) {
             Ok(tree) => kept.push((point, tree)),
-            Err(errno) => lost.push(lost_mount_warning(point, errno)),
+            Err(errno) => lost.push(sysfs_submount_lost_warning(point, errno)),
         }
     }
     // A read-only instance must not give way to a writable one, as in a container.
@@ -64,16 +64,16 @@ fn remount_sysfs() -> Result<Vec<String>> {
         flags,
         None::<&str>,
     )
-    .map_err(|errno| syscall_error("cannot mount the namespace's /sys", errno))?;
+    .map_err(|errno| error_with_root_hint("cannot mount the namespace's /sys", errno))?;
     for (point, tree) in kept {
         if let Err(errno) = attach_mount_tree(&tree, point) {
-            lost.push(lost_mount_warning(point, errno));
+            lost.push(sysfs_submount_lost_warning(point, errno));
         }
     }
     Ok(lost)
 }
 
-fn lost_mount_warning(point: &Path, errno: Errno) -> String {
+fn sysfs_submount_lost_warning(point: &Path, errno: Errno) -> String {
     format!("cannot keep the mounts on `{}`: {errno}", point.display())
 }
 
@@ -96,7 +96,7 @@ fn bind_mount(from: &Path, over: &Path) -> Option<String> {
         .map(|errno| format!("cannot put anything over `{}`: {errno}", over.display()))
 }
 
-fn syscall_error(what: &str, errno: Errno) -> Error {
+fn error_with_root_hint(what: &str, errno: Errno) -> Error {
     let error = Error::failed(what).with_cause(errno);
     match errno {
         Errno::EPERM => error.with_hint("run as root, or with CAP_SYS_ADMIN"),

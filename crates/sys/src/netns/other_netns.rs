@@ -25,7 +25,7 @@ const NETNSA_FD: u16 = 3;
 const RTGENMSG_BYTES: usize = 4;
 
 /// A file of each other network namespace that has a name or a process.
-pub fn list_netns_paths() -> Vec<PathBuf> {
+pub fn list_netns_paths_except_current() -> Vec<PathBuf> {
     let entries = |directory: &str| {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         entries.map(|entry| entry.path())
@@ -60,7 +60,7 @@ pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
         let mut scan = lock_ignoring_poison(&COOKIE_SCAN_CACHE);
         scan.take_if(|(at, all)| *at < since && all.get(&cookie).and_then(of) != Some(cookie));
         let known = || {
-            list_netns_paths()
+            list_netns_paths_except_current()
                 .into_iter()
                 .filter_map(|it| Some((of(&it)?, it)))
         };
@@ -82,7 +82,7 @@ pub fn find_upper_links(index: u32) -> Result<Vec<Link>> {
             .ok()?
             .ok()
     };
-    let all = list_netns_paths().into_iter();
+    let all = list_netns_paths_except_current().into_iter();
     Ok(run_on_helper_thread(|| {
         all.filter_map(visit).flatten().collect()
     }))
@@ -91,12 +91,18 @@ pub fn find_upper_links(index: u32) -> Result<Vec<Link>> {
 fn list_links_with_parent(netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec<Link>> {
     let mut netlink = NetlinkSocket::open()?;
     let mut links = link::list(&mut netlink)?;
-    links.retain(|link| link.peer == Some(index) && is_peer_in_netns(&mut netlink, link, netns));
+    links.retain(|link| {
+        link.peer == Some(index) && is_peer_or_parent_in_netns(&mut netlink, link, netns)
+    });
     Ok(links)
 }
 
 /// Whether the peer, the lower link or the tunnel socket of a link is in that other namespace.
-pub fn is_peer_in_netns(netlink: &mut NetlinkSocket, link: &Link, netns: BorrowedFd<'_>) -> bool {
+pub fn is_peer_or_parent_in_netns(
+    netlink: &mut NetlinkSocket,
+    link: &Link,
+    netns: BorrowedFd<'_>,
+) -> bool {
     link.peer_netns.is_some() && get_nsid(netlink, netns).is_ok_and(|it| it == link.peer_netns)
 }
 

@@ -129,13 +129,13 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
         commit_and_bump_next_cfg(client, &bridge.build_create_ops())?.map_err(|refusal| {
             match refusal.operation {
                 0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
-                _ => conflict_or_failure_error(&cannot, refusal),
+                _ => duplicate_name_or_failure_error(&cannot, refusal),
             }
         })?;
     let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, \
                 or let the daemon switch: --datapath netdev";
-    wait_until_applied(client, config, name, &cannot, hint).map_err(|error| {
-        let deleted = delete_bridge(client, &bridge.name, &bridge.mark, true);
+    wait_applied_and_check_interface(client, config, name, &cannot, hint).map_err(|error| {
+        let deleted = delete_bridge_if_owned(client, &bridge.name, &bridge.mark, true);
         with_failed_undo_hint(error, deleted)
     })
 }
@@ -149,12 +149,13 @@ pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
             0 => Error::failed(format!("{cannot}: the bridge no longer exists"))
                 .with_hint("something else deleted it while netpipe worked: repeat the command"),
             1 => port_exists_error(client, name),
-            _ => conflict_or_failure_error(&cannot, refusal),
+            _ => duplicate_name_or_failure_error(&cannot, refusal),
         },
     )?;
     let hint = "see the log of ovs-vswitchd";
-    wait_until_applied(client, config, name, &cannot, hint)
-        .map_err(|error| with_failed_undo_hint(error, delete_port(client, &port.name, &port.mark)))
+    wait_applied_and_check_interface(client, config, name, &cannot, hint).map_err(|error| {
+        with_failed_undo_hint(error, delete_port_if_owned(client, &port.name, &port.mark))
+    })
 }
 
 /// Changes a setting of a bridge, and waits until the switch has applied it.
@@ -188,8 +189,8 @@ pub fn update_bridge(
 
     let cannot = format!("cannot change the Open vSwitch bridge `{name}`");
     let config = commit_and_bump_next_cfg(client, &[operation(setting)])?
-        .map_err(|why| conflict_or_failure_error(&cannot, why))?;
-    wait_until_applied(
+        .map_err(|why| duplicate_name_or_failure_error(&cannot, why))?;
+    wait_applied_and_check_interface(
         client,
         config,
         name.as_str(),
@@ -224,14 +225,14 @@ pub fn update_port(
     };
     let cannot = format!("cannot change the port `{name}`");
     let config = commit_and_bump_next_cfg(client, &updates(port))?
-        .map_err(|why| conflict_or_failure_error(&cannot, why))?;
-    wait_until_applied(client, config, name, &cannot, "see the log of ovs-vswitchd")
+        .map_err(|why| duplicate_name_or_failure_error(&cannot, why))?;
+    wait_applied_and_check_interface(client, config, name, &cannot, "see the log of ovs-vswitchd")
         .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &updates(before))))
 }
 
 /// Deletes a port that has this mark; whether it was there. Another port of that name is
 /// somebody else's, and stays. No signal ends the wait.
-pub fn delete_port(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<bool> {
+pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<bool> {
     client.set_interrupt(&Interrupt::default());
     let Some((_, port)) = read::find_port_and_bridge(client, name.as_str())? else {
         return Ok(false);
@@ -252,7 +253,7 @@ pub fn delete_port(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Resul
 
 /// Deletes a bridge that has this mark, or with `only_unused` only if it has no port but
 /// the host's own; whether it did. No signal ends the wait.
-pub fn delete_bridge(
+pub fn delete_bridge_if_owned(
     client: &mut OvsdbClient,
     name: &IfName,
     mark: &str,
@@ -356,7 +357,7 @@ fn commit_deletion(client: &mut OvsdbClient, operations: &[Value], name: &IfName
 
 /// Waits until the switch has done a configuration, and reads back what it says of an
 /// interface. If the switch cannot use the interface, the error has `cannot`, the reason and `hint`.
-fn wait_until_applied(
+fn wait_applied_and_check_interface(
     client: &mut OvsdbClient,
     config: i64,
     name: &str,
@@ -399,7 +400,7 @@ fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
         .with_hint(format!("take it out first: ovs-vsctl del-port {name}"))
 }
 
-fn conflict_or_failure_error(cannot: &str, refusal: OvsdbTransactionError) -> Error {
+fn duplicate_name_or_failure_error(cannot: &str, refusal: OvsdbTransactionError) -> Error {
     // Two rows of a table cannot have one name.
     match refusal.name.as_str() {
         "constraint violation" => Error::conflict(cannot.to_owned())

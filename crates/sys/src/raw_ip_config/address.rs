@@ -146,7 +146,9 @@ impl fmt::Display for RawAddress {
 
 /// Every address of the namespace, each with the index of its interface, in the kernel's
 /// order: the first of a subnet is its primary one.
-pub fn list_addresses(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawAddress)>> {
+pub fn list_addresses_of_all_links(
+    netlink: &mut NetlinkSocket,
+) -> KernelResult<Vec<(u32, RawAddress)>> {
     let all = AddressMessage::default();
     netlink.dump_with_parser(&RouteNetlinkMessage::GetAddress(all), parse_message)
 }

@@ -4,9 +4,11 @@
 mod address;
 mod route;
 
-pub use address::{RawAddress, add_address, delete_address, list_addresses, replace_address};
+pub use address::{
+    RawAddress, add_address, delete_address, list_addresses_of_all_links, replace_address,
+};
 pub(super) use route::default_metric;
-pub use route::{RawRoute, add_route, delete_route, list_routes, prepend_route};
+pub use route::{RawRoute, add_route, delete_route, list_routes_of_all_links, prepend_route};
 
 use netlink_packet_core::DefaultNla;
 

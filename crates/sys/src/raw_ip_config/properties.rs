@@ -80,9 +80,14 @@ fn routes_round_trip_through_a_record() {
         build_sample_message(&head(2, 0), &[(6, &[1; 4]), (9, &hops), (15, &[1; 4])]),
         build_sample_message(&head(10, 64), &[(1, &v6), (12, &[1; 32]), (20, &[1])]),
     ];
-    assert_eq!(route::parse_message(&samples[1]).unwrap().len(), 2);
+    assert_eq!(
+        route::parse_kernel_route_per_next_hop(&samples[1])
+            .unwrap()
+            .len(),
+        2
+    );
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|body| {
-        for (link, mut read) in route::parse_message(body).unwrap_or_default() {
+        for (link, mut read) in route::parse_kernel_route_per_next_hop(body).unwrap_or_default() {
             netpipe_fuzz::assert_printable(&read.to_string());
             // The kernel tells no destination of a default route, and none is sent.
             if read.is_default() && !read.destination.ip().is_unspecified() {
@@ -90,8 +95,9 @@ fn routes_round_trip_through_a_record() {
             }
             let record = serde_json::to_string(&read).unwrap();
             let recorded: RawRoute = serde_json::from_str(&record).unwrap();
-            let again =
-                route::parse_message(&message_to_bytes(&route::build_message(link, &recorded)));
+            let again = route::parse_kernel_route_per_next_hop(&message_to_bytes(
+                &route::build_message(link, &recorded),
+            ));
             (read.expires, read.shared, read.next_hop_id) = (None, false, None);
             assert_eq!(again, Some(vec![(link, read)]));
         }

@@ -221,9 +221,12 @@ impl fmt::Display for RawRoute {
 /// Every route of the namespace with the index of the interface that it leaves by, or 0 if that is
 /// not known. One with several next hops is there once for each; those of IPv6 are routes of their
 /// own, which the kernel shows as one (`rt6_fill_node` in net/ipv6/route.c).
-pub fn list_routes(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawRoute)>> {
+pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawRoute)>> {
     let all = RouteMessage::default();
-    let found = netlink.dump_with_parser(&RouteNetlinkMessage::GetRoute(all), parse_message)?;
+    let found = netlink.dump_with_parser(
+        &RouteNetlinkMessage::GetRoute(all),
+        parse_kernel_route_per_next_hop,
+    )?;
     Ok(found.into_iter().flatten().collect())
 }
 
@@ -247,7 +250,7 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
     })
 }
 
-pub(super) fn parse_message(body: &[u8]) -> Option<Vec<(u32, RawRoute)>> {
+pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, RawRoute)>> {
     let mut route = parse_route_header(body)?;
     let mut destination = route.destination.ip();
     let (mut links, mut legs) = (Vec::new(), Vec::new());
@@ -405,7 +408,7 @@ pub fn delete_route(
 
 #[cfg(test)]
 mod tests {
-    use super::{RawRoute, build_message, parse_message};
+    use super::{RawRoute, build_message, parse_kernel_route_per_next_hop};
     use netlink_packet_core::Emitable;
 
     fn route_to_message_bytes(route: &RawRoute) -> Vec<u8> {
@@ -421,7 +424,7 @@ mod tests {
             "metric":5,"table":1000,"protocol":16,"scope":0,"kind":1,"tos":16,"onlink":true,
             "kept":[[8,"0800020078050000"]]}"#;
         let route: RawRoute = serde_json::from_str(text).unwrap();
-        let mut found = parse_message(&route_to_message_bytes(&route)).unwrap();
+        let mut found = parse_kernel_route_per_next_hop(&route_to_message_bytes(&route)).unwrap();
         assert_eq!(found.pop(), Some((7, route.clone())));
         assert_eq!(
             route.to_string(),
@@ -439,7 +442,7 @@ mod tests {
         );
         let whole = route_to_message_bytes(&route);
         for end in 0..whole.len() {
-            let _ = parse_message(&whole[..end]);
+            let _ = parse_kernel_route_per_next_hop(&whole[..end]);
         }
         for bad in [&[][..], &[0; 3], &[0; 8], &[4, 0, 0, 0, 1, 0, 0, 0, 9]] {
             let _ = super::parse_multipath_hops(bad);

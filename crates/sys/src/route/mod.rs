@@ -220,7 +220,7 @@ impl fmt::Display for Route {
     }
 }
 
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
+pub fn list_main_table(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
     Ok(answers
         .into_iter()
@@ -229,7 +229,9 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
 }
 
 /// The destinations of the unicast routes in all tables.
-pub fn list_destinations(netlink: &mut NetlinkSocket) -> KernelResult<Vec<IpNetwork>> {
+pub fn list_destinations_in_all_tables(
+    netlink: &mut NetlinkSocket,
+) -> KernelResult<Vec<IpNetwork>> {
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
     let routes = answers.into_iter().filter_map(parse_route_message);
     Ok(routes.map(|(_, route)| route.destination).collect())

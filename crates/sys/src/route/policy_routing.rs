@@ -64,7 +64,7 @@ fn list_source_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRout
         (found.priority, found.protocol) = (None, None);
         found.table = Some(table);
         let own = SourceRoutingRule { source, table };
-        (found == build_routing_rule(own)).then_some(own)
+        (found == source_rule_to_generic_rule(own)).then_some(own)
     })
 }
 
@@ -77,7 +77,7 @@ pub fn list_rules_except_tenant_exits(
     })
 }
 
-fn build_routing_rule(rule: SourceRoutingRule) -> RoutingRule {
+fn source_rule_to_generic_rule(rule: SourceRoutingRule) -> RoutingRule {
     RoutingRule {
         ipv6: rule.source.is_ipv6(),
         from: Some(rule.source.into()),
@@ -99,13 +99,21 @@ pub fn delete_route(netlink: &mut NetlinkSocket, gone: &NonMainTableRoute) -> Ke
 }
 
 /// Returns whether the rule is new. The kernel would add a second copy, with the next free priority.
-pub fn add_rule(netlink: &mut NetlinkSocket, wanted: SourceRoutingRule) -> KernelResult<bool> {
+pub fn add_source_rule_if_absent(
+    netlink: &mut NetlinkSocket,
+    wanted: SourceRoutingRule,
+) -> KernelResult<bool> {
     if list_source_rules(netlink)?.contains(&wanted) {
         return Ok(false);
     }
-    build_routing_rule(wanted).add(netlink).map(|()| true)
+    source_rule_to_generic_rule(wanted)
+        .add(netlink)
+        .map(|()| true)
 }
 
-pub fn delete_rule(netlink: &mut NetlinkSocket, gone: SourceRoutingRule) -> KernelResult<bool> {
-    build_routing_rule(gone).delete(netlink)
+pub fn delete_source_rule(
+    netlink: &mut NetlinkSocket,
+    gone: SourceRoutingRule,
+) -> KernelResult<bool> {
+    source_rule_to_generic_rule(gone).delete(netlink)
 }

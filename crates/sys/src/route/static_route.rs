@@ -45,7 +45,7 @@ impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
 }
 
 /// Those of the protocol `static`. The kernel's own have another, and so have those of `ip route add`.
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
+pub fn list_proto_static(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
     list_on_link(netlink, None)
 }
 

@@ -79,7 +79,7 @@ fn read_table_inputs<'f>(
         .find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
     let (mut far, mut is_current) = (BTreeMap::new(), true);
     if served.overlay.is_some() {
-        let mut known = mesh::read_with_members(ctx)?;
+        let mut known = mesh::read_hosts_and_container_names(ctx)?;
         far = known.mesh.members.remove(tenant).unwrap_or_default();
         is_current = known.is_current;
     }
@@ -98,7 +98,7 @@ fn read_table_inputs<'f>(
 fn router_ports_by_address(there: &RouterNetlinkDump) -> BTreeMap<IpAddr, String> {
     let routes = there.routes.iter().filter_map(|route| {
         let port = &there.links.get(&route.link?)?.name;
-        (!names::is_infrastructure_ifname(port)).then(|| (route.to.ip(), port.clone()))
+        (!names::is_uplink_vlan_tunnel_or_bridge(port)).then(|| (route.to.ip(), port.clone()))
     });
     routes.collect()
 }
@@ -125,7 +125,7 @@ pub fn reconverge_new_table(ctx: &Context, tenant: &TenantName) -> Result<bool> 
 
 fn plan_full_sync(ctx: &Context, tenant: &TenantName) -> Result<Option<PlannedChange>> {
     let served = lookup::read_managed_networks(ctx)?;
-    router_snapshot::with_snapshot(ctx, served.for_tenant(tenant), |site| {
+    router_snapshot::with_freshly_read_snapshot(ctx, served.for_tenant(tenant), |site| {
         plan_table_change(ctx, site, true)
     })
 }

@@ -9,7 +9,7 @@ use super::kernel_table::{ACCESS_TABLE, has_table};
 use crate::change_plan::ConvergePlan;
 use crate::incremental_table::group_attachments_by_tenant;
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::MeshAttachmentIdentity;
+use crate::mesh::member::AttachmentIdAndAccessListNames;
 use crate::mesh::model::MeshChange;
 use crate::{access, lookup, router_snapshot};
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -26,7 +26,9 @@ fn read_entries_for_address(
     ip: IpAddr,
 ) -> KernelResult<(Option<AddressOwnerAndNames>, NftTableSnapshot)> {
     let mut seen = NftTableSnapshot::default();
-    for (set, key) in (0..).map(|position| access::desired::owner_and_names_map_key(ip, position)) {
+    for (set, key) in
+        (0..).map(|position| access::desired::owner_map_key_for_ip_and_index(ip, position))
+    {
         let Some(element) = table.get_element(&set, &key)? else {
             break;
         };
@@ -102,7 +104,8 @@ pub(crate) fn converge_renamed_attachment(
 ) -> Result<bool> {
     // A record that is detaching may still have its link, and so needs its lists.
     if after.detaching
-        || MeshAttachmentIdentity::from_record(before) == MeshAttachmentIdentity::from_record(after)
+        || AttachmentIdAndAccessListNames::from_record(before)
+            == AttachmentIdAndAccessListNames::from_record(after)
     {
         return Ok(false);
     }
@@ -126,7 +129,7 @@ fn needs_access_table(ctx: &Context, records: &[&AttachmentRecord], are_new: boo
 }
 
 /// The records as they are now, without those whose links a detach has removed.
-fn reload_attachment_records(
+fn read_current_attachment_records(
     ctx: &Context,
     tenant: &TenantName,
     given: &[&AttachmentRecord],
@@ -150,7 +153,7 @@ fn patch_table_for_attachments(
         return full_sync::converge_table(ctx, tenant);
     };
     let (now, mut served) = (
-        reload_attachment_records(ctx, tenant, given)?,
+        read_current_attachment_records(ctx, tenant, given)?,
         ManagedNetworks::default(),
     );
     if !now.is_empty() {
@@ -184,11 +187,13 @@ fn patch_table_for_attachments(
         match (other, record) {
             // The address has passed to another attachment.
             (Some(_), None) => continue,
-            (Some(other), Some(record)) if is_address_reassigned_to(ctx, record, ip, other)? => {
+            (Some(other), Some(record))
+                if store_confirms_ip_has_other_owner(ctx, record, ip, other)? =>
+            {
                 continue;
             }
             (_, Some(record)) => {
-                collect_entries_for_address(&mut wanted, &mut pieces, &served, record, ip);
+                collect_desired_nft_entries_for_ip(&mut wanted, &mut pieces, &served, record, ip);
             }
             (None, None) => {}
         }
@@ -214,14 +219,15 @@ fn patch_table_for_attachments(
 }
 
 /// Adds the wanted pieces for an address of a local attachment. Pieces that must not be deleted are removed from `seen`.
-fn collect_entries_for_address(
+fn collect_desired_nft_entries_for_ip(
     wanted: &mut DesiredChainsAndElements,
     seen: &mut NftTableSnapshot,
     served: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
-    let holding = AddressOwnerAndNames::new(&MeshAttachmentIdentity::from_record(record), true);
+    let holding =
+        AddressOwnerAndNames::new(&AttachmentIdAndAccessListNames::from_record(record), true);
     wanted.elements.extend(holding.build_set_elements(ip));
     access::desired::collect_attachment_chains(wanted, served, record, ip);
     access::desired::preserve_lost_network_chains(seen, served, record, ip);
@@ -241,7 +247,7 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
         let (_, mut seen) = read_entries_for_address(&mut table, ip)
             .or_fail_with(ACCESS_TABLE.read_error_message())?;
         let mut wanted = DesiredChainsAndElements::default();
-        collect_entries_for_address(&mut wanted, &mut seen, &served, record, ip);
+        collect_desired_nft_entries_for_ip(&mut wanted, &mut seen, &served, record, ip);
         if ACCESS_TABLE
             .plan_patch(store, tenant, &seen, wanted)
             .is_some()
@@ -253,7 +259,7 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
 }
 
 /// Whether the registry has given a recorded address to the attachment that the table has for it.
-fn is_address_reassigned_to(
+fn store_confirms_ip_has_other_owner(
     ctx: &Context,
     record: &AttachmentRecord,
     ip: IpAddr,

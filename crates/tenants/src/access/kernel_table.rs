@@ -3,10 +3,10 @@
 use ipnetwork::IpNetwork;
 
 use super::desired::{
-    self, AllowedDnsAnswer, DeniedFlowLogEntry, DenyCounters, HostLanAddresses,
+    self, AllowedDnsAnswer, DeniedFlowLogEntry, DeniedPacketTotals, HostLanAddresses,
     RESOLVED_IP_TIMEOUT, TABLE_NAME, deny_log_sets,
 };
-use crate::incremental_table::IncrementalNftTable;
+use crate::incremental_table::PatchableNftTableDefinition;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_lookup::router::find_netns;
@@ -17,11 +17,11 @@ use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::OpenNftTable;
 use netpipe_sys::netlink::NetlinkSocket;
 
-pub(super) const ACCESS_TABLE: IncrementalNftTable = IncrementalNftTable {
+pub(super) const ACCESS_TABLE: PatchableNftTableDefinition = PatchableNftTableDefinition {
     name: TABLE_NAME,
     noun: "access list",
     layout: desired::build_table_layout,
-    describe: desired::describe_patch,
+    describe: desired::describe_access_list_drift,
     stale: |patch| {
         StaleFlowsAndSetElements::Holders(Box::new(desired::find_reassigned_addresses(patch)))
     },
@@ -76,7 +76,7 @@ pub fn update_resolved_ips(
 }
 
 /// Those of these that the router with this name has learnt.
-pub fn find_in_resolved_ips_set(
+pub fn filter_dns_answers_in_nft_set(
     router: &str,
     mut all: Vec<AllowedDnsAnswer>,
 ) -> Result<Vec<AllowedDnsAnswer>> {
@@ -110,9 +110,12 @@ pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DeniedFlo
 }
 
 /// The totals of those packets. None if the tenant has no lists on this host.
-pub fn read_deny_counters(ctx: &Context, tenant: &TenantName) -> Result<Option<DenyCounters>> {
+pub fn read_deny_counters(
+    ctx: &Context,
+    tenant: &TenantName,
+) -> Result<Option<DeniedPacketTotals>> {
     let read = |mut table: OpenNftTable| {
-        DenyCounters::from_chain_counters(|chain| table.read_chain_packet_count(chain))
+        DeniedPacketTotals::from_chain_counters(|chain| table.read_chain_packet_count(chain))
     };
     let denied = ACCESS_TABLE.open_for_tenant(ctx, tenant)?.map(read);
     denied

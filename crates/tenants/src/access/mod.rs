@@ -15,6 +15,6 @@ pub(crate) use incremental_sync::{
     apply_remote_name_changes, converge_attachments, converge_renamed_attachment,
 };
 pub use kernel_table::{
-    find_in_resolved_ips_set, has_table, read_deny_counters, read_deny_log, read_host_lan,
+    filter_dns_answers_in_nft_set, has_table, read_deny_counters, read_deny_log, read_host_lan,
     update_resolved_ips,
 };

@@ -1,7 +1,9 @@
 //! Removes the objects of a Compose service.
 
 use super::is_bridge_created_by_service;
-use crate::object_claims::{NetworkBridgeOrTunnelName, ObjectUsageReader, release_object};
+use crate::object_claims::{
+    NetworkBridgeOrTunnelName, ObjectUsageReader, release_and_delete_if_last_user,
+};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault_injection;
@@ -44,7 +46,7 @@ pub(super) fn remove_objects_and_record(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<ComposeDownOutcome> {
-    let (left, outcome) = release_claims(ctx, record)?;
+    let (left, outcome) = release_claims_and_delete_unused(ctx, record)?;
     if outcome.stays.is_empty() {
         ctx.registry()?.delete_record(record)?;
         fault_injection::inject_if_due("the commit")?;
@@ -55,7 +57,7 @@ pub(super) fn remove_objects_and_record(
 }
 
 /// Releases the objects that an edit `drops`. Returns the record without them, and what was removed.
-pub(super) fn release_dropped_objects(
+pub(super) fn delete_objects_no_longer_declared(
     ctx: &Context,
     record: &ComposeServiceRecord,
     drops: impl Fn(&NetworkBridgeOrTunnelName) -> bool,
@@ -74,7 +76,7 @@ pub(super) fn release_dropped_objects(
         ..record.clone()
     };
 
-    let (_, outcome) = release_claims(ctx, &dropped)?;
+    let (_, outcome) = release_claims_and_delete_unused(ctx, &dropped)?;
     if let Some(stays) = outcome.stays.first() {
         return Err(Error::conflict(format!(
             "objects of its previous options are still in use: {stays}"
@@ -88,28 +90,28 @@ pub(super) fn release_dropped_objects(
 }
 
 /// Returns the record with only the claims of objects that are still in use.
-fn release_claims(
+fn release_claims_and_delete_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<(ComposeServiceRecord, ComposeDownOutcome)> {
     let mut outcome = ComposeDownOutcome::default();
-    let others = super::list_other_active_services(ctx, record)?;
+    let others = super::list_other_active_services_on_host(ctx, record)?;
     transfer_object_ownership(ctx, record, &others)?;
     let mut left = record.clone();
     release_reserved_addresses(ctx, record, &mut outcome)?;
     // Remove a port before its bridge.
     if let Some(claim) = &record.tunnel
-        && release_tunnel_claim(ctx, record, claim, &others, &mut outcome)?
+        && release_tunnel_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
     {
         left.tunnel = None;
     }
     if let Some(claim) = &record.network
-        && release_network_claim(ctx, record, claim, &others, &mut outcome)?
+        && release_network_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
     {
         left.network = None;
     }
     if let Some(claim) = &record.bridge
-        && release_bridge_claim(ctx, record, claim, &others, &mut outcome)?
+        && release_bridge_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
     {
         left.bridge = None;
     }
@@ -127,7 +129,7 @@ fn transfer_object_ownership(
         if let (Some(mine), Some(its)) = (&record.bridge, &mut heir.bridge)
             && mine.made
             && mine.name == its.name
-            && is_first_claimant(others, other, claimed_bridge_name)
+            && is_first_in_list_sharing_object(others, other, claimed_bridge_name)
         {
             (its.made, its.index) = (true, mine.index);
             // The index identifies the bridge only together with the boot id.
@@ -136,14 +138,14 @@ fn transfer_object_ownership(
         if let (Some(mine), Some(its)) = (&record.network, &mut heir.network)
             && mine.made
             && mine.name == its.name
-            && is_first_claimant(others, other, claimed_network_name)
+            && is_first_in_list_sharing_object(others, other, claimed_network_name)
         {
             its.made = true;
         }
         if let (Some(mine), Some(its)) = (&record.tunnel, &mut heir.tunnel)
             && mine.made
             && mine.name == its.name
-            && is_first_claimant(others, other, claimed_tunnel_name)
+            && is_first_in_list_sharing_object(others, other, claimed_tunnel_name)
         {
             its.made = true;
             its.encap.clone_from(&mine.encap);
@@ -172,7 +174,7 @@ fn claimed_tunnel_name(record: &ComposeServiceRecord) -> Option<&str> {
 }
 
 /// Whether a record is the first of those that share its bridge, network or tunnel.
-fn is_first_claimant(
+fn is_first_in_list_sharing_object(
     all: &[ComposeServiceRecord],
     one: &ComposeServiceRecord,
     of: ClaimNameGetter,
@@ -212,7 +214,7 @@ fn release_reserved_addresses(
 }
 
 /// Removes a tunnel. Returns whether the claim can be dropped.
-fn release_tunnel_claim(
+fn release_tunnel_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &TunnelClaim,
@@ -230,12 +232,13 @@ fn release_tunnel_claim(
             .is_some_and(|(known, encap)| known.encap != *encap);
 
     let object = NetworkBridgeOrTunnelName::Tunnel(name.clone());
-    let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
+    let gone =
+        release_and_delete_if_last_user(ctx, &object, &record.into(), claim.made && !is_replaced);
     outcome.record_removal_result(object.to_string(), gone)
 }
 
 /// Unregisters a network. Returns whether the claim can be dropped.
-fn release_network_claim(
+fn release_network_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &NetworkClaim,
@@ -252,13 +255,14 @@ fn release_network_claim(
         && known.is_some_and(|known| known.spec != claim.spec && known.kept_off.is_empty());
 
     let object = NetworkBridgeOrTunnelName::Network(name.clone());
-    let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
+    let gone =
+        release_and_delete_if_last_user(ctx, &object, &record.into(), claim.made && !is_replaced);
     outcome.record_removal_result(object.to_string(), gone)
 }
 
 /// Removes a bridge, or only the addresses that no other service wants. Returns whether the claim
 /// can be dropped.
-fn release_bridge_claim(
+fn release_bridge_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &BridgeClaim,
@@ -302,7 +306,7 @@ fn release_bridge_claim(
         };
         bridge::add(ctx, &wanted)?;
     }
-    let gone = release_object(ctx, &object, &record.into(), is_creator);
+    let gone = release_and_delete_if_last_user(ctx, &object, &record.into(), is_creator);
     outcome.record_removal_result(format!("bridge {name}"), gone)
 }
 

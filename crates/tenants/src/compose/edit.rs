@@ -24,7 +24,7 @@ use netpipe_spec::{DeclaredNetworkResources, NetworkName, NetworkSpec, join_with
 const COMPOSE_DOWN_FIRST_HINT: &str = "take the project down first: docker compose down";
 
 /// What an edit needs from the crates above this one.
-pub trait ProviderEditCallbacks {
+pub trait OptionParserAndNetworkUpdater {
     /// Reads the options in a service's record.
     fn parse_options(&self, asked: &[String]) -> Result<DeclaredNetworkResources>;
 
@@ -52,9 +52,9 @@ pub fn has_changed_options(
 }
 
 /// Applies an edit, all or nothing. The caller holds the lock.
-pub(super) fn apply_edit(
+pub(super) fn apply_changed_options_or_roll_back(
     ctx: &Context,
-    support: &dyn ProviderEditCallbacks,
+    support: &dyn OptionParserAndNetworkUpdater,
     known: &ComposeServiceRecord,
     wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
@@ -87,9 +87,9 @@ pub(super) fn apply_edit(
 }
 
 /// Returns a service whose edit was killed to its recorded options. The caller holds the lock.
-pub(super) fn undo_edit(
+pub(super) fn restore_options_after_killed_edit(
     ctx: &Context,
-    support: &dyn ProviderEditCallbacks,
+    support: &dyn OptionParserAndNetworkUpdater,
     record: ComposeServiceRecord,
 ) -> Result<ComposeServiceRecord> {
     let Some(edited) = &record.edit else {
@@ -110,7 +110,7 @@ pub(super) fn undo_edit(
 /// The recorded options, with the addresses that `auto` has chosen, and without what `down` has removed.
 fn read_former_options(
     ctx: &Context,
-    support: &dyn ProviderEditCallbacks,
+    support: &dyn OptionParserAndNetworkUpdater,
     record: &ComposeServiceRecord,
 ) -> Result<DeclaredNetworkResources> {
     let mut former = resolve_link_altnames(ctx, support.parse_options(&record.asked)?)?;
@@ -149,7 +149,7 @@ fn requested_bridge(segment: &DeclaredNetworkResources) -> Option<DesiredBridgeC
 }
 
 /// Ignores the order of the lists that a service's record has only sorted.
-fn has_same_options(
+fn object_has_same_options_in_both(
     object: &NetworkBridgeOrTunnelName,
     one: &DeclaredNetworkResources,
     other: &DeclaredNetworkResources,
@@ -178,7 +178,7 @@ fn has_same_options(
 
 struct ServiceEdit<'a> {
     ctx: &'a Context,
-    support: &'a dyn ProviderEditCallbacks,
+    support: &'a dyn OptionParserAndNetworkUpdater,
     from: &'a DeclaredNetworkResources,
     to: &'a DeclaredNetworkResources,
 }
@@ -222,7 +222,7 @@ impl ServiceEdit<'_> {
         let mut others = usage.users();
         others.retain(|user| !matches!(user, ObjectUser::Provider { project, .. } if *project == record.project));
         // The project's services may each ask for their own addresses on a bridge, or VLANs on a tunnel.
-        for sibling in super::list_other_active_services(self.ctx, record)? {
+        for sibling in super::list_other_active_services_on_host(self.ctx, record)? {
             let user = ObjectUser::from(&sibling);
             if sibling.project != record.project || !usage.users().contains(&user) {
                 continue;
@@ -231,8 +231,8 @@ impl ServiceEdit<'_> {
             let only_names_it = matches!(object, NetworkBridgeOrTunnelName::Bridge(name)
                 if requested_bridge(&its) == Some(DesiredBridgeConfig { compose: true, ..DesiredBridgeConfig::with_defaults(name) }));
             if !only_names_it
-                && !has_same_options(object, &its, self.from)
-                && !has_same_options(object, &its, self.to)
+                && !object_has_same_options_in_both(object, &its, self.from)
+                && !object_has_same_options_in_both(object, &its, self.to)
             {
                 others.push(user);
             }
@@ -248,7 +248,7 @@ impl ServiceEdit<'_> {
                 if removable.contains(&object) {
                     self.require_no_attachments(record, &object)?;
                 }
-            } else if !has_same_options(&object, self.from, self.to) {
+            } else if !object_has_same_options_in_both(&object, self.from, self.to) {
                 self.validate_in_place_change(record, &object)?;
             }
         }
@@ -362,15 +362,16 @@ impl ServiceEdit<'_> {
         record = super::find_service_record(self.ctx, &record.project, &record.service)?
             .unwrap_or(record);
 
-        let (record, removed) = down::release_dropped_objects(self.ctx, &record, |object| {
-            self.would_release_object(&record, object)
-        })?;
+        let (record, removed) =
+            down::delete_objects_no_longer_declared(self.ctx, &record, |object| {
+                self.would_release_object(&record, object)
+            })?;
 
         // The bridge comes first, because the others depend on it.
         let mut changed = Vec::new();
         for (object, made) in objects_of_compose_service(&record).into_iter().rev() {
             self.ctx.interrupt.fail_if_interrupted()?;
-            if !has_same_options(&object, self.from, self.to)
+            if !object_has_same_options_in_both(&object, self.from, self.to)
                 && self.find_other_users(&record, &object)?.is_empty()
             {
                 if !made {

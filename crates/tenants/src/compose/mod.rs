@@ -16,7 +16,7 @@ mod edit;
 mod up;
 
 pub use down::ComposeDownOutcome;
-pub use edit::{ProviderEditCallbacks, has_changed_options};
+pub use edit::{OptionParserAndNetworkUpdater, has_changed_options};
 pub use up::ComposeUpOutcome;
 
 use crate::object_claims::{self, NetworkBridgeOrTunnelName, ObjectUsageReader, lock_object_users};
@@ -37,14 +37,14 @@ use netpipe_spec::{ComposeName, DeclaredNetworkResources, IfName};
 /// After any other error nothing is changed.
 pub fn bring_up_service(
     ctx: &Context,
-    support: &dyn ProviderEditCallbacks,
+    support: &dyn OptionParserAndNetworkUpdater,
     project: &ComposeName,
     service: &ComposeName,
     wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     with_error_context(&format!("cannot bring up `{project}/{service}`"), || {
         let _lock = lock_object_users(ctx)?;
-        let known = match find_record_in_this_netns(ctx, project, service)? {
+        let known = match find_service_or_reject_other_netns(ctx, project, service)? {
             Some(record) => undo_unfinished_operation(ctx, support, record, wanted)?,
             None => None,
         };
@@ -52,7 +52,7 @@ pub fn bring_up_service(
             .as_ref()
             .filter(|known| has_changed_options(known, wanted))
         {
-            return edit::apply_edit(ctx, support, known, wanted);
+            return edit::apply_changed_options_or_roll_back(ctx, support, known, wanted);
         }
 
         // A running service keeps the link names with which it came up.
@@ -67,7 +67,7 @@ pub fn bring_up_service(
 /// Removes or undoes what `down` or a killed `up` with other options has left. Returns the record if it remains.
 fn undo_unfinished_operation(
     ctx: &Context,
-    support: &dyn ProviderEditCallbacks,
+    support: &dyn OptionParserAndNetworkUpdater,
     record: ComposeServiceRecord,
     wanted: &DeclaredNetworkResources,
 ) -> Result<Option<ComposeServiceRecord>> {
@@ -84,23 +84,23 @@ fn undo_unfinished_operation(
         remaining = find_service_record(ctx, &record.project, &record.service)?;
     }
     remaining
-        .map(|record| edit::undo_edit(ctx, support, record))
+        .map(|record| edit::restore_options_after_killed_edit(ctx, support, record))
         .transpose()
 }
 
 /// Returns a service to the options that it had before a killed edit. Returns whether there was such an edit.
 pub fn undo_interrupted_edit(
     ctx: &Context,
-    support: &dyn ProviderEditCallbacks,
+    support: &dyn OptionParserAndNetworkUpdater,
     seen: &ComposeServiceRecord,
 ) -> Result<bool> {
     let _lock = lock_object_users(ctx)?;
-    let record = find_record_in_this_netns(ctx, &seen.project, &seen.service)?;
+    let record = find_service_or_reject_other_netns(ctx, &seen.project, &seen.service)?;
     let Some(record) = record.filter(|record| record.edit.is_some() && !record.is_unfinished())
     else {
         return Ok(false);
     };
-    edit::undo_edit(ctx, support, record)?;
+    edit::restore_options_after_killed_edit(ctx, support, record)?;
     crate::sync_nat_with_host_routing(ctx);
     Ok(true)
 }
@@ -133,7 +133,7 @@ pub fn take_down_service(
 ) -> Result<ComposeDownOutcome> {
     with_error_context(&format!("cannot take down `{project}/{service}`"), || {
         let _lock = lock_object_users(ctx)?;
-        let Some(record) = find_record_in_this_netns(ctx, project, service)? else {
+        let Some(record) = find_service_or_reject_other_netns(ctx, project, service)? else {
             return Ok(ComposeDownOutcome::default());
         };
         // The last point at which a signal cancels the command.
@@ -184,7 +184,7 @@ pub fn removable_objects(
 }
 
 /// The services of projects on this host, with a warning for each unreadable record.
-pub fn list_service_records(ctx: &Context) -> Result<Vec<ComposeServiceRecord>> {
+pub fn list_services_of_all_projects(ctx: &Context) -> Result<Vec<ComposeServiceRecord>> {
     let mut all = Vec::new();
     for record in ctx.registry()?.list_compose_records()? {
         match record {
@@ -204,7 +204,7 @@ pub fn remove_unused_objects(ctx: &Context) -> Result<()> {
         .flatten()
     {
         if record.leaving {
-            prune_service_objects(&ctx.to_uninterruptible(), &record)?;
+            delete_stopped_service_leftovers(&ctx.to_uninterruptible(), &record)?;
         }
     }
     Ok(())
@@ -212,7 +212,10 @@ pub fn remove_unused_objects(ctx: &Context) -> Result<()> {
 
 /// Removes what a service that is down, or a command that was killed, has left and nothing uses.
 /// Returns whether all of it is gone now.
-pub fn prune_service_objects(ctx: &Context, seen: &ComposeServiceRecord) -> Result<bool> {
+pub fn delete_stopped_service_leftovers(
+    ctx: &Context,
+    seen: &ComposeServiceRecord,
+) -> Result<bool> {
     let _lock = lock_object_users(ctx)?;
     let Some(record) = ctx
         .registry()?
@@ -232,7 +235,7 @@ pub fn prune_service_objects(ctx: &Context, seen: &ComposeServiceRecord) -> Resu
 }
 
 /// A service's record; an error if it belongs to another network namespace of this host.
-fn find_record_in_this_netns(
+fn find_service_or_reject_other_netns(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
@@ -312,7 +315,7 @@ pub(super) fn is_bridge_created_by_service(
 }
 
 /// The other services of this host that are up.
-pub(super) fn list_other_active_services(
+pub(super) fn list_other_active_services_on_host(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<Vec<ComposeServiceRecord>> {

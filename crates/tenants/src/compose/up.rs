@@ -9,7 +9,7 @@ use crate::ipam::network;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault_injection;
-use netpipe_host::address::{AddressRequester, unrecorded_use};
+use netpipe_host::address::{AddressRequesterKind, unrecorded_use};
 use netpipe_host::bridge::{self, DesiredBridgeConfig, ovs_bridge};
 use netpipe_host::tunnel as tunnels;
 use netpipe_registry::compose::{
@@ -260,7 +260,7 @@ impl<'a> UpOperation<'a> {
             return Ok(());
         };
         let found = super::find_claimed_bridge(self.ctx, &claim)?;
-        let others = super::list_other_active_services(self.ctx, &self.outcome.record)?;
+        let others = super::list_other_active_services_on_host(self.ctx, &self.outcome.record)?;
         let of_compose = claim.made
             || others
                 .iter()
@@ -453,7 +453,7 @@ fn reclaim_and_require_ip_free(
             ctx,
             name,
             Some(spec),
-            AddressRequester::Service,
+            AddressRequesterKind::Service,
             &[ip],
         )?;
     }

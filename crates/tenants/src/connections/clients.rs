@@ -51,7 +51,7 @@ fn is_connection_idle(one: &AcceptedConnection) -> bool {
 
 /// Calls `each` for the followed containers of this host, with the connections that a drain is about: all of a backend's,
 /// and otherwise those of askers. Each connection comes with whether its client is an asker.
-fn visit_container_connections(
+fn visit_drain_relevant_tcp_sockets(
     ctx: &Context,
     mut each: impl FnMut(
         &AttachmentRecord,
@@ -84,12 +84,12 @@ fn visit_container_connections(
 }
 
 /// The connections that hold up this host's drain. `tracked` has those of the backends, as their routers count them.
-pub(super) fn list_connections_blocking_drain(
+pub(super) fn count_connections_blocking_host_drain(
     ctx: &Context,
     tracked: &[BackendConnectionCounts],
 ) -> Result<Vec<BackendConnectionCounts>> {
     let mut all = Vec::new();
-    visit_container_connections(ctx, |record, _, connections| {
+    visit_drain_relevant_tcp_sockets(ctx, |record, _, connections| {
         let (mut clients, mut let_go) = (BTreeMap::<IpAddr, OpenAndIdleCounts>::new(), 0);
         for (asks, one) in &connections {
             if *asks && is_connection_idle(one) {
@@ -116,9 +116,9 @@ pub(super) fn list_connections_blocking_drain(
 }
 
 /// Closes the connections that hold up this host's drain, and returns their number.
-pub(super) fn close_connections_blocking_drain(ctx: &Context) -> Result<usize> {
+pub(super) fn close_connections_blocking_host_drain(ctx: &Context) -> Result<usize> {
     let mut count = 0;
-    visit_container_connections(ctx, |_, netns, mut connections| {
+    visit_drain_relevant_tcp_sockets(ctx, |_, netns, mut connections| {
         connections.retain(|(asks, one)| !(*asks && is_connection_idle(one)));
         let all = Vec::from_iter(connections.into_iter().map(|(_, it)| it));
         count += netns.map_or(Ok(0), |it| {

@@ -21,7 +21,7 @@ use netpipe_sys::conntrack;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HostConnectionReport {
+pub struct HostConnectionCountsReport {
     version: u32,
     /// One entry for each backend of the host.
     pub connections: Vec<BackendConnectionCounts>,
@@ -33,22 +33,22 @@ pub struct HostConnectionReport {
     pub closed: Option<std::result::Result<usize, String>>,
 }
 
-impl HostConnectionReport {
+impl HostConnectionCountsReport {
     fn collect_and_close_if_requested(ctx: &Context, subject: HostQueryKind) -> Result<Self> {
         let is_drained = ctx.registry()?.drained_hosts()?.contains_key(&ctx.host);
         let closed = (is_drained && subject == HostQueryKind::Close)
-            .then(|| clients::close_connections_blocking_drain(ctx));
+            .then(|| clients::close_connections_blocking_host_drain(ctx));
         let in_words = |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
         let connections = count_backend_connections(ctx)?;
         let awaited =
-            is_drained.then(|| clients::list_connections_blocking_drain(ctx, &connections));
+            is_drained.then(|| clients::count_connections_blocking_host_drain(ctx, &connections));
         Ok(Self {
             version: RECORD_VERSION,
             // On a kernel that lists no sockets, all tracked connections count.
             awaited: awaited.and_then(Result::ok),
             closed: closed.map(|it| it.map_err(in_words)),
             connections,
-            conflicts: fabric_ports::find_conflicts(ctx)?,
+            conflicts: fabric_ports::find_ports_taken_on_this_host(ctx)?,
         })
     }
 }
@@ -87,7 +87,7 @@ fn count_router_flows_by_server(
 
 /// Writes this host's report to the store, for the hosts that have asked for it.
 pub fn close_if_asked_and_publish_report(ctx: &Context, subject: HostQueryKind) -> Result<()> {
-    let value = encode(&HostConnectionReport::collect_and_close_if_requested(
+    let value = encode(&HostConnectionCountsReport::collect_and_close_if_requested(
         ctx, subject,
     )?)?;
     ctx.records.publish_query_response(subject, value)
@@ -95,16 +95,16 @@ pub fn close_if_asked_and_publish_report(ctx: &Context, subject: HostQueryKind) 
 
 /// The reports of these hosts: this host's from its kernel, and the others' from their agents. A host without an
 /// agent is not asked, and one that does not answer in time is missing.
-pub fn query_or_close_connections(
+pub fn ask_hosts_to_count_or_close_flows(
     ctx: &Context,
     subject: HostQueryKind,
     hosts: &BTreeSet<String>,
-) -> Result<BTreeMap<String, HostConnectionReport>> {
+) -> Result<BTreeMap<String, HostConnectionCountsReport>> {
     let (mut all, mut others) = (BTreeMap::new(), hosts.clone());
     if others.remove(&ctx.host) {
         all.insert(
             ctx.host.clone(),
-            HostConnectionReport::collect_and_close_if_requested(ctx, subject)?,
+            HostConnectionCountsReport::collect_and_close_if_requested(ctx, subject)?,
         );
     }
     if others.is_empty() {

@@ -3,8 +3,8 @@
 mod wait;
 
 pub use wait::{
-    DEFAULT_DRAIN_TIMEOUT, DrainImpact, DrainWaitOptions, PROXY_GRACE_PERIOD, RemainingConnections,
-    close_remaining_connections,
+    ConnectionsLeftOnDrainedHost, DEFAULT_DRAIN_TIMEOUT, DrainWaitOptions,
+    HostDrainImpactOnServices, PROXY_GRACE_PERIOD, close_connections_on_drained_host,
 };
 
 use std::collections::BTreeMap;
@@ -24,14 +24,14 @@ pub fn list_drained_hosts(ctx: &Context) -> Result<BTreeMap<String, HostDrainRec
 
 /// Drains a host until somebody undoes it, or with `boot` until that boot is over. Returns whether anything changed.
 pub fn begin(ctx: &Context, host: &str, boot: Option<&str>) -> Result<bool> {
-    update_record_and_converge(ctx, host, |before| {
+    write_host_drain_and_converge(ctx, host, |before| {
         Some(build_drain_record(before, boot, unix_now_secs()))
     })
 }
 
 /// Ends a host's drain if `is_over` says so. Returns whether anything changed.
 pub fn end(ctx: &Context, host: &str, is_over: impl Fn(&HostDrainRecord) -> bool) -> Result<bool> {
-    update_record_and_converge(ctx, host, |before| {
+    write_host_drain_and_converge(ctx, host, |before| {
         before.filter(|it| !is_over(it)).cloned()
     })
 }
@@ -52,7 +52,7 @@ fn build_drain_record(
     }
 }
 
-fn update_record_and_converge(
+fn write_host_drain_and_converge(
     ctx: &Context,
     host: &str,
     wanted: impl Fn(Option<&HostDrainRecord>) -> Option<HostDrainRecord>,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::connections::{BackendConnectionCounts, query_or_close_connections};
+use crate::connections::{BackendConnectionCounts, ask_hosts_to_count_or_close_flows};
 use crate::mesh::{self, unreachable_hosts};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -27,7 +27,7 @@ const MAX_NAMES_IN_MESSAGE: usize = 5;
 
 /// The backends of a host, and what becomes of their services without them.
 #[derive(Debug, Default)]
-pub struct DrainImpact {
+pub struct HostDrainImpactOnServices {
     pub backends: BTreeSet<AttachmentId>,
     /// The backends, and the containers that discovery lists.
     pub awaited: BTreeSet<AttachmentId>,
@@ -40,7 +40,7 @@ pub struct DrainImpact {
     unlisted: BTreeSet<String>,
 }
 
-impl DrainImpact {
+impl HostDrainImpactOnServices {
     pub fn read(ctx: &Context, host: &str) -> Result<Self> {
         let (catalog, mut impact) = (ServiceCatalog::read(ctx.records.kv()?)?, Self::default());
         let unreachable = unreachable_hosts::read(&ctx.state_dir);
@@ -117,9 +117,9 @@ fn format_truncated_list(all: impl ExactSizeIterator<Item = String>) -> String {
 
 /// The backends that still have connections; none if the host does not answer.
 #[derive(Debug)]
-pub struct RemainingConnections(pub Option<Vec<BackendConnectionCounts>>);
+pub struct ConnectionsLeftOnDrainedHost(pub Option<Vec<BackendConnectionCounts>>);
 
-impl RemainingConnections {
+impl ConnectionsLeftOnDrainedHost {
     pub fn count(&self) -> Option<usize> {
         Some(self.0.as_ref()?.iter().map(|it| it.open).sum())
     }
@@ -189,9 +189,9 @@ impl DrainWaitOptions<'_> {
         ctx: &Context,
         host: &str,
         backends: &BTreeSet<AttachmentId>,
-    ) -> Result<RemainingConnections> {
+    ) -> Result<ConnectionsLeftOnDrainedHost> {
         if backends.is_empty() {
-            return Ok(RemainingConnections(Some(Vec::new())));
+            return Ok(ConnectionsLeftOnDrainedHost(Some(Vec::new())));
         }
         let (end, mut told) = (Instant::now() + self.timeout, String::new());
         let unaware = find_hosts_unaware_of_drain(ctx, host)?;
@@ -227,12 +227,12 @@ impl DrainWaitOptions<'_> {
 }
 
 /// Has a drained host close the TCP connections that are left. Returns their number, and what is open a moment later.
-pub fn close_remaining_connections(
+pub fn close_connections_on_drained_host(
     ctx: &Context,
     host: &str,
     backends: &BTreeSet<AttachmentId>,
-) -> Result<(usize, RemainingConnections)> {
-    let report = query_or_close_connections(
+) -> Result<(usize, ConnectionsLeftOnDrainedHost)> {
+    let report = ask_hosts_to_count_or_close_flows(
         ctx,
         HostQueryKind::Close,
         &BTreeSet::from([host.to_owned()]),
@@ -253,7 +253,7 @@ fn find_hosts_unaware_of_drain(ctx: &Context, drained: &str) -> Result<BTreeSet<
     }
     let mut others = BTreeSet::from_iter(mesh::read_hosts(ctx)?.0.into_keys());
     others.retain(|it| *it != ctx.host && it != drained);
-    let answers = query_or_close_connections(ctx, HostQueryKind::Services, &others)?;
+    let answers = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &others)?;
     others.retain(|it| !answers.contains_key(it));
     Ok(others)
 }
@@ -262,8 +262,8 @@ fn query_remaining_connections(
     ctx: &Context,
     host: &str,
     backends: &BTreeSet<AttachmentId>,
-) -> Result<RemainingConnections> {
-    let report = match query_or_close_connections(
+) -> Result<ConnectionsLeftOnDrainedHost> {
+    let report = match ask_hosts_to_count_or_close_flows(
         ctx,
         HostQueryKind::Services,
         &BTreeSet::from([host.to_owned()]),
@@ -277,7 +277,7 @@ fn query_remaining_connections(
     let open = open.map(|all| all.into_iter().filter(is_awaited).collect());
     // No connection to a dead host will end by itself, and no request on it can succeed.
     let is_dead = || unreachable_hosts::read(&ctx.state_dir).contains(host);
-    Ok(RemainingConnections(
+    Ok(ConnectionsLeftOnDrainedHost(
         open.or_else(|| is_dead().then(Vec::new)),
     ))
 }

@@ -143,7 +143,7 @@ fn plan_stale_flow_deletion(
     let changed = BTreeSet::from_iter(
         changed
             .iter()
-            .filter_map(exit::desired::uplink_name_in_element),
+            .filter_map(exit::desired::tenant_uplink_in_set_element),
     );
     let mut sources = BTreeMap::new();
     let numbers = served.tenants.values().copied();

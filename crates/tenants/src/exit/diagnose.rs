@@ -81,7 +81,7 @@ pub struct ExitStatusReport {
 }
 
 /// Reports on the exit of one tenant, or on those of all tenants that need a router on this host.
-pub fn read_exit_status_reports(
+pub fn diagnose_exits_on_this_host(
     ctx: &Context,
     only: Option<&TenantName>,
 ) -> Result<Vec<ExitStatusReport>> {

@@ -65,7 +65,7 @@ pub(crate) fn validate_network_exit(
     }
     FabricHosts::require_access_list_support(&find_hosts_on_older_release(ctx)?, name)?;
     reject_outdated_agent(ctx, "exits")?;
-    require_exit_on_host(ctx, exit)
+    require_host_has_exit_link_or_ip(ctx, exit)
 }
 
 fn is_tenant_link_name(name: &str) -> bool {
@@ -74,7 +74,7 @@ fn is_tenant_link_name(name: &str) -> bool {
 }
 
 /// Refuses an exit that this host lacks, unless the store has other hosts that it may be meant for.
-pub fn require_exit_on_host(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
+pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
     if let Some(name) = exit.link().filter(|it| is_tenant_link_name(it.as_str())) {
         let why = format!("`{name}` leads into a tenant, so it cannot be an exit");
         return Err(Error::usage(why)
@@ -144,7 +144,7 @@ pub(crate) fn clone_record_with_exit(
 /// Warns about everything that keeps a network's exit from working on this host.
 pub(crate) fn warn_of_exit_faults(ctx: &Context, spec: &NetworkSpec) {
     let tenant = spec.tenant.as_ref().filter(|_| spec.exit.is_some());
-    let reports = tenant.and_then(|it| diagnose::read_exit_status_reports(ctx, Some(it)).ok());
+    let reports = tenant.and_then(|it| diagnose::diagnose_exits_on_this_host(ctx, Some(it)).ok());
     for report in reports.unwrap_or_default() {
         for fault in report.faults.iter().chain(&report.dns) {
             ctx.warn_once(fault.format_warning());

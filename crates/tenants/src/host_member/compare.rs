@@ -25,7 +25,7 @@ use netpipe_sys::route::{policy_routing, route_get, static_route};
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
 /// Addresses that the host reaches by another way than a member's link, and that way in words.
-pub type SubnetReachedByHost = (IpNetwork, String);
+pub type SubnetHostRoutesElsewhere = (IpNetwork, String);
 
 /// The host's own attachments.
 pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
@@ -39,7 +39,7 @@ pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
 pub fn list_destinations_used_by_host(
     ctx: &Context,
     member: &AttachmentRecord,
-) -> Result<Vec<SubnetReachedByHost>> {
+) -> Result<Vec<SubnetHostRoutesElsewhere>> {
     let mut host = ctx.open_host_netlink()?;
     let own = links::find(&mut host, &member.owner.ifname)?.map(|link| link.index);
     let mut all = Vec::new();
@@ -164,8 +164,8 @@ fn plan_route_changes(
     let Some(link) = links::find(&mut host, name)?.filter(|link| link.up) else {
         return Ok(Vec::new());
     };
-    let found =
-        static_route::list(&mut host).or_fail_with(|| "cannot read the host's routes".into());
+    let found = static_route::list_proto_static(&mut host)
+        .or_fail_with(|| "cannot read the host's routes".into());
     let mut there = found?;
     there.retain(|route| route.link == Some(link.index));
     // The attachment's repair comes first, because the gateways are reached by its addresses and routes.

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::change_plan::PlannedChange;
-use crate::managed_network::ManagedTenantRef;
+use crate::managed_network::TenantNameAndManagedNetworks;
 use crate::mesh::port_claims;
 use crate::nft::{DSTNAT_PRIORITY, base_chain, build_table, match_link, rule};
 use crate::ports::desired::to_l4_protocol;
@@ -33,12 +33,12 @@ const PUBLISHED_PORTS_SET: &str = "published";
 /// leaves them out.
 pub(crate) fn plan_table_change(
     ctx: &Context,
-    tenant: ManagedTenantRef<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     records: &[AttachmentRecord],
     is_check: bool,
 ) -> Result<Option<PlannedChange>> {
     let within = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, ctx.store_id()?));
-    let found = read_table(ctx, tenant.name)?;
+    let found = read_dnat_table_in_router(ctx, tenant.name)?;
     let mut members = records
         .iter()
         .filter(|it| it.is_host_target() && !it.detaching);
@@ -55,7 +55,7 @@ pub(crate) fn plan_table_change(
         } else {
             wanted
                 .elements
-                .extend(list_ports_exempt_from_dnat(ctx, member)?);
+                .extend(list_published_ports_exempt_from_dnat(ctx, member)?);
         }
         return Ok(nft_diff::plan_table_change(
             &within,
@@ -86,7 +86,7 @@ pub fn find_dnat_destination(
     else {
         return Ok(None);
     };
-    let elements = read_table(ctx, tenant)?
+    let elements = read_dnat_table_in_router(ctx, tenant)?
         .map(|it| it.elements)
         .unwrap_or_default();
     let has = |key: &[NftValue]| elements.iter().any(|it| it.key == key);
@@ -96,7 +96,10 @@ pub fn find_dnat_destination(
     Ok(own.find(|ip| is_led && ip.is_ipv4() == to.is_ipv4()))
 }
 
-fn read_table(ctx: &Context, tenant: &TenantName) -> Result<Option<NftTableSnapshot>> {
+fn read_dnat_table_in_router(
+    ctx: &Context,
+    tenant: &TenantName,
+) -> Result<Option<NftTableSnapshot>> {
     let router = lookup::open_router_netns(ctx, tenant)?;
     router.map_or(Ok(None), |netns| {
         netns.run_inside(|| nft_diff::read_table(TABLE_NAME, true))?
@@ -114,7 +117,7 @@ fn allowed_inbound_port_ranges(member: &AttachmentRecord) -> Vec<(u8, u16, u16)>
 }
 
 /// Those of the opened ports that netpipe or an engine publishes. They keep their way through the uplink.
-fn list_ports_exempt_from_dnat(
+fn list_published_ports_exempt_from_dnat(
     ctx: &Context,
     member: &AttachmentRecord,
 ) -> Result<Vec<SetElement>> {
@@ -145,7 +148,7 @@ fn list_ports_exempt_from_dnat(
 
 fn build_host_gateway_dnat_table(
     ctx: &Context,
-    tenant: ManagedTenantRef<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     member: &AttachmentRecord,
 ) -> Result<NftTable> {
     let ports = |first, last| NftExpr::Connection(ConntrackExpr::Ports(Destination, first, last));

@@ -29,7 +29,7 @@ pub(crate) fn converge_hub(ctx: &Context) -> Result<bool> {
 
 /// The changes that the hub needs, in order. Without a fabric, what is left of it goes.
 pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
-    let name = names::hub_netns_name(ctx.store_id()?);
+    let name = names::fabric_hub_netns_name(ctx.store_id()?);
     let mut open = RouterNetnsHandle::open(&name)?;
     let there = open
         .as_mut()
@@ -44,12 +44,12 @@ pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let mut hub = super::desired::build_desired_hub(&overlay, &known.mesh.hosts, ctx.store_id()?);
     // A host that is ready stays so until its next boot, so most plans read no attachment.
     if (open.as_ref()).map_or(Ok(true), |open| is_advertising_not_ready(&open.netns))? {
-        hub.set_readiness_ttl(readiness::are_backends_current_since_boot(ctx)?);
+        hub.set_readiness_ttl(readiness::has_no_stale_pre_reboot_health(ctx)?);
     }
     // The namespace is the sign that there may be a table, and the table guards what the rest opens.
     let mut changes = Vec::from_iter(
         open.is_none()
-            .then(|| netns_diff::plan_netns_creation(&name)),
+            .then(|| netns_diff::plan_empty_netns_creation(&name)),
     );
     changes.extend(underlay_firewall::compare::plan_host_table_change(
         ctx,

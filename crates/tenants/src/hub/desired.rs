@@ -43,10 +43,10 @@ pub fn build_desired_hub(
     store: StoreId,
 ) -> DesiredHub {
     let mut hub = DesiredHub {
-        netns: names::hub_netns_name(store),
+        netns: names::fabric_hub_netns_name(store),
         tunnels: Vec::new(),
         items: BTreeSet::from([
-            NetnsConfigObject::Up(names::loopback_ifname()),
+            NetnsConfigObject::Up(names::lo_ifname()),
             NetnsConfigObject::new_global_sysctl("ipv4/ip_forward", "0"),
             NetnsConfigObject::new_global_sysctl("ipv4/icmp_echo_ignore_all", "0"),
             NetnsConfigObject::new_global_sysctl("ipv4/conf/all/rp_filter", "0"),
@@ -58,7 +58,7 @@ pub fn build_desired_hub(
     if overlay.transport != FabricTransport::Vxlan {
         let own = names::host_inner_tunnel_ip(overlay.number).into();
         hub.items
-            .insert(NetnsConfigObject::Address(names::loopback_ifname(), own));
+            .insert(NetnsConfigObject::Address(names::lo_ifname(), own));
     }
     match overlay.transport {
         FabricTransport::Vxlan => {}
@@ -94,7 +94,7 @@ fn add_desired_gre_tunnels(
             port: None,
             learning: false,
         };
-        let link = names::gre_ifname(node.number);
+        let link = names::gre_to_peer_host_ifname(node.number);
         hub.tunnels
             .push(outer_tunnel_spec(overlay, link.clone(), Some(encap)));
         hub.items.insert(route_to_host_via_outer_tunnel(
@@ -117,7 +117,7 @@ fn add_desired_wireguard_tunnel(
     hub.peers = super::wireguard_peers::build_desired_peers(overlay, hosts);
     hub.items.insert(if overlay.behind_nat {
         NetnsConfigObject::Address(
-            names::loopback_ifname(),
+            names::lo_ifname(),
             names::unrelayed_path_probe_ip(overlay.number).into(),
         )
     } else {
@@ -161,11 +161,11 @@ fn route_to_host_via_outer_tunnel<'v>(
         via: None,
         to: names::host_inner_tunnel_ip(host).into(),
         link: Some(link),
-        mtu: narrowest.map(|mtu| outer_tunnel_mtu(overlay, mtu)),
+        mtu: narrowest.map(|mtu| gre_or_wireguard_mtu(overlay, mtu)),
     })
 }
 
-fn outer_tunnel_mtu(overlay: &LocalOverlayConfig, path: u32) -> u32 {
+fn gre_or_wireguard_mtu(overlay: &LocalOverlayConfig, path: u32) -> u32 {
     path.saturating_sub(
         overlay
             .transport
@@ -182,7 +182,7 @@ fn outer_tunnel_spec(
         name,
         encap,
         mac: None,
-        mtu: outer_tunnel_mtu(overlay, overlay.mtu),
+        mtu: gre_or_wireguard_mtu(overlay, overlay.mtu),
         below: None,
     }
 }

@@ -26,7 +26,7 @@ use netpipe_sys::wireguard::{self, WireguardDevice};
 const MAX_CONCURRENT_PINGS: usize = 64;
 
 /// The numbers of those peers that answer a ping which no relay carries.
-pub fn ping_peers_directly(
+pub fn ping_peers_in_tunnel_without_relay(
     hub: &Netns,
     peers: &BTreeMap<u16, WireguardPeer>,
 ) -> Result<BTreeSet<u16>> {
@@ -35,7 +35,7 @@ pub fn ping_peers_directly(
     let some = |some: &[(u16, _)]| {
         std::thread::scope(|scope| {
             let all = some.iter().map(|&(number, (from, to))| {
-                scope.spawn(move || ping::probe_echo_from_source_ip(from, to).then_some(number))
+                scope.spawn(move || ping::answers_ping_from_source_ip(from, to).then_some(number))
             });
             let all = Vec::from_iter(all).into_iter();
             Vec::from_iter(all.filter_map(|thread| thread.join().ok()?))
@@ -80,7 +80,7 @@ pub(crate) fn plan_wireguard_change(
     // The kernel follows a peer that sends from elsewhere. That is drift only if nobody answers there.
     let roaming = kept.filter(|_| !moved.is_empty());
     let roaming = roaming
-        .map(|hub| ping_peers_directly(hub, &moved))
+        .map(|hub| ping_peers_in_tunnel_without_relay(hub, &moved))
         .transpose()?;
     let roaming = roaming.unwrap_or_default();
     let mut new = Vec::new();
@@ -144,7 +144,7 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     };
     let (saved, there) = (
         read_saved_private_key(ctx),
-        read_wireguard_device(lookup::open_hub_netns(ctx)?.as_ref())?,
+        read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?,
     );
     if saved.is_some() && there.private_key.is_none_or(|key| Some(key) == saved) {
         return Ok(());
@@ -176,7 +176,8 @@ pub(crate) fn publish_public_key(ctx: &Context) -> Result<()> {
         return Ok(());
     };
     let (kv, key) = (ctx.records.kv()?, keys::vtep_key(&own.name));
-    let public_key = read_wireguard_device(lookup::open_hub_netns(ctx)?.as_ref())?.public_key;
+    let public_key =
+        read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?.public_key;
     if ctx.records.is_offline() || public_key.is_none() {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use crate::services::allocate::retry_after_reclaiming_addresses;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{
-    self, AddressConflictQuery, AddressRequester, neighbour_probe, unrecorded_use,
+    self, AddressConflictQuery, AddressRequesterKind, neighbour_probe, unrecorded_use,
 };
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::pool::AddressPool;
@@ -53,11 +53,12 @@ impl<'a> ContainerAddressRequest<'a> {
         let near = find_host_link_on_segment(&mut ctx.open_host_netlink()?, spec, link)?;
         let networks = ctx.registry()?.readable_networks()?;
         let own = Segment::from_network(name, Some(spec));
-        let mut spaces = address::list_address_spaces(ctx, &networks, own.as_ref(), Some(name))?;
+        let mut spaces =
+            address::list_segment_address_spaces(ctx, &networks, own.as_ref(), Some(name))?;
         if let Some(link) = &near {
             ctx.records.link_names.insert_link(link);
             let segment = link.name.parse().ok().map(|name| Segment::new(&name, None));
-            spaces.extend(address::list_address_spaces(
+            spaces.extend(address::list_segment_address_spaces(
                 ctx,
                 &networks,
                 segment.as_ref(),
@@ -81,7 +82,11 @@ impl<'a> ContainerAddressRequest<'a> {
         AddressConflictQuery {
             networks: &self.networks,
             near: self.near.as_ref(),
-            ..AddressConflictQuery::new(AddressRequester::Container(self.note), ips, &self.spaces)
+            ..AddressConflictQuery::new(
+                AddressRequesterKind::Container(self.note),
+                ips,
+                &self.spaces,
+            )
         }
     }
 

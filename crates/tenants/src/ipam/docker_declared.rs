@@ -191,7 +191,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     }
     for network in find_unused_networks(ctx)? {
         match network_records::delete_if_unchanged(ctx, network) {
-            Ok(()) => setup::sync_devices_or_warn(ctx),
+            Ok(()) => setup::sync_cdi_and_podman_networks_or_warn(ctx),
             Err(error) if error.kind() == ErrorKind::Conflict => {}
             Err(error) => return Err(error),
         }

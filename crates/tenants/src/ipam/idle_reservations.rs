@@ -12,7 +12,7 @@ use netpipe_registry::service::{ServiceId, ServiceRecord};
 use netpipe_spec::{NetworkName, escape_truncated};
 
 /// The reservations that a change of networks has freed so far, each with its note.
-pub(super) struct ReleasedReservations<'c> {
+pub(super) struct ReleasedReservationsUndoLog<'c> {
     ctx: &'c Context,
     all: RefCell<Vec<(NetworkName, IpAddr, String)>>,
     services: RefCell<Vec<(ServiceId, ServiceRecord)>>,
@@ -21,10 +21,10 @@ pub(super) struct ReleasedReservations<'c> {
 /// Runs a change of networks. If it fails, stopped containers and services get back the addresses that it has freed.
 pub(super) fn with_reservation_rollback<T>(
     ctx: &Context,
-    change: impl FnOnce(&ReleasedReservations<'_>) -> Result<T>,
+    change: impl FnOnce(&ReleasedReservationsUndoLog<'_>) -> Result<T>,
 ) -> Result<T> {
     let (all, services) = Default::default();
-    let freed = ReleasedReservations { ctx, all, services };
+    let freed = ReleasedReservationsUndoLog { ctx, all, services };
     change(&freed).map_err(|error| match freed.restore() {
         Ok(()) => error,
         Err(why) => error.with_hint(format!(
@@ -33,7 +33,7 @@ pub(super) fn with_reservation_rollback<T>(
     })
 }
 
-impl ReleasedReservations<'_> {
+impl ReleasedReservationsUndoLog<'_> {
     /// Frees the addresses of these networks that would be lost, if stopped containers and services have them all.
     /// The registry refuses to lose any others.
     ///

@@ -142,13 +142,13 @@ pub fn build_updated_record(
 
     // Docker sets the addresses and routes of its own endpoints.
     if !record.is_docker_endpoint() {
-        inherit_prefix_lengths(&mut updated, inherited, network);
+        resize_record_prefixes_to_new_subnets(&mut updated, inherited, network);
         drop_addresses_of_removed_family(&mut updated, inherited, network);
         updated.addresses.extend(added);
         if !added.is_empty() {
             sort_static_addresses_first(&mut updated, inherited, network);
         }
-        inherit_gateways(&mut updated, record, inherited, network);
+        replace_inherited_gateways_in_record(&mut updated, record, inherited, network);
 
         if updated.addresses != record.addresses
             || find_obsolete_gateway(record, &inherited.settings, network).is_some()
@@ -211,7 +211,7 @@ fn sort_static_addresses_first(
 }
 
 /// A prefix length that the user has typed stays, except in a routed network, which allows only its own.
-fn inherit_prefix_lengths(
+fn resize_record_prefixes_to_new_subnets(
     record: &mut AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
@@ -231,7 +231,7 @@ fn inherit_prefix_lengths(
     }
 }
 
-fn inherit_gateways(
+fn replace_inherited_gateways_in_record(
     updated: &mut AttachmentRecord,
     before: &AttachmentRecord,
     inherited: &InheritedAndOwnSettings,

@@ -28,7 +28,7 @@ use netpipe_spec::{NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
 pub use network::address_with_subnet_prefix;
 
 /// The note on an address that this host's engine reserved for `holder`.
-fn format_reservation_note(ctx: &Context, holder: &str) -> String {
+fn format_reservation_owner_tag(ctx: &Context, holder: &str) -> String {
     format!("{OWNER_MARK_PREFIX}{}/{holder}", ctx.host)
 }
 
@@ -50,8 +50,8 @@ pub fn get_or_reserve_addresses(
     wanted: &[IpAddr],
     holder: &str,
 ) -> Result<Vec<IpNetwork>> {
-    let note = format_reservation_note(ctx, holder);
-    let held = find_unused_reservations(ctx, name, |held| held == note)?;
+    let note = format_reservation_owner_tag(ctx, holder);
+    let held = find_unattached_reservations_by_note(ctx, name, |held| held == note)?;
     if !held.is_empty() {
         return held
             .into_iter()
@@ -83,18 +83,18 @@ fn addresses_owned_before_outage(
 ) -> Result<Vec<IpAddr>> {
     let before = ctx
         .records
-        .read_pre_outage_values(&keys::addresses_prefix(name))?
+        .read_pre_outage_values(&keys::network_addresses_prefix(name))?
         .into_iter();
     let own = before.filter_map(|(key, value)| {
         let held: AddressRecord = decode(&key, &value).ok()?;
-        let (_, ip) = keys::parse_address(&key)?;
+        let (_, ip) = keys::parse_network_and_ip(&key)?;
         (held.note? == note).then_some(ip)
     });
     Ok(own.collect())
 }
 
 /// The unused reservations whose note matches, with their notes.
-fn find_unused_reservations(
+fn find_unattached_reservations_by_note(
     ctx: &Context,
     name: &NetworkName,
     is_meant: impl Fn(&str) -> bool,
@@ -106,8 +106,8 @@ fn find_unused_reservations(
 }
 
 /// Frees a holder's addresses, and succeeds if it has none.
-pub fn release_addresses(ctx: &Context, name: &NetworkName, holder: &str) -> Result<()> {
-    let note = format_reservation_note(ctx, holder);
+pub fn release_addresses_of_owner(ctx: &Context, name: &NetworkName, holder: &str) -> Result<()> {
+    let note = format_reservation_owner_tag(ctx, holder);
     release_matching_reservations(ctx, name, |held| held == note)
 }
 
@@ -118,7 +118,7 @@ pub fn release_stale_reservations(
     begin: &str,
     is_valid: impl Fn(&str) -> bool,
 ) -> Result<()> {
-    let begin = format_reservation_note(ctx, begin);
+    let begin = format_reservation_owner_tag(ctx, begin);
     release_matching_reservations(ctx, name, |held| {
         held.strip_prefix(&begin)
             .is_some_and(|rest| !is_valid(rest))
@@ -130,7 +130,7 @@ fn release_matching_reservations(
     name: &NetworkName,
     is_meant: impl Fn(&str) -> bool,
 ) -> Result<()> {
-    for (ip, note) in find_unused_reservations(ctx, name, is_meant)? {
+    for (ip, note) in find_unattached_reservations_by_note(ctx, name, is_meant)? {
         // Compare the note, since the address may have a new holder by now.
         ctx.registry()?
             .free_reservation_with_note(name, ip, &note)?;
@@ -140,6 +140,6 @@ fn release_matching_reservations(
 
 /// Whether a holder has any address in the network.
 pub fn has_reserved_address(ctx: &Context, name: &NetworkName, holder: &str) -> Result<bool> {
-    let note = format_reservation_note(ctx, holder);
-    Ok(!find_unused_reservations(ctx, name, |held| held == note)?.is_empty())
+    let note = format_reservation_owner_tag(ctx, holder);
+    Ok(!find_unattached_reservations_by_note(ctx, name, |held| held == note)?.is_empty())
 }

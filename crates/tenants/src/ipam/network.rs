@@ -8,7 +8,7 @@ use super::network_records::{self, NetworkWriteOutcome};
 use crate::{ConvergeScope, access, exit, firewall_check, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::address::{self, AddressConflictQuery, AddressRequester};
+use netpipe_host::address::{self, AddressConflictQuery, AddressRequesterKind};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_host::setup;
 use netpipe_lookup::attach_point;
@@ -53,7 +53,7 @@ pub fn add_on_behalf_of_engine(
         if let Some((tenant, wanted)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {
             exit::validate::reject_conflicting_exit(ctx, tenant, Some(wanted))?;
         }
-        validate_against_existing_state(ctx, name, spec)
+        validate_new_network_and_reclaim_ips(ctx, name, spec)
     };
     let (known, mut spec) = match network_records::write_and_converge(
         ctx,
@@ -67,7 +67,7 @@ pub fn add_on_behalf_of_engine(
         NetworkWriteOutcome::Found(both) => *both,
         NetworkWriteOutcome::Written(spec) => {
             let spec = *spec;
-            sync_cdi_devices_and_warn(ctx, name, &spec, users.is_empty());
+            sync_cdi_and_warn_of_network_problems(ctx, name, &spec, users.is_empty());
             return Ok(true);
         }
     };
@@ -127,10 +127,10 @@ pub fn validate_new_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpe
     if let Some(bridge) = &spec.bridge {
         reject_non_bridge_link(ctx, name, bridge)?;
     }
-    validate_against_existing_state(ctx, name, spec)
+    validate_new_network_and_reclaim_ips(ctx, name, spec)
 }
 
-fn validate_against_existing_state(
+fn validate_new_network_and_reclaim_ips(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -143,11 +143,16 @@ fn validate_against_existing_state(
     reclaim_and_check_gateway_ips(ctx, name, spec, &spec.gateways)
 }
 
-fn sync_cdi_devices_and_warn(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
-    setup::sync_devices_or_warn(ctx);
+fn sync_cdi_and_warn_of_network_problems(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    by_user: bool,
+) {
+    setup::sync_cdi_and_podman_networks_or_warn(ctx);
     if by_user && !spec.is_managed() {
-        setup::cdi_devices::warn_if_network_has_no_device(ctx, name);
-    } else if by_user && let Some(podman) = setup::cdi_devices::find_podman_install(ctx) {
+        setup::cdi_devices::warn_if_network_name_invalid_for_cdi(ctx, name);
+    } else if by_user && let Some(podman) = setup::cdi_devices::find_podman_network_dirs(ctx) {
         podman.warn_if_not_mirrored(ctx, name);
     }
     firewall_check::warn_if_network_blocked(ctx, name, spec);
@@ -211,7 +216,7 @@ pub fn reclaim_and_check_gateway_ips(
     if ips.is_empty() {
         return Ok(());
     }
-    reclaim_and_require_ips_free(ctx, name, Some(spec), AddressRequester::Gateway, ips)
+    reclaim_and_require_ips_free(ctx, name, Some(spec), AddressRequesterKind::Gateway, ips)
 }
 
 /// Admits addresses in a network, for a taker that only the records can stop.
@@ -219,7 +224,7 @@ pub fn reclaim_and_require_ips_free(
     ctx: &Context,
     name: &NetworkName,
     spec: Option<&NetworkSpec>,
-    taker: AddressRequester<'_>,
+    taker: AddressRequesterKind<'_>,
     ips: &[IpAddr],
 ) -> Result<()> {
     cache_link_altnames(ctx, name, spec)?;
@@ -229,7 +234,8 @@ pub fn reclaim_and_require_ips_free(
         Some(_) => ctx.registry()?.readable_networks()?,
         None => Vec::new(),
     };
-    let spaces = address::list_address_spaces(ctx, &networks, segment.as_ref(), Some(name))?;
+    let spaces =
+        address::list_segment_address_spaces(ctx, &networks, segment.as_ref(), Some(name))?;
     let wanted = AddressConflictQuery::new(taker, ips, &spaces);
     address::reclaim_check_and_queue_probes(ctx, &mut ctx.open_host_netlink()?, &wanted)
 }
@@ -271,7 +277,7 @@ pub fn delete(ctx: &Context, name: &NetworkName) -> Result<bool> {
         return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| false);
     };
     network_records::delete_networks(ctx, &[(name.clone(), record)])?;
-    setup::sync_devices_or_warn(ctx);
+    setup::sync_cdi_and_podman_networks_or_warn(ctx);
     Ok(true)
 }
 
@@ -285,7 +291,7 @@ pub fn find(ctx: &Context, name: &NetworkName) -> Result<Option<NetworkSpec>> {
 
 /// A resolved LINK argument.
 #[derive(Debug)]
-pub struct ResolvedLinkArg {
+pub struct ResolvedAttachLinkArg {
     pub link: LinkSpec,
     pub network: Option<NetworkName>,
     pub vlan: Option<VlanId>,
@@ -295,8 +301,8 @@ pub struct ResolvedLinkArg {
 }
 
 /// Resolves a LINK argument on this host.
-pub fn resolve_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedLinkArg> {
-    let only = |link| ResolvedLinkArg {
+pub fn resolve_attach_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedAttachLinkArg> {
+    let only = |link| ResolvedAttachLinkArg {
         link,
         peer: None,
         network: None,
@@ -320,7 +326,7 @@ pub fn resolve_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedLinkArg> 
                 // A placeholder: the real name depends on both ends, which are not known yet.
                 name: "wire".parse()?,
             };
-            Ok(ResolvedLinkArg {
+            Ok(ResolvedAttachLinkArg {
                 peer: Some(VethPeerSpec::new(target)),
                 ..only(link)
             })
@@ -330,7 +336,7 @@ pub fn resolve_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedLinkArg> 
 }
 
 /// The bridge and the VLAN of a network.
-fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedLinkArg> {
+fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedAttachLinkArg> {
     let spec = find(ctx, &name)?.ok_or_else(|| {
         Error::not_found(format!("there is no network `{name}`"))
             .with_hint("see `netpipe network list`")
@@ -345,7 +351,7 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedL
         }
         None if spec.is_routed() => (
             LinkKind::Routed,
-            lookup::find_routed_network_gateway(ctx, Some(&name))?.0,
+            lookup::require_router_attach_point(ctx, Some(&name))?.0,
         ),
         None => {
             return Err(Error::usage(format!("network `{name}` names no bridge"))
@@ -353,7 +359,7 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedL
                 .with_hint("for an isolated network with its own gateway, add the network with --tenant NAME"));
         }
     };
-    Ok(ResolvedLinkArg {
+    Ok(ResolvedAttachLinkArg {
         link: LinkSpec {
             kind: Some(kind),
             name: link,
@@ -367,7 +373,7 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedL
 
 /// The default network of an attachment: the one named after its link and VLAN, or the one
 /// registered for them.
-pub fn default_network_for_request(
+pub fn choose_network_name_by_link_and_vlan(
     all: &[(NetworkName, NetworkSpec)],
     request: &AttachRequest,
     link: &IfName,
@@ -457,7 +463,7 @@ pub fn reserve_address(
         ctx,
         name,
         spec.as_ref(),
-        AddressRequester::Reservation,
+        AddressRequesterKind::Reservation,
         &[ip],
     )?;
     write_reservation(ctx, name, ip, note)

@@ -15,7 +15,7 @@ use netpipe_spec::{
 /// Gives a network that is still as the caller saw it exactly these defaults and this exit, all or nothing.
 /// With `ipv6`, it gets a free IPv6 subnet unless it has one. Returns whether it has changed.
 /// `update_members` is that of [`network_update::replace_network`].
-pub fn set_access_lists_exit_and_ipv6(
+pub fn store_network_access_lists_exit_ipv6(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
@@ -44,13 +44,13 @@ pub fn set_access_lists_exit_and_ipv6(
         network_update::replace_network(ctx, name, before, &after, &[], update_members)?;
         // A network that was removed with its last Docker network would come back without them.
         network_records::mark_network_permanent(ctx, name)?;
-        netpipe_host::setup::sync_devices_or_warn(ctx);
+        netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
         Ok(after != *before)
     })
 }
 
 /// Warns of the access lists and the exit that a network keeps although a repeated command has omitted them.
-pub fn warn_of_kept_settings(
+pub fn warn_of_kept_access_lists_and_exit(
     ctx: &Context,
     name: &NetworkName,
     asked: &NetworkSpec,

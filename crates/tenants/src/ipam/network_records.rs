@@ -11,7 +11,7 @@ use netpipe_host::setup;
 use netpipe_plan::router::{allocation, renumber};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_registry::tenant_numbers::UsedTenantNumbers;
+use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_registry::{MAX_CAS_ATTEMPTS, host};
 use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantName};
 use netpipe_sys::capability::{self, Capability};
@@ -69,10 +69,10 @@ pub(super) fn write_and_converge(
         let chosen = spec
             .tenant
             .as_ref()
-            .map(|it| allocate_tenant_number(ctx, it, &all));
+            .map(|it| recycle_and_choose_tenant_number(ctx, it, &all));
         let (router, numbers) = chosen.transpose()?.unzip();
         let record = NetworkRecord {
-            segment: allocation::choose_segment_number(name, &spec, &all),
+            segment: allocation::choose_layer2_segment_number(name, &spec, &all),
             max_connections: all
                 .iter()
                 .filter(|(_, other)| other.spec.tenant == spec.tenant)
@@ -107,20 +107,20 @@ pub(super) fn write_and_converge(
 }
 
 /// Chooses a tenant's number. In a fabric it also returns the record of spent numbers, if that has to be written.
-fn allocate_tenant_number(
+fn recycle_and_choose_tenant_number(
     ctx: &Context,
     tenant: &TenantName,
     all: &[NamedNetworkRecord],
-) -> Result<(u16, Option<UsedTenantNumbers>)> {
+) -> Result<(u16, Option<UsedOrRetiredTenantNumbers>)> {
     if ctx.fabric_overlay().is_none() {
         return Ok((
-            allocation::choose_tenant_number(tenant, all, &UsedTenantNumbers::default())?,
+            allocation::choose_tenant_number(tenant, all, &UsedOrRetiredTenantNumbers::default())?,
             None,
         ));
     }
     let (registry, kv) = (ctx.registry()?, ctx.records.kv()?);
     let used = all.iter().filter_map(|(_, one)| one.router).collect();
-    let recycle = |numbers: &mut UsedTenantNumbers| {
+    let recycle = |numbers: &mut UsedOrRetiredTenantNumbers| {
         numbers.free_removed_tenant_numbers(&used, unix_now_secs(), || {
             let (hosts, agents) = (FabricHosts::read(kv)?, host::list_running_agents(kv)?);
             Ok(hosts.0.keys().all(|name| agents.contains_key(name)))
@@ -147,7 +147,7 @@ pub(super) fn delete_networks(ctx: &Context, all: &[NamedNetworkRecord]) -> Resu
         if all.iter().all(|(_, one)| one.spec.is_managed()) {
             freed.release_idle_addresses(&names, |_| true)?;
         }
-        mark_tenant_numbers_used(ctx, all)?;
+        write_used_tenant_numbers_to_store(ctx, all)?;
         ctx.registry()?.delete_networks(&names)?;
         converge_or_roll_back(ctx, all, &[], &[], &|_| Ok(()))
     })
@@ -162,7 +162,7 @@ pub(super) fn delete_if_unchanged(ctx: &Context, network: NamedNetworkRecord) ->
     let [(name, record)] = &all;
     idle_reservations::with_reservation_rollback(ctx, |freed| {
         freed.remove_affected_services(&[name], |_| true)?;
-        mark_tenant_numbers_used(ctx, &all)?;
+        write_used_tenant_numbers_to_store(ctx, &all)?;
         match ctx.registry()?.delete_network_if_unchanged(name, record)? {
             true => Ok(()),
             false => Err(Error::conflict(format!("network `{name}` is in use again"))),
@@ -183,12 +183,12 @@ pub(super) fn mark_network_permanent(ctx: &Context, name: &NetworkName) -> Resul
         ..before.clone()
     };
     registry.update_network(name, &before, &after)?;
-    setup::sync_devices_or_warn(ctx);
+    setup::sync_cdi_and_podman_networks_or_warn(ctx);
     Ok(())
 }
 
 /// Notes the tenants' numbers as spent in a fabric. A join or an earlier release may have brought the tenants.
-fn mark_tenant_numbers_used(ctx: &Context, all: &[NamedNetworkRecord]) -> Result<()> {
+fn write_used_tenant_numbers_to_store(ctx: &Context, all: &[NamedNetworkRecord]) -> Result<()> {
     if ctx.fabric_overlay().is_some() {
         ctx.registry()?.update_tenant_numbers(|numbers| {
             numbers.mark_used(all.iter().filter_map(|(_, one)| one.router));
@@ -284,7 +284,7 @@ fn restore_network_record(ctx: &Context, (name, record): &NamedNetworkRecord) ->
     for _ in 0..MAX_CAS_ATTEMPTS {
         let (revision, mut all) = registry.networks_with_revision()?;
         all.retain(|(other, _)| other != name);
-        let record = renumber::network_with_free_numbers(
+        let record = renumber::with_free_tenant_and_segment_numbers(
             name,
             record.clone(),
             &all,

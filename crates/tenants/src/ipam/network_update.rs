@@ -39,7 +39,7 @@ pub fn replace_network(
 ) -> Result<()> {
     let old = &before.spec;
     let mut after = after.clone();
-    after.original = legacy_member_settings_to_store(ctx, name, before, &after.spec)?;
+    after.original = network_baseline_for_legacy_members(ctx, name, before, &after.spec)?;
 
     idle_reservations::with_reservation_rollback(ctx, |freed| {
         let admit = |new: &NetworkSpec| {
@@ -56,7 +56,7 @@ pub fn replace_network(
             }
             ctx.registry()?
                 .require_addresses_in_subnets(name, new, &released)?;
-            require_new_gateway_ips_free(ctx, name, old, new)
+            reclaim_and_check_new_gateway_ips(ctx, name, old, new)
         };
         let request = after.spec.clone().into();
         network_records::write_and_converge(
@@ -73,7 +73,7 @@ pub fn replace_network(
 }
 
 /// The value of [`NetworkRecord::original`] after a change to `new`.
-pub fn legacy_member_settings_to_store(
+pub fn network_baseline_for_legacy_members(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
@@ -113,7 +113,7 @@ fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> boo
 }
 
 /// Refuses the new gateways of a network if containers have those addresses.
-pub fn require_new_gateway_ips_free(
+pub fn reclaim_and_check_new_gateway_ips(
     ctx: &Context,
     name: &NetworkName,
     old: &NetworkSpec,
@@ -163,7 +163,7 @@ pub fn validate_network_change(
         network::require_port_security_on_segment(ctx, new, Some(name))?;
     }
     reject_change_to_docker_network(ctx, name, old, new)?;
-    reject_change_to_docker_pool(name, before, new)?;
+    reject_subnet_change_of_docker_pool(name, before, new)?;
 
     let members = list_affected_members(ctx, name, before, new)?;
     let original = settings_of_legacy_members(before, &members);
@@ -290,7 +290,7 @@ fn reject_change_to_docker_network(
 }
 
 /// A network of another driver that takes its addresses from netpipe has no record, but excludes its gateway.
-fn reject_change_to_docker_pool(
+fn reject_subnet_change_of_docker_pool(
     name: &NetworkName,
     before: &NetworkRecord,
     new: &NetworkSpec,

@@ -62,7 +62,7 @@ pub fn complete_network_spec(
         ];
         let mut used = HostAddressUsage::read(&mut host, &spec, families)?;
         if let Some(known) = known {
-            copy_used_gateways_to_spec(ctx, name, known, &mut spec)?;
+            carry_over_gateways_on_subnet_resize(ctx, name, known, &mut spec)?;
             // The host gives up the old gateways of a network with NAT that is being changed.
             let own = Vec::from_iter(
                 crate::managed_network::gateway_addresses(known).filter(|_| known.nat),
@@ -78,7 +78,11 @@ pub fn complete_network_spec(
             let had = had.find(|one| one.is_ipv6() == ipv6).copied();
             let taken = others().flat_map(|(_, spec)| spec.subnets.iter().copied());
             let free = || {
-                used.find_free_subnet(&mut host, ipv6, taken.chain(read_remote_host_subnets(ctx)?))
+                used.find_free_subnet(
+                    &mut host,
+                    ipv6,
+                    taken.chain(read_lan_subnets_of_fabric_hosts(ctx)?),
+                )
             };
             spec.subnets.push(had.map_or_else(free, Ok)?);
         }
@@ -104,7 +108,7 @@ pub fn complete_network_spec(
             for subnet in spec.subnets.iter().filter(is_new) {
                 used.reject_overlapping_subnet(&mut host, *subnet)?;
             }
-            reject_vlan_in_use(ctx, &mut host, name, &spec)?;
+            reject_vlan_used_by_host_or_container(ctx, &mut host, name, &spec)?;
         }
     } else if known != Some(&spec) {
         allocation::reject_network_conflict(&spec, others())?;
@@ -113,7 +117,7 @@ pub fn complete_network_spec(
 }
 
 /// A subnet in use keeps its gateway when it is resized, even if that is no longer its first address.
-fn copy_used_gateways_to_spec(
+fn carry_over_gateways_on_subnet_resize(
     ctx: &Context,
     name: &NetworkName,
     known: &NetworkSpec,
@@ -152,7 +156,7 @@ fn require_fabric_mtu_for_ipv6(ctx: &Context, spec: &NetworkSpec) -> Result<()> 
 }
 
 /// The subnets that the other hosts of a fabric are in.
-fn read_remote_host_subnets(ctx: &Context) -> Result<Vec<IpNetwork>> {
+fn read_lan_subnets_of_fabric_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
     if ctx.fabric_overlay().is_none() {
         return Ok(Vec::new());
     }
@@ -186,7 +190,7 @@ impl HostAddressUsage {
             }
         }
         if spec.tenant.is_some() {
-            links::filter_out_tenant_addresses(host, &mut used.addresses)?;
+            links::filter_out_host_ips_in_tenants(host, &mut used.addresses)?;
         }
         Ok(used)
     }
@@ -198,7 +202,7 @@ impl HostAddressUsage {
         ipv6: bool,
         taken: impl Iterator<Item = IpNetwork>,
     ) -> Result<IpNetwork> {
-        let routed = route::list_destinations(host);
+        let routed = route::list_destinations_in_all_tables(host);
         let routed = routed.or_fail_with(|| "cannot read the host's routes".into())?;
         let routed = routed
             .into_iter()
@@ -210,10 +214,13 @@ impl HostAddressUsage {
             .filter_map(|route| route.gateway.map(IpNetwork::from));
         let own = self.addresses.iter().map(|one| one.ip);
         let used: Vec<_> = routed.chain(routers).chain(own).chain(taken).collect();
-        allocation::find_free_subnet(ipv6, &used, &StoreId::random().to_string()).ok_or_else(|| {
-            Error::conflict("the host or other networks use all subnets that netpipe chooses from")
+        allocation::find_free_subnet_for_new_network(ipv6, &used, &StoreId::random().to_string())
+            .ok_or_else(|| {
+                Error::conflict(
+                    "the host or other networks use all subnets that netpipe chooses from",
+                )
                 .with_hint("pass --subnet")
-        })
+            })
     }
 
     /// Whether it is the bridge's own address in just this subnet.
@@ -333,7 +340,7 @@ fn find_free_vlan(
 }
 
 /// Refuses a VLAN in which the tenant would not be alone.
-fn reject_vlan_in_use(
+fn reject_vlan_used_by_host_or_container(
     ctx: &Context,
     host: &mut NetlinkSocket,
     name: &NetworkName,

@@ -35,7 +35,7 @@ pub struct LocalTenantOverview {
     pub attachments: Vec<AttachmentRecord>,
 }
 
-pub fn list(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
+pub fn list_local_overviews(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
     let served = lookup::read_managed_networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for record in ctx
@@ -66,8 +66,8 @@ pub fn list(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
     served.tenants.iter().map(tenant).collect()
 }
 
-pub fn find(ctx: &Context, name: &TenantName) -> Result<LocalTenantOverview> {
-    let mut all = list(ctx)?;
+pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalTenantOverview> {
+    let mut all = list_local_overviews(ctx)?;
     if let Some(at) = all.iter().position(|one| one.name == *name) {
         return Ok(all.swap_remove(at));
     }
@@ -88,7 +88,7 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelecto
         .filter(|(_, it)| it.spec.tenant.as_ref() == Some(name));
     // The change makes its network permanent, so one that is permanent already is the first choice.
     match own.min_by_key(|(_, record)| record.is_declared_by_docker()) {
-        Some((network, record)) => network_defaults::set_access_lists_exit_and_ipv6(
+        Some((network, record)) => network_defaults::store_network_access_lists_exit_ipv6(
             ctx,
             network,
             record,
@@ -98,13 +98,13 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelecto
             &|_| Ok(()),
         )
         .map(drop),
-        None => find(ctx, name).map(drop),
+        None => require_local_overview(ctx, name).map(drop),
     }
 }
 
 /// Gives a tenant a limit on its connections, or the default.
 pub fn set_connection_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<()> {
-    find(ctx, name)?;
+    require_local_overview(ctx, name)?;
     with_error_context(&format!("cannot change tenant `{name}`"), || {
         network_records::require_net_admin()?;
         let before = write_connection_limit(ctx, name, most)?;
@@ -143,7 +143,7 @@ fn write_connection_limit(
 }
 
 /// Removes all networks of a tenant, or none if one is in use. Returns their names.
-pub fn delete(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
+pub fn delete_with_all_networks(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
     with_error_context(&format!("cannot remove tenant `{name}`"), || {
         let (_, mut all) = ctx.registry()?.networks_with_revision()?;
         all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
@@ -152,7 +152,7 @@ pub fn delete(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
             return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| Vec::new());
         }
         network_records::delete_networks(ctx, &all)?;
-        setup::sync_devices_or_warn(ctx);
+        setup::sync_cdi_and_podman_networks_or_warn(ctx);
         Ok(all.into_iter().map(|(name, _)| name).collect())
     })
 }

@@ -42,14 +42,14 @@ pub struct ManagedNetworks {
 
 /// One tenant among the served networks.
 #[derive(Clone, Copy)]
-pub struct ManagedTenantRef<'s> {
+pub struct TenantNameAndManagedNetworks<'s> {
     pub served: &'s ManagedNetworks,
     pub name: &'s TenantName,
 }
 
 impl ManagedNetworks {
-    pub fn for_tenant<'s>(&'s self, name: &'s TenantName) -> ManagedTenantRef<'s> {
-        ManagedTenantRef { served: self, name }
+    pub fn for_tenant<'s>(&'s self, name: &'s TenantName) -> TenantNameAndManagedNetworks<'s> {
+        TenantNameAndManagedNetworks { served: self, name }
     }
 
     /// The number of the network's tenant.
@@ -110,7 +110,7 @@ impl ManagedNetworks {
 }
 
 /// A network's router, as an attachment needs it. None for a network without a tenant.
-pub fn network_to_router_gateway(
+pub fn network_to_router_attach_point(
     name: &NetworkName,
     spec: NetworkSpec,
     store: StoreId,

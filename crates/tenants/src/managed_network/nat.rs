@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ipnetwork::IpNetwork;
 
 use super::{ManagedNetworks, gateway_addresses};
-use crate::connection_rate_limit::ConnectionRateLimits;
+use crate::connection_rate_limit::ConntrackSizeAndTenantShares;
 use netpipe_plan::router::names;
 use netpipe_spec::{IfName, NetworkName};
 use netpipe_sys::firewall::{LinkAndSubnetMatch, MatchDirection};
@@ -22,7 +22,7 @@ pub struct HostNatConfig {
     /// The subnets of tenants that cross a bridge of the host.
     pub bridged: BTreeSet<(IfName, IpNetwork)>,
     /// None without tenants, or if the size of the host's table is not known.
-    pub rates: Option<ConnectionRateLimits>,
+    pub rates: Option<ConntrackSizeAndTenantShares>,
 }
 
 impl ManagedNetworks {
@@ -52,15 +52,15 @@ impl ManagedNetworks {
         }
         if let Some(size) = self
             .table_size
-            .filter(|size| ConnectionRateLimits::default_tenant_burst(*size) > 0)
+            .filter(|size| ConntrackSizeAndTenantShares::default_tenant_burst(*size) > 0)
         {
             let larger = self.tenants.iter().filter_map(|(name, number)| {
                 let most = *self.limits.get(name)?;
-                (most > ConnectionRateLimits::default_tenant_burst(size))
+                (most > ConntrackSizeAndTenantShares::default_tenant_burst(size))
                     .then(|| (names::host_uplink_ifname(*number), most))
             });
             let larger = larger.collect();
-            nat.rates = Some(ConnectionRateLimits { size, larger });
+            nat.rates = Some(ConntrackSizeAndTenantShares { size, larger });
         }
         nat
     }

@@ -31,7 +31,7 @@ pub(crate) enum AddressReuseCause {
     Outage,
 }
 
-pub(crate) fn read(ctx: &Context) -> Result<BlockedHostsByReusedIp> {
+pub(crate) fn read_reused_ip_blocklist_file(ctx: &Context) -> Result<BlockedHostsByReusedIp> {
     let unsaved = FabricFileName::Blocked
         .read_json(&per_boot_state_dir_path(&ctx.state_dir, "blocked"))
         .unwrap_or_default();
@@ -41,7 +41,11 @@ pub(crate) fn read(ctx: &Context) -> Result<BlockedHostsByReusedIp> {
 
 /// Writes the blocks if they have changed, or are not on the disk yet. While that is full they wait in /run, because
 /// an engine does not try a failed start again.
-pub(crate) fn write(ctx: &Context, all: &BlockedHostsByReusedIp, has_changed: bool) -> Result<()> {
+pub(crate) fn write_reused_ip_blocklist_file(
+    ctx: &Context,
+    all: &BlockedHostsByReusedIp,
+    has_changed: bool,
+) -> Result<()> {
     let (bytes, spare) = (
         encode(all)?,
         per_boot_state_dir_path(&ctx.state_dir, "blocked"),
@@ -56,7 +60,7 @@ pub(crate) fn write(ctx: &Context, all: &BlockedHostsByReusedIp, has_changed: bo
 }
 
 /// The sets of the pairs of a host and an address, for the packets that arrive and for those that leave.
-pub(crate) fn build_nft_sets(family: IpFamily) -> [NftSet; 2] {
+pub(crate) fn build_host_and_reused_ip_sets(family: IpFamily) -> [NftSet; 2] {
     let own = NftDataType::Address(family);
     [("blocked-in", NftDataType::Mac), ("blocked-out", own)].map(|(stem, host)| {
         NftSet::new(
@@ -90,7 +94,7 @@ pub(crate) fn build_drop_rules() -> ([NftRule; 2], [NftChain; 2]) {
                 SetKeyField::Address(family, Source),
             ],
         ];
-        for ((set, key), chain) in build_nft_sets(family)
+        for ((set, key), chain) in build_host_and_reused_ip_sets(family)
             .into_iter()
             .zip(keys)
             .zip(&mut chains)
@@ -106,15 +110,23 @@ pub(crate) fn build_drop_rules() -> ([NftRule; 2], [NftChain; 2]) {
 }
 
 /// The elements that a tenant's router needs in those sets.
-pub(crate) fn build_set_elements(ctx: &Context, tenant: &TenantName) -> Result<Vec<SetElement>> {
+pub(crate) fn build_host_and_reused_ip_elements(
+    ctx: &Context,
+    tenant: &TenantName,
+) -> Result<Vec<SetElement>> {
     let mut all = Vec::new();
-    for (ip, hosts) in read(ctx)?.remove(tenant).unwrap_or_default() {
+    for (ip, hosts) in read_reused_ip_blocklist_file(ctx)?
+        .remove(tenant)
+        .unwrap_or_default()
+    {
         for host in hosts.into_keys() {
             let ends = [
                 NftValue::Mac(names::host_overlay_mac(host)),
-                NftValue::Address(names::host_next_hop_ip(host, ip.is_ipv6())),
+                NftValue::Address(names::overlay_next_hop_ip_of_host(host, ip.is_ipv6())),
             ];
-            let both = build_nft_sets(IpFamily::from_ip(ip)).into_iter().zip(ends);
+            let both = build_host_and_reused_ip_sets(IpFamily::from_ip(ip))
+                .into_iter()
+                .zip(ends);
             all.extend(
                 both.map(|(set, host)| {
                     SetElement::new(set.name, &[host, NftValue::Address(ip)], &[])

@@ -10,7 +10,7 @@ use netpipe_spec::IfName;
 
 /// An attachment as the lists of others know it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MeshAttachmentIdentity {
+pub struct AttachmentIdAndAccessListNames {
     pub owner: AttachmentId,
     /// The outer end of its link, which a rename keeps.
     #[serde(default)]
@@ -18,7 +18,7 @@ pub struct MeshAttachmentIdentity {
     pub names: BTreeSet<String>,
 }
 
-impl MeshAttachmentIdentity {
+impl AttachmentIdAndAccessListNames {
     pub fn from_record(record: &AttachmentRecord) -> Self {
         let port = record.router_port.as_ref().or(record.host_ifname.as_ref());
         Self {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use member::MeshAttachmentIdentity;
+use member::AttachmentIdAndAccessListNames;
 use model::{Mesh, remote_host_of_address};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::Context;
@@ -25,7 +25,7 @@ use netpipe_registry::service::ServiceCatalog;
 use netpipe_registry::{attachment_list, host, keys};
 use netpipe_spec::{NetworkName, TenantName};
 use netpipe_store::{CacheContents, KvCache};
-use restore_pending::{HostsPendingRepublish, SavedMesh};
+use restore_pending::{HostsPendingRepublish, MeshStateFileContents};
 use services::MeshServices;
 
 pub struct MeshSnapshot {
@@ -43,7 +43,7 @@ fn decode_address_locations<'k>(
         let held: AddressRecord = decode(key, value.as_ref()).ok()?;
         let host = remote_host_of_address(&held, own)
             .or_else(|| held.has_owner_on_host(own).then_some(own));
-        Some((keys::parse_address(key)?.1, host?.to_owned()))
+        Some((keys::parse_network_and_ip(key)?.1, host?.to_owned()))
     });
     placed.collect()
 }
@@ -53,8 +53,8 @@ fn decode_remote_members<'k>(
     own: &str,
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
     held: impl Fn(&[u8]) -> Option<AddressRecord>,
-) -> BTreeMap<TenantName, BTreeMap<IpAddr, MeshAttachmentIdentity>> {
-    let (mut all, own) = (BTreeMap::new(), keys::attachments_prefix(own));
+) -> BTreeMap<TenantName, BTreeMap<IpAddr, AttachmentIdAndAccessListNames>> {
+    let (mut all, own) = (BTreeMap::new(), keys::one_host_attachments_prefix(own));
     for (key, value) in pairs.filter(|(key, _)| !key.starts_with(&own)) {
         let Ok(record) = attachment_list::decode_attachment(key, value.as_ref()) else {
             continue;
@@ -63,7 +63,7 @@ fn decode_remote_members<'k>(
             continue;
         };
         let members: &mut BTreeMap<_, _> = all.entry(tenant.clone()).or_default();
-        for (ip, member) in MeshAttachmentIdentity::address_map_from_record(&record) {
+        for (ip, member) in AttachmentIdAndAccessListNames::address_map_from_record(&record) {
             // The record of a container that is gone may still list an address that another has got since.
             let is_its = |held: AddressRecord| held.owner.as_ref() == Some(&record.owner);
             if !members.contains_key(&ip)
@@ -78,7 +78,7 @@ fn decode_remote_members<'k>(
 
 /// Adds the awaited hosts, and leaves out this host's addresses. A store from a backup, or from a voter that
 /// was off, may have hosts that were removed since, and those stay out.
-fn merge_pending_and_exclude_local(
+fn merge_awaited_hosts_drop_own_entries(
     mut mesh: Mesh,
     awaited: Option<&HostsPendingRepublish>,
     state_dir: &Path,
@@ -107,7 +107,7 @@ pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<MeshSnapshot> {
 }
 
 /// All hosts, and the names of their containers.
-pub(crate) fn read_with_members(ctx: &Context) -> Result<MeshSnapshot> {
+pub(crate) fn read_hosts_and_container_names(ctx: &Context) -> Result<MeshSnapshot> {
     read_from_store_or_cache(ctx, &[], Some(OptionalMeshData::Members))
 }
 
@@ -173,7 +173,7 @@ fn read_from_store_or_cache(
         awaited.drop_resolved_hosts(&mesh.hosts, is_back, unix_now_secs());
     }
     for name in networks {
-        let all = kv.get_prefix(&keys::addresses_prefix(name))?;
+        let all = kv.get_prefix(&keys::network_addresses_prefix(name))?;
         let all = all.iter().map(|pair| (&pair.key[..], &pair.value));
         mesh.places
             .insert((*name).clone(), decode_address_locations(&ctx.host, all));
@@ -189,7 +189,8 @@ fn read_from_store_or_cache(
     }
     // A store that was wiped or restored has lost this host too. That must cut nobody off.
     let is_current = mesh.hosts.0.contains_key(&ctx.host);
-    let mesh = merge_pending_and_exclude_local(mesh, awaited.as_ref(), &ctx.state_dir, &ctx.host);
+    let mesh =
+        merge_awaited_hosts_drop_own_entries(mesh, awaited.as_ref(), &ctx.state_dir, &ctx.host);
     Ok(MeshSnapshot { mesh, is_current })
 }
 
@@ -212,7 +213,7 @@ fn iter_key_values(pairs: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = (&[u8],
 /// The mesh of all tenants in a cache. Addresses and attachments are only copied, so that the cache does not wait
 /// while they are decoded.
 pub struct UndecodedMesh {
-    saved: SavedMesh,
+    saved: MeshStateFileContents,
     addresses: BTreeMap<NetworkName, KeyValuePairs>,
     attachments: KeyValuePairs,
     with_members: bool,
@@ -240,14 +241,15 @@ impl UndecodedMesh {
         let mut addresses = BTreeMap::new();
         for (key, value) in all.iter_prefix(&keys::networks_prefix()) {
             let record = decode::<NetworkRecord>(key, &value);
-            if let Some(name) = keys::parse_network(key)
+            if let Some(name) = keys::parse_network_name(key)
                 && record.is_ok_and(|record| record.spec.tenant.is_some())
             {
-                let found = copy(keys::addresses_prefix(&name));
+                let found = copy(keys::network_addresses_prefix(&name));
                 addresses.insert(name, found);
             }
         }
-        let (services, mut attachments) = (copy(keys::service_data_prefix()), Vec::new());
+        let (services, mut attachments) =
+            (copy(keys::services_ports_and_drains_prefix()), Vec::new());
         if with_members || !services.is_empty() {
             attachments = copy(keys::all_attachments_prefix());
         }
@@ -262,7 +264,7 @@ impl UndecodedMesh {
         }
         let moment = Some((restored.map_or(0, |it| it.at), all.revision()));
         Self {
-            saved: SavedMesh { mesh, moment },
+            saved: MeshStateFileContents { mesh, moment },
             addresses,
             attachments,
             with_members,
@@ -273,7 +275,7 @@ impl UndecodedMesh {
 
     /// The attachments of the other hosts.
     pub fn remote_attachments(&self, own: &str) -> SavedRemoteAttachments {
-        let (own, text) = (keys::attachments_prefix(own), |it| {
+        let (own, text) = (keys::one_host_attachments_prefix(own), |it| {
             String::from_utf8_lossy(it).into_owned()
         });
         let others = iter_key_values(&self.attachments).filter(|(key, _)| !key.starts_with(&own));
@@ -288,8 +290,8 @@ impl UndecodedMesh {
         cache: &KvCache,
         state_dir: &Path,
         own: &str,
-    ) -> (SavedMesh, Option<HostsPendingRepublish>) {
-        let SavedMesh { mut mesh, moment } = self.saved;
+    ) -> (MeshStateFileContents, Option<HostsPendingRepublish>) {
+        let MeshStateFileContents { mut mesh, moment } = self.saved;
         let held = |key: &[u8]| {
             cache.read_contents(|all| decode::<AddressRecord>(key, &all.get(key)?).ok())
         };
@@ -306,20 +308,21 @@ impl UndecodedMesh {
         // The drain of this host's shutdown is over at the next boot, even if the store cannot be told then.
         (catalog.drained).retain(|host, drain| host != own || drain.boot.is_none());
         mesh.services = MeshServices::from_catalog(catalog);
-        let mesh = merge_pending_and_exclude_local(mesh, self.awaited.as_ref(), state_dir, own);
-        (SavedMesh { mesh, moment }, self.awaited)
+        let mesh =
+            merge_awaited_hosts_drop_own_entries(mesh, self.awaited.as_ref(), state_dir, own);
+        (MeshStateFileContents { mesh, moment }, self.awaited)
     }
 }
 
 /// The mesh as the agent last saved it.
 pub fn read_saved_mesh(state_dir: &Path) -> Option<Mesh> {
-    SavedMesh::read(state_dir).map(|saved| saved.mesh)
+    MeshStateFileContents::read(state_dir).map(|saved| saved.mesh)
 }
 
 /// The keys and values of the other hosts' attachments, from which DNS answers after a start without the store.
 pub type SavedRemoteAttachments = BTreeMap<String, String>;
 
-pub fn read_saved_attachments(state_dir: &Path) -> SavedRemoteAttachments {
+pub fn read_cached_remote_attachments(state_dir: &Path) -> SavedRemoteAttachments {
     FabricFileName::Attachments
         .read_json(state_dir)
         .ok()
@@ -328,7 +331,7 @@ pub fn read_saved_attachments(state_dir: &Path) -> SavedRemoteAttachments {
 }
 
 /// The same if one of them has a listing for discovery, and otherwise none, without the cost of parsing them.
-pub fn read_saved_discovery_attachments(state_dir: &Path) -> SavedRemoteAttachments {
+pub fn read_cached_attachments_if_discovery_used(state_dir: &Path) -> SavedRemoteAttachments {
     let text = FabricFileName::Attachments
         .read_if_exists(state_dir)
         .ok()
@@ -341,7 +344,7 @@ pub fn read_saved_discovery_attachments(state_dir: &Path) -> SavedRemoteAttachme
 /// Keeps them for a boot without the store, and for a restore.
 pub fn save_to_disk(
     state_dir: &Path,
-    mesh: &SavedMesh,
+    mesh: &MeshStateFileContents,
     attachments: &SavedRemoteAttachments,
     awaited: Option<&HostsPendingRepublish>,
 ) -> Result<()> {

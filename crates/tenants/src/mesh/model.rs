@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::member::MeshAttachmentIdentity;
+use super::member::AttachmentIdAndAccessListNames;
 use super::services::{MeshBackend, MeshServices};
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::fabric::FabricHosts;
@@ -20,7 +20,7 @@ pub struct Mesh {
     pub places: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
     /// The names of the other hosts' containers. They are read only for access lists.
     #[serde(default)]
-    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, MeshAttachmentIdentity>>,
+    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, AttachmentIdAndAccessListNames>>,
     /// The services, and their backends on the other hosts. They are read only for the table of services.
     #[serde(default)]
     pub services: MeshServices,
@@ -32,7 +32,7 @@ pub enum MeshChange {
     /// The route to an address; none if no other host has the address any longer.
     Route(IpAddr, Option<StaticRoute<IfName>>),
     /// An address belongs to this container of another host.
-    Named(IpAddr, MeshAttachmentIdentity),
+    Named(IpAddr, AttachmentIdAndAccessListNames),
     /// This attachment of another host no longer has the address.
     Unnamed(IpAddr, AttachmentId),
     /// A new service has this address.

@@ -64,7 +64,7 @@ pub fn save_to_disk(ctx: &Context, claims: &FabricPortClaims) -> Result<()> {
 /// Whether the fabric's store was wiped, or is restored and still awaits the records of some host.
 fn may_store_be_incomplete(ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
-    if kv.get(&keys::node_key(&ctx.host))?.is_none() {
+    if kv.get(&keys::node_enrolment_key(&ctx.host))?.is_none() {
         return Ok(true);
     }
     let restored = kv.get(&keys::last_restore_key())?;
@@ -92,7 +92,11 @@ pub fn describe_attachment(record: &AttachmentRecord) -> String {
 }
 
 /// The error for a port that an attachment of some host has.
-pub fn port_in_use_error(protocol: PortProtocol, port: u16, holder: &AttachmentRecord) -> Error {
+pub fn published_port_taken_error(
+    protocol: PortProtocol,
+    port: u16,
+    holder: &AttachmentRecord,
+) -> Error {
     let (host, holder) = (
         escape_truncated(&holder.owner.host),
         describe_attachment(holder),
@@ -155,7 +159,7 @@ fn reject_ports_of_other_service(
         let its = FabricPortClaims::from_backends([record]).0.into_iter();
         let mut held = its.filter(|(port, service)| claims.0.get(port) == Some(service));
         if let Some(((protocol, port), _)) = held.find(|(port, _)| new.0.contains_key(port)) {
-            return Err(port_in_use_error(protocol, port, record));
+            return Err(published_port_taken_error(protocol, port, record));
         }
     }
     Ok(())

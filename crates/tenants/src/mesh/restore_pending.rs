@@ -20,7 +20,7 @@ use netpipe_store::Revision;
 
 /// The contents of [`FabricFileName::Mesh`].
 #[derive(Default, Serialize, Deserialize)]
-pub struct SavedMesh {
+pub struct MeshStateFileContents {
     #[serde(flatten)]
     pub mesh: Mesh,
     /// The time of the store's last restore, and its revision. An earlier release saves none.
@@ -28,7 +28,7 @@ pub struct SavedMesh {
     pub moment: Option<(u64, Revision)>,
 }
 
-impl SavedMesh {
+impl MeshStateFileContents {
     pub fn read(state_dir: &Path) -> Option<Self> {
         serde_json::from_str(&FabricFileName::Mesh.read_if_exists(state_dir).ok()??).ok()
     }
@@ -50,10 +50,18 @@ impl HostsPendingRepublish {
                 .ok()
         };
         let kept = read().filter(|kept| kept.restored == restored.at);
-        kept.unwrap_or_else(|| Self::new(SavedMesh::read(state_dir).unwrap_or_default(), restored))
+        kept.unwrap_or_else(|| {
+            Self::new(
+                MeshStateFileContents::read(state_dir).unwrap_or_default(),
+                restored,
+            )
+        })
     }
 
-    fn new(SavedMesh { mesh, moment }: SavedMesh, restored: &RestoreRecord) -> Self {
+    fn new(
+        MeshStateFileContents { mesh, moment }: MeshStateFileContents,
+        restored: &RestoreRecord,
+    ) -> Self {
         let knows_more =
             |moment: (u64, _)| moment.0 != restored.at && restored.backup_is_older_than(moment);
         let mesh = Some(mesh).filter(|_| moment.is_none_or(knows_more));
@@ -183,7 +191,7 @@ mod tests {
     }
 
     fn sample_pending_hosts(revision: Revision) -> HostsPendingRepublish {
-        let saved = SavedMesh {
+        let saved = MeshStateFileContents {
             mesh: sample_mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 3)]),
             moment: Some((0, revision)),
         };

@@ -108,8 +108,10 @@ pub(crate) fn plan_nat_changes(
         |key| ports || !is_route_localnet_sysctl(key),
     )?);
     if ports {
-        rest.extend(forwarding::plan_uplink_forwarding_sysctls(served));
-        rest.extend(uplink_addressing::plan_missing_tenant_routes(ctx, served)?);
+        rest.extend(forwarding::plan_forwarding_on_tenant_uplinks(served));
+        rest.extend(uplink_addressing::plan_missing_routes_to_snat_ips(
+            ctx, served,
+        )?);
     }
     rest.extend(forwarding::plan_global_ipv6_forwarding(
         ctx, &mut host, &nat, &mut lent,
@@ -216,7 +218,7 @@ pub(crate) fn plan_published_port_changes(
 }
 
 /// Only the change of the table that the recorded tunnels need. It touches no bridge either.
-pub(crate) fn plan_tunnel_guards(ctx: &Context) -> Result<ConvergePlan> {
+pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<ConvergePlan> {
     let served = lookup::read_managed_networks(ctx)?;
     let nat = served.nat_config();
     let owner = table_owner_comment(ctx.store_id()?);
@@ -249,7 +251,7 @@ fn build_desired_nat_table(
 ) -> Result<NftTable> {
     let mut table = nat.build_nft_table(
         ctx.store_id()?,
-        &forwarding::find_nat_only_forwarding(ctx, nat, lent)?,
+        &forwarding::find_links_forwarding_only_for_nat(ctx, nat, lent)?,
         bridges,
     );
     table

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use crate::managed_network::nat::HostNatConfig;
-use crate::nft::{match_any_bridge, regular_chain, rule};
+use crate::nft::{match_link_kind_bridge, regular_chain, rule};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::dns::server::is_engine_bridge;
@@ -130,7 +130,8 @@ impl EngineBridgeFilter {
             true => (BRIDGE_ALLOWLIST_CHAIN, NftExpr::NotIn(set, key)),
             false => ("no_listed_bridges", NftExpr::In(set, key)),
         };
-        let rule = rule!("an engine's network" => match_any_bridge(Destination), is_closed, Drop);
+        let rule =
+            rule!("an engine's network" => match_link_kind_bridge(Destination), is_closed, Drop);
         regular_chain(name, vec![rule])
     }
 }
@@ -202,7 +203,7 @@ fn has_docker_veth_port(host: &mut NetlinkSocket, bridge: &Link) -> Result<bool>
 }
 
 /// Whether the host has a bridge that only its ports could reveal as Docker's.
-pub fn has_unknown_bridge(ctx: &Context) -> Result<bool> {
+pub fn has_non_engine_non_netpipe_bridge(ctx: &Context) -> Result<bool> {
     let bridges = link::list_bridges(&mut ctx.open_host_netlink()?)
         .or_fail_with(|| "cannot list the bridges".into())?;
     Ok(bridges

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 
-use super::rules::NatOnlyForwarding;
+use super::rules::LinksForwardingOnlyForNat;
 use crate::change_plan::PlannedChange;
 use crate::managed_network::ManagedNetworks;
 use crate::managed_network::nat::HostNatConfig;
@@ -143,7 +143,7 @@ pub(crate) fn plan_sysctl_changes(
 
 /// Turns the uplinks' switches on again. Whoever turns the global one off turns them off too, and routers do not
 /// follow the host's routing: each change of it would have all of them compared.
-pub(crate) fn plan_uplink_forwarding_sysctls(served: &ManagedNetworks) -> Vec<PlannedChange> {
+pub(crate) fn plan_forwarding_on_tenant_uplinks(served: &ManagedNetworks) -> Vec<PlannedChange> {
     let mut keys = BTreeSet::new();
     for spec in served
         .networks
@@ -161,13 +161,13 @@ pub(crate) fn plan_uplink_forwarding_sysctls(served: &ManagedNetworks) -> Vec<Pl
 }
 
 /// What the host forwards only for NAT.
-pub(crate) fn find_nat_only_forwarding(
+pub(crate) fn find_links_forwarding_only_for_nat(
     ctx: &Context,
     nat: &HostNatConfig,
     lent: &NatUndoState,
-) -> Result<NatOnlyForwarding> {
+) -> Result<LinksForwardingOnlyForNat> {
     let (mut opened, of_routes) = (
-        NatOnlyForwarding::default(),
+        LinksForwardingOnlyForNat::default(),
         direct_route::list_forwarding_sysctls(ctx)?,
     );
     for (key, link) in &lent.switches {

@@ -11,8 +11,9 @@ use crate::managed_network::nat::HostNatConfig;
 use crate::nft::{
     AFTER_SRCNAT_PRIORITY, DSTNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY,
     LATE_SRCNAT_PRIORITY, NAT_TABLE, NDP_ICMPV6_TYPES, RAW_PRIORITY, base_chain, build_table,
-    build_unsolicited_input_drop_rules, link_local_subnets, loopback_subnet, match_any_bridge,
-    match_ipv6, match_link, match_not_link, published_port_dnat_rules, regular_chain, rule,
+    build_unsolicited_input_drop_rules, ipv4_loopback_subnet, link_local_subnets, match_ipv6,
+    match_link, match_link_kind_bridge, match_not_link, published_port_dnat_rules, regular_chain,
+    rule,
 };
 use crate::{access, connection_rate_limit};
 use netpipe_plan::router::DnatPortMapKind;
@@ -35,7 +36,7 @@ const TAILSCALE_SUBNETS: [(IpAddr, u8); 2] = [
 
 /// What the host forwards only because NAT needs it.
 #[derive(Debug, Default)]
-pub struct NatOnlyForwarding {
+pub struct LinksForwardingOnlyForNat {
     pub links: BTreeSet<(IfName, IpFamily)>,
     /// Set if IPv6 was turned on for all links at once, with those that may forward for direct routes.
     pub all_ipv6_but: Option<BTreeSet<IfName>>,
@@ -45,16 +46,16 @@ impl HostNatConfig {
     pub fn build_nft_table(
         &self,
         store: StoreId,
-        opened: &NatOnlyForwarding,
+        opened: &LinksForwardingOnlyForNat,
         bridges: &EngineBridgeFilter,
     ) -> NftTable {
         let [_, local] = link_local_subnets();
         // Translated, a neighbour's packet for 127.0.0.1 would no longer be a martian.
-        let mut publish = published_port_dnat_rules(&[loopback_subnet(), local]);
+        let mut publish = published_port_dnat_rules(&[ipv4_loopback_subnet(), local]);
         let (limits, counted) = self
             .rates
             .as_ref()
-            .map(connection_rate_limit::ConnectionRateLimits::build_chains_and_sets)
+            .map(connection_rate_limit::ConntrackSizeAndTenantShares::build_chains_and_sets)
             .unzip();
         // A chain of NAT sees only the first packet of each connection.
         let limited = limits
@@ -79,7 +80,7 @@ impl HostNatConfig {
             .as_ref()
             .map(|routes| self.build_inter_bridge_ipv6_chain(routes));
         leaving.extend(between.iter().map(|chain| {
-            rule!("routed" => match_ipv6(), match_any_bridge(Source), match_any_bridge(Destination), NftExpr::Jump(chain.name))
+            rule!("routed" => match_ipv6(), match_link_kind_bridge(Source), match_link_kind_bridge(Destination), NftExpr::Jump(chain.name))
         }));
         let engines = bridges.build_drop_chain();
         let forward = self.build_forward_rules(opened, engines.name);
@@ -149,7 +150,7 @@ impl HostNatConfig {
             for name in self.uplink_and_bridge_names() {
                 let (quickly, from) = (NftExpr::MayBeLoopback(end), match_link(Source, name));
                 rules.push(
-                    rule!("the host's loopback" => quickly, from, Within(end, loopback_subnet()), Drop),
+                    rule!("the host's loopback" => quickly, from, Within(end, ipv4_loopback_subnet()), Drop),
                 );
             }
             // With br_netfilter, the host would track and translate the frames of all tenants as one.
@@ -164,7 +165,7 @@ impl HostNatConfig {
 
     fn build_forward_rules(
         &self,
-        opened: &NatOnlyForwarding,
+        opened: &LinksForwardingOnlyForNat,
         engines: &'static str,
     ) -> Vec<NftRule> {
         let mut rules = vec![
@@ -217,7 +218,7 @@ impl HostNatConfig {
         if let Some(routes) = &opened.all_ipv6_but {
             rules.extend(self.build_container_ipv6_rules(routes));
             rules.push(
-                rule!("perhaps bridged" => match_ipv6(), match_any_bridge(Source), match_any_bridge(Destination), Accept),
+                rule!("perhaps bridged" => match_ipv6(), match_link_kind_bridge(Source), match_link_kind_bridge(Destination), Accept),
             );
             rules.push(rule!("the host is no router" => match_ipv6(), Drop));
         }
@@ -258,7 +259,7 @@ impl HostNatConfig {
         let mut left = vec![
             match_not_link(Destination, UPLINK_IFNAME_PATTERN),
             NftExpr::FromLocal,
-            match_any_bridge(Source),
+            match_link_kind_bridge(Source),
         ];
         left.extend(
             self.uplink_and_bridge_names()
@@ -290,7 +291,7 @@ impl HostNatConfig {
         // Containers at a published port have the uplink's address, so access lists need another one for the host.
         let (to, own) = (
             match_link(Destination, UPLINK_IFNAME_PATTERN),
-            Within(Source, loopback_subnet()),
+            Within(Source, ipv4_loopback_subnet()),
         );
         rules.push(rule!("ports at 127.0.0.1" => to, own, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));
         for name in self
@@ -300,7 +301,7 @@ impl HostNatConfig {
         {
             let to = match_link(Destination, name);
             rules.push(
-                rule!("ports at 127.0.0.1" => to, Within(Source, loopback_subnet()), Masquerade),
+                rule!("ports at 127.0.0.1" => to, Within(Source, ipv4_loopback_subnet()), Masquerade),
             );
         }
         rules

@@ -38,7 +38,7 @@ pub(crate) fn choose_and_store_range(ctx: &Context, served: &mut ManagedNetworks
     served.uplinks = choose_range(ctx, served)?;
     // Tenants that have traffic already need the way to their new addresses before any table names those.
     if nat_undo::state_file_exists(ctx) {
-        let mut changes = plan_missing_tenant_routes(ctx, served)?;
+        let mut changes = plan_missing_routes_to_snat_ips(ctx, served)?;
         changes.extend(super::forward_policy::plan_missing_accept_rules(
             &served.nat_config(),
         )?);
@@ -132,7 +132,7 @@ fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
 }
 
 /// Adds the host's routes to the tenants whose uplinks are up.
-pub(crate) fn plan_missing_tenant_routes(
+pub(crate) fn plan_missing_routes_to_snat_ips(
     ctx: &Context,
     served: &ManagedNetworks,
 ) -> Result<Vec<PlannedChange>> {
@@ -140,8 +140,8 @@ pub(crate) fn plan_missing_tenant_routes(
         return Ok(Vec::new());
     }
     let mut host = ctx.open_host_netlink()?;
-    let there =
-        static_route::list(&mut host).or_fail_with(|| "cannot read the host's routes".into())?;
+    let there = static_route::list_proto_static(&mut host)
+        .or_fail_with(|| "cannot read the host's routes".into())?;
     let there = BTreeSet::from_iter(there.iter().map(|route| route.to));
     let mut changes = Vec::new();
     let held = links::list_addresses(&mut host)?;

@@ -120,7 +120,7 @@ impl<'a> ObjectUsageReader<'a> {
         for docker in &engines.docker_networks {
             let is_user = match (object, record) {
                 (_, Some(NetworkBridgeOrTunnelRecord::Network(name, network))) => {
-                    is_used_by_docker_network(docker, name, network)
+                    docker_network_uses_netpipe_network(docker, name, network)
                 }
                 (NetworkBridgeOrTunnelName::Network(_), _) => false,
                 _ => links_of_docker_network(ctx, docker)?.contains(object),
@@ -205,7 +205,8 @@ pub fn objects_of_docker_network(
 ) -> Result<Vec<(NetworkBridgeOrTunnelName, bool)>> {
     let mut objects = links_of_docker_network(ctx, docker)?;
     for (name, network) in ctx.registry()?.network_record_results()? {
-        if network.is_ok_and(|network| is_used_by_docker_network(docker, &name, &network)) {
+        if network.is_ok_and(|network| docker_network_uses_netpipe_network(docker, &name, &network))
+        {
             objects.push(NetworkBridgeOrTunnelName::Network(name));
         }
     }
@@ -247,7 +248,7 @@ fn links_of_docker_network(
         .collect())
 }
 
-fn is_used_by_docker_network(
+fn docker_network_uses_netpipe_network(
     docker: &DockerNetworkRecord,
     name: &NetworkName,
     network: &NetworkRecord,

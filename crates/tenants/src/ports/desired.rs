@@ -30,8 +30,12 @@ pub fn to_l4_protocol(protocol: PortProtocol) -> L4Protocol {
 }
 
 /// Whether an attachment, or the one that it replaces, puts elements into a table.
-pub fn has_published_ports(record: &AttachmentRecord) -> bool {
-    !record.publish.is_empty() || record.replaces.as_deref().is_some_and(has_published_ports)
+pub fn attachment_publishes_ports(record: &AttachmentRecord) -> bool {
+    !record.publish.is_empty()
+        || record
+            .replaces
+            .as_deref()
+            .is_some_and(attachment_publishes_ports)
 }
 
 /// The same, or whether one of the two is in a tenant, whose access lists may name it.

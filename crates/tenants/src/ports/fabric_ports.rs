@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::desired::to_l4_protocol;
 use super::ingress::TABLE_NAME;
 use crate::change_plan::PlannedChange;
-use crate::managed_network::{ManagedNetworks, ManagedTenantRef};
+use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
 use crate::mesh::port_claims;
 use crate::nft::NAT_TABLE;
 use crate::{lookup, mesh, nft_diff};
@@ -65,7 +65,7 @@ pub struct LocalFabricPorts {
     pub forwards: BTreeSet<PortForward>,
     /// Whether NAT lacks one of them.
     pub is_due: bool,
-    /// A socket is not named here; [`find_conflicts`] looks up its process.
+    /// A socket is not named here; [`find_ports_taken_on_this_host`] looks up its process.
     pub conflicts: Vec<FabricPortConflict>,
 }
 
@@ -150,15 +150,17 @@ pub fn has_fabric_ports(ctx: &Context) -> Result<bool> {
 }
 
 /// The conflicts on this host.
-pub fn find_conflicts(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
+pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
     let mut all = LocalFabricPorts::read_for_host(ctx)?.conflicts;
     for one in all
         .iter_mut()
         .filter(|one| one.holder == UNNAMED_SOCKET_OWNER_TEXT)
     {
-        if let Some((_, words)) =
-            listeners::find_port_owner(to_l4_protocol(one.protocol), None, one.port..=one.port)
-        {
+        if let Some((_, words)) = listeners::find_first_used_port_and_process(
+            to_l4_protocol(one.protocol),
+            None,
+            one.port..=one.port,
+        ) {
             one.holder = words;
         }
     }
@@ -169,10 +171,10 @@ pub fn find_conflicts(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
 /// router that is yet to be created.
 pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
-    ManagedTenantRef {
+    TenantNameAndManagedNetworks {
         served,
         name: tenant,
-    }: ManagedTenantRef<'_>,
+    }: TenantNameAndManagedNetworks<'_>,
     netns: Option<&Netns>,
     hosts: Option<&FabricHosts>,
     is_current: bool,
@@ -193,7 +195,7 @@ pub(crate) fn plan_ingress_table_change(
 }
 
 /// The changes of an existing router whose tenant has got its first such port, or has lost its last.
-pub(crate) fn plan_router_ingress_changes(
+pub(crate) fn plan_ingress_setup_or_teardown(
     ctx: &Context,
     served: &ManagedNetworks,
     tenant: &TenantName,

@@ -182,7 +182,7 @@ fn build_reply_fwmark_rule() -> NftRule {
 fn build_prerouting_mark_rules(senders: &'static str) -> Vec<NftRule> {
     let sent = || NftExpr::Connection(ConntrackExpr::SentBy(Source));
     let next_hops = names::ip_with_prefix_len(
-        names::host_next_hop_ip(0, false),
+        names::overlay_next_hop_ip_of_host(0, false),
         names::NEXT_HOP_PREFIX_LEN,
     );
     let mut rules = vec![

@@ -17,7 +17,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{Context, agent, links};
 use netpipe_lookup::router::{self, RouterNetlinkDump, RouterNetnsHandle};
 use netpipe_plan::router::{
-    NetnsConfigObject, PortForward, desired_port_objects, names, tenant_snat_range,
+    NetnsConfigObject, PortForward, desired_objects_for_container_port, names, tenant_snat_range,
 };
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_registry::query::AttachmentFilter;
@@ -63,7 +63,11 @@ pub(crate) fn looks_fully_created(
 
 /// Whether a link is a container's port, or the loopback with the services' routes, and has just what it should. The
 /// cost does not grow with the other ports.
-pub fn is_router_port_in_sync(ctx: &Context, tenant: &TenantName, index: u32) -> Result<bool> {
+pub fn is_container_veth_or_lo_in_sync(
+    ctx: &Context,
+    tenant: &TenantName,
+    index: u32,
+) -> Result<bool> {
     let (name, served) = (
         names::router_netns_name(tenant, ctx.store_id()?),
         lookup::read_managed_networks(ctx)?,
@@ -84,14 +88,16 @@ pub fn is_router_port_in_sync(ctx: &Context, tenant: &TenantName, index: u32) ->
             .iter()
             .filter(|it| is_not_loopback_or_link_local6(it));
         let is_plain = link.up && given.all(|it| gateways.contains(&&it.ip.ip()));
-        return Ok(is_plain && services::table_matches_routes_and_links(Some(&netns), &there, &[])?);
+        return Ok(
+            is_plain && services::vips_have_routes_and_backends_veths(Some(&netns), &there, &[])?
+        );
     }
     let routed = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::HostEnd(&link.name)])?;
     let port = NetnsDiff::new(
         &name,
-        desired_container_port_objects(&served, &routed, &there),
+        desired_container_veth_config(&served, &routed, &there),
         Some(&netns),
         &there,
     )?;
@@ -100,7 +106,7 @@ pub fn is_router_port_in_sync(ctx: &Context, tenant: &TenantName, index: u32) ->
 
 /// What a plan may do beyond keeping a router as it should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RouterConvergeMode {
+pub(crate) enum RouterCreateOrRemovePolicy {
     /// A router without networks stays while containers are on it, for the store may be the wrong one.
     None,
     /// The same, and access lists and services with an intact frame count as right.
@@ -119,7 +125,7 @@ pub(crate) fn plan_router_changes(
     served: &ManagedNetworks,
     tenant: &TenantName,
     gone: &[NamedNetworkSpec],
-    leeway: RouterConvergeMode,
+    leeway: RouterCreateOrRemovePolicy,
 ) -> Result<Vec<PlannedChange>> {
     let store = ctx.store_id()?;
     let (name, mark) = (
@@ -128,7 +134,7 @@ pub(crate) fn plan_router_changes(
     );
     let mut open = RouterNetnsHandle::open(&name)?;
     if open.is_none()
-        && leeway != RouterConvergeMode::Make
+        && leeway != RouterCreateOrRemovePolicy::Make
         && !lookup::host_needs_router_for_networks(ctx, served, tenant)?
     {
         return Ok(Vec::new());
@@ -144,13 +150,13 @@ pub(crate) fn plan_router_changes(
     let Some(wanted) = wanted else {
         let force = matches!(
             leeway,
-            RouterConvergeMode::Force | RouterConvergeMode::Repair
+            RouterCreateOrRemovePolicy::Force | RouterCreateOrRemovePolicy::Repair
         );
         return Ok(plan_router_removal(name, &there, changes, force));
     };
     changes.extend(
         open.is_none()
-            .then(|| netns_diff::plan_netns_creation(&name)),
+            .then(|| netns_diff::plan_empty_netns_creation(&name)),
     );
     let site = RouterSnapshot {
         served,
@@ -164,14 +170,20 @@ pub(crate) fn plan_router_changes(
         )?,
     };
     // The lists come before all that forwards. A caller with one attachment converges that one's lists itself.
-    let is_whole = matches!(leeway, RouterConvergeMode::None | RouterConvergeMode::Force);
+    let is_whole = matches!(
+        leeway,
+        RouterCreateOrRemovePolicy::None | RouterCreateOrRemovePolicy::Force
+    );
     let mut rest = Vec::from_iter(access::plan_table_change(ctx, &site, is_whole)?);
     rest.extend(plan_links_routes_and_tables(ctx, &site, wanted)?);
     // The router's own table comes last, because it tells that the router is complete.
     let last = rest.iter().rposition(PlannedChange::writes_nft_table);
     let last = last.unwrap_or(rest.len());
-    let services =
-        services::plan_service_changes(ctx, &site, is_whole || leeway == RouterConvergeMode::Make)?;
+    let services = services::plan_service_changes(
+        ctx,
+        &site,
+        is_whole || leeway == RouterCreateOrRemovePolicy::Make,
+    )?;
     rest.splice(last..last, services);
     // A missing namespace explains all other differences.
     changes.extend(rest.into_iter().map(|change| {
@@ -193,8 +205,8 @@ fn plan_extra_link_deletion(
     wanted: Option<&DesiredRouter>,
     gone: &[NamedNetworkSpec],
 ) -> Vec<PlannedChange> {
-    let present = netns_diff::link_names_matching(there, names::is_infrastructure_ifname);
-    let mut all = &present | &vlan_link::vlan_link_names(gone).collect();
+    let present = netns_diff::link_names_matching(there, names::is_uplink_vlan_tunnel_or_bridge);
+    let mut all = &present | &vlan_link::vlan_veth_names_of_networks(gone).collect();
     if let Some(router) = wanted {
         all.retain(|name| !router.inside.contains(&NetnsConfigObject::Up(name.clone())));
     }
@@ -230,7 +242,8 @@ fn plan_router_removal(
     );
     let mut links = there.links.values();
     if !force
-        && links.any(|link| link.peer_elsewhere && !names::is_infrastructure_ifname(&link.name))
+        && links
+            .any(|link| link.peer_elsewhere && !names::is_uplink_vlan_tunnel_or_bridge(&link.name))
     {
         change.steps = Err(
             Error::conflict("its tenant has no network, and containers are on it")
@@ -247,7 +260,7 @@ fn plan_router_removal(
 
 /// The ports that the tenant's routed attachments have in the router. A missing port is its attachment's to
 /// make.
-fn desired_container_port_objects(
+fn desired_container_veth_config(
     served: &ManagedNetworks,
     routed: &[AttachmentRecord],
     there: &RouterNetlinkDump,
@@ -267,7 +280,7 @@ fn desired_container_port_objects(
                 }
             }
             let bridge = spec.layer2.then(|| names::bridge_ifname(name));
-            items.extend(desired_port_objects(
+            items.extend(desired_objects_for_container_port(
                 port,
                 &addresses,
                 &spec.gateways,
@@ -293,7 +306,7 @@ fn plan_links_routes_and_tables(
     } = *site;
     let mut host = ctx.open_host_netlink()?;
     let (mut wanted, mut is_current) = (
-        &router.inside | &desired_container_port_objects(served, routed, there),
+        &router.inside | &desired_container_veth_config(served, routed, there),
         true,
     );
     // The routes of service addresses are compared with the table of services.
@@ -301,7 +314,7 @@ fn plan_links_routes_and_tables(
     // The hosts of the fabric, if they all open a port of the tenant.
     let mut hosts = None;
     if served.overlay.is_some() {
-        lookup::reject_router_of_removed_tenant(ctx, served, tenant, there)?;
+        lookup::reject_reuse_of_removed_tenants_router(ctx, served, tenant, there)?;
         let networks: Vec<_> = served
             .networks_of_tenant(tenant)
             .map(|(name, _)| name)
@@ -342,8 +355,14 @@ fn plan_links_routes_and_tables(
     }
     let mut prepared = vlan_link::AlreadyPlannedBridges::new();
     for leg in &router.legs {
-        let (change, is_new) =
-            vlan_link::plan_vlan_link_change(ctx, &mut host, &router, there, leg, &mut prepared);
+        let (change, is_new) = vlan_link::plan_veth_into_bridge_vlan(
+            ctx,
+            &mut host,
+            &router,
+            there,
+            leg,
+            &mut prepared,
+        );
         let link = &leg.pair.inside;
         comparison.new.extend(is_new.then(|| link.clone()));
         if change.as_ref().is_some_and(|change| change.steps.is_err()) {
@@ -415,8 +434,8 @@ fn plan_uplink_changes(
         |address: &addr::InterfaceAddress| NetnsConfigObject::Address(name.clone(), address.ip);
     has.extend(held.iter().map(item));
     has.insert(NetnsConfigObject::Mtu(name.clone(), link.mtu));
-    let mut routes =
-        static_route::list(host).or_fail_with(|| "cannot read the host's routes".into())?;
+    let mut routes = static_route::list_proto_static(host)
+        .or_fail_with(|| "cannot read the host's routes".into())?;
     // The administrator may route more to the uplink.
     routes.retain(|it| {
         it.link == Some(link.index)
@@ -519,7 +538,9 @@ fn plan_router_table_change(
         router
             .table
             .elements
-            .extend(mesh::blocked_addresses::build_set_elements(ctx, tenant)?);
+            .extend(mesh::blocked_addresses::build_host_and_reused_ip_elements(
+                ctx, tenant,
+            )?);
     }
     let read = netns.map(|netns| netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, true))?);
     // A new router has no connections that began without NAT.

@@ -11,7 +11,7 @@ use super::rules::{RouterTableInputs, build_router_table};
 use crate::managed_network::{ManagedNetworks, gateway_addresses};
 use crate::mesh::model::Mesh;
 use crate::{exit, underlay_firewall};
-use netpipe_plan::router::port::{build_route_object, desired_bridge_port_objects};
+use netpipe_plan::router::port::{build_route_object, port_master_and_up_objects};
 use netpipe_plan::router::{DesiredOverlayLink, NetnsConfigObject, names};
 use netpipe_spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
 use netpipe_sys::firewall::{NftExpr, NftTable};
@@ -58,7 +58,7 @@ pub struct RouterVlanLink {
     pub vlan: VlanId,
 }
 
-/// A router without the ports of containers, which `desired_port_objects` adds.
+/// A router without the ports of containers, which `desired_objects_for_container_port` adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredRouter {
     pub netns: String,
@@ -102,7 +102,7 @@ impl ManagedNetworks {
         let number = *self.tenants.get(tenant)?;
         let mark = names::router_owner_mark(tenant, store);
         let (mut inside, mut legs) = (
-            BTreeSet::from([NetnsConfigObject::Up(names::loopback_ifname())]),
+            BTreeSet::from([NetnsConfigObject::Up(names::lo_ifname())]),
             Vec::new(),
         );
         let (mut translated, mut internal) = (Vec::new(), Vec::new());
@@ -129,14 +129,14 @@ impl ManagedNetworks {
                         names::layer2_vxlan_ifname(network),
                         names::tenant_segment_to_vni(number, *segment),
                     );
-                    inside.extend(desired_bridge_port_objects(&name, bridge));
+                    inside.extend(port_master_and_up_objects(&name, bridge));
                     tunnels.push(overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store));
                 }
             }
             if let Some((bridge, vlan)) = spec.bridge.clone().zip(spec.vlan) {
                 let name = names::vlan_link_ifname(network);
                 match &own_bridge {
-                    Some(own) => inside.extend(desired_bridge_port_objects(&name, own)),
+                    Some(own) => inside.extend(port_master_and_up_objects(&name, own)),
                     None => inside.extend(
                         gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(&name, ip)),
                     ),
@@ -153,9 +153,8 @@ impl ManagedNetworks {
                 continue;
             }
             let own = spec.gateways.iter();
-            inside.extend(
-                own.map(|ip| NetnsConfigObject::Address(names::loopback_ifname(), (*ip).into())),
-            );
+            inside
+                .extend(own.map(|ip| NetnsConfigObject::Address(names::lo_ifname(), (*ip).into())));
             // Packets for free addresses end here, and nobody answers ARP for them.
             inside.extend(
                 spec.subnets
@@ -231,7 +230,7 @@ impl ManagedNetworks {
         if self.exits.contains_key(tenant) {
             let families = subnets.iter().map(IpNetwork::is_ipv6);
             inside.extend(families.map(|ipv6| {
-                exit::desired::kill_switch_neighbour_entry(&pair.inside, number, ipv6)
+                exit::desired::kill_switch_multicast_mac_neighbour(&pair.inside, number, ipv6)
             }));
         } else if route.is_some() {
             // The host ignores ARP from a link-local address that a VPN's rules route elsewhere.
@@ -251,7 +250,7 @@ impl ManagedNetworks {
         let is_stretched = names.any(|name| self.segments.contains_key(name));
         let overlay = self.overlay.as_ref().filter(|_| is_stretched);
         all.extend(overlay.map(|overlay| {
-            underlay_firewall::desired::build_bridged_vxlan_check_table(overlay, store)
+            underlay_firewall::desired::build_unverified_vxlan_bridge_table(overlay, store)
         }));
         all
     }

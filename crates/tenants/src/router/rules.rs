@@ -97,7 +97,7 @@ pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) 
         sets.extend(
             IpFamily::ALL
                 .into_iter()
-                .flat_map(blocked_addresses::build_nft_sets),
+                .flat_map(blocked_addresses::build_host_and_reused_ip_sets),
         );
     }
     forward.extend([

@@ -68,7 +68,7 @@ pub(crate) fn plan_bridge_setup(
 }
 
 /// The change that a leg needs, and whether its pair is made anew.
-pub(crate) fn plan_vlan_link_change(
+pub(crate) fn plan_veth_into_bridge_vlan(
     ctx: &Context,
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
@@ -230,7 +230,9 @@ pub(crate) fn plan_ovs_port_removal(ctx: &Context, name: &IfName, mark: &str) ->
 }
 
 /// The legs of networks that are gone.
-pub(crate) fn vlan_link_names(gone: &[NamedNetworkSpec]) -> impl Iterator<Item = IfName> {
+pub(crate) fn vlan_veth_names_of_networks(
+    gone: &[NamedNetworkSpec],
+) -> impl Iterator<Item = IfName> {
     let bridged = gone.iter().filter(|(_, spec)| spec.vlan.is_some());
     bridged.map(|(name, _)| names::vlan_link_ifname(name))
 }

@@ -14,7 +14,7 @@ use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::pool::AddressPool;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, RECORD_VERSION};
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_registry::service::{BackendServiceMembership, ServiceId, ServiceRecord};
+use netpipe_registry::service::{ServiceId, ServiceNameAndVips, ServiceRecord};
 use netpipe_spec::{NetworkName, NetworkSpec, ServiceName};
 
 type NamedNetworkRef<'n> = (&'n NetworkName, &'n NetworkSpec);
@@ -70,7 +70,7 @@ pub fn find_missing_services(
 }
 
 /// Refuses backends of these services where they cannot work. Changes nothing.
-pub fn validate_backend(
+pub fn check_network_allows_backends(
     ctx: &Context,
     names: &[ServiceName],
     network: Option<NamedNetworkRef<'_>>,
@@ -97,8 +97,8 @@ pub fn validate_backend(
     reject_outdated_agent(ctx, "services")
 }
 
-/// [`validate_backend`] for a network that is known by its name.
-pub fn validate_backend_by_network_name(
+/// [`check_network_allows_backends`] for a network that is known by its name.
+pub fn check_named_network_allows_backends(
     ctx: &Context,
     names: &[ServiceName],
     network: Option<&NetworkName>,
@@ -107,17 +107,17 @@ pub fn validate_backend_by_network_name(
         Some(name) => ctx.registry()?.network(name)?,
         None => None,
     };
-    validate_backend(ctx, names, network.zip(spec.as_ref()))
+    check_network_allows_backends(ctx, names, network.zip(spec.as_ref()))
 }
 
 /// For a preview: refuses all that [`ensure_backend_services`] would. `used` has the backend's own addresses.
-pub fn validate_service_creation(
+pub fn check_services_can_be_allocated(
     ctx: &Context,
     names: &[ServiceName],
     network: Option<NamedNetworkRef<'_>>,
     used: &[IpNetwork],
 ) -> Result<()> {
-    validate_backend(ctx, names, network)?;
+    check_network_allows_backends(ctx, names, network)?;
     let Some((network, tenant)) = network.zip(network.and_then(|(_, it)| it.tenant.as_ref()))
     else {
         return Ok(());
@@ -137,14 +137,14 @@ pub fn validate_service_creation(
     Ok(())
 }
 
-/// [`validate_service_creation`] for a drafted record among these networks.
-pub fn validate_services_for_record(
+/// [`check_services_can_be_allocated`] for a drafted record among these networks.
+pub fn check_record_services_allocatable(
     ctx: &Context,
     record: &AttachmentRecord,
     all: &NamedNetworkSpecs,
 ) -> Result<()> {
     let network = find_attachment_network(record, all);
-    validate_service_creation(ctx, &record.service_names(), network, &record.addresses)
+    check_services_can_be_allocated(ctx, &record.service_names(), network, &record.addresses)
 }
 
 fn find_attachment_network<'n>(
@@ -169,7 +169,7 @@ pub fn ensure_backend_services(
             return Err(Error::usage("the host cannot be a backend of a service")
                 .with_hint("give the service to a container"));
         }
-        validate_backend_by_network_name(ctx, &record.service_names(), record.network.as_ref())?;
+        check_named_network_allows_backends(ctx, &record.service_names(), record.network.as_ref())?;
     }
     let mut found = Vec::new();
     for (id, service) in record.service_ids().zip(record.services()) {
@@ -215,7 +215,7 @@ pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) ->
 fn find_or_create_service(
     ctx: &Context,
     backend: &AttachmentRecord,
-    (id, BackendServiceMembership { name, addresses }): (ServiceId, &BackendServiceMembership),
+    (id, ServiceNameAndVips { name, addresses }): (ServiceId, &ServiceNameAndVips),
     claimed: &mut CreatedServiceIds,
 ) -> Result<Vec<IpAddr>> {
     let registry = ctx.registry()?;

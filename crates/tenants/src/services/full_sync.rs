@@ -4,11 +4,11 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use super::desired::{self, Frontend, FrontendMap, hairpin_set_and_key};
+use super::desired::{self, BackendsByFrontend, Frontend, hairpin_set_and_key};
 use super::local_backends;
 use super::table::{self, SERVICES_TABLE};
 use crate::change_plan::{ConvergePlan, PlannedChange};
-use crate::managed_network::ManagedTenantRef;
+use crate::managed_network::TenantNameAndManagedNetworks;
 use crate::mesh::{self, MeshSnapshot, unreachable_hosts};
 use crate::router_snapshot::{self, RouterSnapshot};
 use crate::{lookup, netns_diff};
@@ -30,7 +30,7 @@ pub(crate) fn plan_service_changes(
 ) -> Result<Vec<PlannedChange>> {
     if !is_whole
         && site.netns.is_some()
-        && table_matches_routes_and_links(site.netns, site.there, site.routed)?
+        && vips_have_routes_and_backends_veths(site.netns, site.there, site.routed)?
     {
         return Ok(Vec::new());
     }
@@ -43,7 +43,7 @@ pub(crate) fn plan_service_changes(
 }
 
 /// Whether each service address has its route, and each backend of this host that is in force has its port.
-pub fn table_matches_routes_and_links(
+pub fn vips_have_routes_and_backends_veths(
     netns: Option<&Netns>,
     there: &RouterNetlinkDump,
     own: &[AttachmentRecord],
@@ -73,7 +73,7 @@ pub fn table_matches_routes_and_links(
     let (counts, _) = Frontend::Address(Ipv4Addr::UNSPECIFIED.into()).backend_count_key();
     let counts = BTreeSet::from_iter(table.read_set_elements(&counts).or_fail_with(cannot())?);
     Ok(
-        FrontendMap::from_set_elements(&counts).service_address_routes()
+        BackendsByFrontend::from_set_elements(&counts).service_address_routes()
             == table::existing_service_routes(there),
     )
 }
@@ -87,7 +87,8 @@ fn tenant_has_no_services(site: &RouterSnapshot<'_>, ctx: &Context) -> Result<bo
         && kv
             .get_prefix(&keys::tenant_services_prefix(site.tenant))?
             .is_empty()
-        && (ctx.fabric_overlay().is_none() || kv.get(&keys::node_key(&ctx.host))?.is_some()))
+        && (ctx.fabric_overlay().is_none()
+            || kv.get(&keys::node_enrolment_key(&ctx.host))?.is_some()))
 }
 
 fn desired_frontends(
@@ -95,10 +96,10 @@ fn desired_frontends(
     ctx: &Context,
     known: &MeshSnapshot,
     seen: &NftTableSnapshot,
-) -> Result<FrontendMap> {
+) -> Result<BackendsByFrontend> {
     let kept = match known.is_current {
-        true => FrontendMap::default(),
-        false => FrontendMap::from_set_elements(&seen.elements),
+        true => BackendsByFrontend::default(),
+        false => BackendsByFrontend::from_set_elements(&seen.elements),
     };
     let (offers, unreachable) = (
         &known.mesh.services,
@@ -157,10 +158,10 @@ fn plan_full_sync(
 /// Converges the whole table of a router, if that exists. The caller holds the lock of the services.
 pub(super) fn converge_table(
     ctx: &Context,
-    tenant: ManagedTenantRef<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     known: &OnceCell<MeshSnapshot>,
 ) -> Result<bool> {
-    let changes = router_snapshot::with_snapshot(ctx, tenant, |site| {
+    let changes = router_snapshot::with_freshly_read_snapshot(ctx, tenant, |site| {
         plan_full_sync(site, ctx, SERVICES_TABLE.open_in_netns(site.netns)?, known)
     })?;
     ConvergePlan::from(changes).apply(ctx, None)

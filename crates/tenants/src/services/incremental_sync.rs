@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use super::desired::{BackendOwnerHash, Frontend, FrontendMap, hairpin_set_and_key};
+use super::desired::{BackendOwnerHash, BackendsByFrontend, Frontend, hairpin_set_and_key};
 use super::table::{self, SERVICES_TABLE};
 use super::{full_sync, local_backends};
 use crate::change_plan::{ConvergePlan, PlannedChange};
@@ -42,7 +42,7 @@ impl PartialTableReader {
     fn plan_frontend_changes(
         ctx: &Context,
         tenant: &TenantName,
-        wanted: impl FnOnce(&mut Self) -> Result<FrontendMap>,
+        wanted: impl FnOnce(&mut Self) -> Result<BackendsByFrontend>,
     ) -> Result<IncrementalPlan> {
         let store = ctx.store_id()?;
         let name = names::router_netns_name(tenant, store);
@@ -60,7 +60,7 @@ impl PartialTableReader {
             seen,
         };
         let fronts = wanted(&mut delta)?;
-        let before = FrontendMap::from_set_elements(&delta.seen.elements);
+        let before = BackendsByFrontend::from_set_elements(&delta.seen.elements);
         let frame = services::desired::build_base_chains().chains;
         let read = delta.read_related_chains_and_elements(&before, &fronts, frame.keys());
         read.or_fail_with(SERVICES_TABLE.read_error_message())?;
@@ -80,7 +80,7 @@ impl PartialTableReader {
     fn read_frontends(
         &mut self,
         fronts: impl IntoIterator<Item = Frontend>,
-    ) -> KernelResult<FrontendMap> {
+    ) -> KernelResult<BackendsByFrontend> {
         for front in BTreeSet::from_iter(fronts) {
             let (set, key) = front.backend_count_key();
             let Some(element) = self.table.get_element(&set, &key)? else {
@@ -97,12 +97,12 @@ impl PartialTableReader {
                 self.seen.elements.insert(element);
             }
         }
-        Ok(FrontendMap::from_set_elements(&self.seen.elements))
+        Ok(BackendsByFrontend::from_set_elements(&self.seen.elements))
     }
 
     /// Reads all ports that backends of this host share.
     fn read_shared_port_maps(&mut self) -> KernelResult<()> {
-        for set in services::desired::shared_port_maps() {
+        for set in services::desired::nft_maps_for_replica_host_ports() {
             self.seen
                 .elements
                 .extend(self.table.read_set_elements(&set)?);
@@ -113,8 +113,8 @@ impl PartialTableReader {
     /// Reads the chains and the other elements that go with the fronts before and after the change.
     fn read_related_chains_and_elements<'f>(
         &mut self,
-        before: &FrontendMap,
-        after: &FrontendMap,
+        before: &BackendsByFrontend,
+        after: &BackendsByFrontend,
         frame: impl Iterator<Item = &'f String>,
     ) -> KernelResult<()> {
         let fronts = before.0.iter().chain(&after.0);
@@ -187,7 +187,7 @@ fn error_needs_full_sync(error: &Error) -> bool {
 }
 
 /// Whether it publishes a port on this host alone.
-fn has_host_local_ports(record: &AttachmentRecord) -> bool {
+fn attachment_has_non_fabric_ports(record: &AttachmentRecord) -> bool {
     record.publish.iter().any(|port| !port.fabric)
 }
 
@@ -207,7 +207,7 @@ fn desired_attachment_frontends(
     delta: &mut PartialTableReader,
     tenant: &TenantName,
     given: &[&AttachmentRecord],
-) -> Result<FrontendMap> {
+) -> Result<BackendsByFrontend> {
     let registry = ctx.registry()?;
     let mut now = Vec::new();
     for owner in BTreeSet::from_iter(given.iter().map(|it| &it.owner)) {
@@ -221,7 +221,7 @@ fn desired_attachment_frontends(
             .map(|it| BackendOwnerHash::for_local_attachment(it)),
     );
     // One attachment's ports may move the others to other ports of the uplink.
-    let with_ports = changed.iter().any(|it| has_host_local_ports(it));
+    let with_ports = changed.iter().any(|it| attachment_has_non_fabric_ports(it));
     if with_ports {
         delta
             .read_shared_port_maps()
@@ -261,7 +261,7 @@ fn desired_attachment_frontends(
 pub(crate) fn converge_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut changed = false;
     for (tenant, given) in group_attachments_by_tenant(records) {
-        let has_ports = given.iter().any(|it| has_host_local_ports(it));
+        let has_ports = given.iter().any(|it| attachment_has_non_fabric_ports(it));
         if given.iter().any(|it| it.backend.is_some())
             || has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some()
         {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::desired::{BackendOwnerHash, Frontend, FrontendMap};
-use crate::managed_network::ManagedTenantRef;
+use super::desired::{BackendOwnerHash, BackendsByFrontend, Frontend};
+use crate::managed_network::TenantNameAndManagedNetworks;
 use crate::mesh::services::MeshBackend;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -22,7 +22,7 @@ pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfNam
 pub(super) type BackendsWithEligibility<'r> = [(&'r AttachmentRecord, bool)];
 
 /// Adds the backends to their service addresses, and to their ports that every host opens.
-pub(super) fn add_to_frontends(fronts: &mut FrontendMap, all: &BackendsWithEligibility<'_>) {
+pub(super) fn add_to_frontends(fronts: &mut BackendsByFrontend, all: &BackendsWithEligibility<'_>) {
     for (record, is_in) in all.iter().filter(|(record, _)| !record.detaching) {
         let Some(offer) = MeshBackend::from_record(record) else {
             continue;
@@ -42,8 +42,8 @@ pub(super) fn add_to_frontends(fronts: &mut FrontendMap, all: &BackendsWithEligi
 /// Adds the backends to the ports that they share on this host. The port of the uplink depends on all that the host
 /// has `published`.
 pub(super) fn add_to_shared_port_frontends(
-    fronts: &mut FrontendMap,
-    tenant: ManagedTenantRef<'_>,
+    fronts: &mut BackendsByFrontend,
+    tenant: TenantNameAndManagedNetworks<'_>,
     published: &[AttachmentRecord],
     all: &BackendsWithEligibility<'_>,
 ) {

@@ -11,7 +11,7 @@ pub mod readiness;
 mod table;
 
 pub(crate) use full_sync::{
-    converge_all_routers, plan_service_changes, table_matches_routes_and_links,
+    converge_all_routers, plan_service_changes, vips_have_routes_and_backends_veths,
 };
 pub use incremental_sync::has_attachment_drift;
 pub(crate) use incremental_sync::{apply_remote_changes, converge_attachments, withdraw_backend};

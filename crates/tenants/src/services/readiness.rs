@@ -15,7 +15,7 @@ pub fn is_healthy_record_of_old_boot(record: &AttachmentRecord, boot: &str) -> b
 
 /// Whether each backend that the store calls healthy is so. During an outage the store cannot be corrected, but the
 /// backends may have returned as they were. Other listed containers need not, because many never restart.
-pub fn are_backends_current_since_boot(ctx: &Context) -> Result<bool> {
+pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
     let (now, boot) = (
         ctx.registry()?.health_tracked_attachments()?,
         ctx.boot_id()?,
@@ -29,7 +29,7 @@ pub fn are_backends_current_since_boot(ctx: &Context) -> Result<bool> {
     };
     let stored = ctx
         .records
-        .read_pre_outage_values(&keys::attachments_prefix(&ctx.host))?;
+        .read_pre_outage_values(&keys::one_host_attachments_prefix(&ctx.host))?;
     let mut stored = stored
         .iter()
         .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use super::desired::{
-    Frontend, FrontendMap, TABLE_NAME, build_table_layout, describe_patch, find_stale_flows,
+    BackendsByFrontend, Frontend, TABLE_NAME, build_table_layout, describe_patch, find_stale_flows,
 };
 use crate::change_plan::PlannedChange;
-use crate::incremental_table::IncrementalNftTable;
+use crate::incremental_table::PatchableNftTableDefinition;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_lookup::router::RouterNetlinkDump;
@@ -16,7 +16,7 @@ use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_spec::TenantName;
 
-pub(super) const SERVICES_TABLE: IncrementalNftTable = IncrementalNftTable {
+pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTableDefinition {
     name: TABLE_NAME,
     noun: "service",
     layout: build_table_layout,
@@ -27,13 +27,13 @@ pub(super) const SERVICES_TABLE: IncrementalNftTable = IncrementalNftTable {
 /// The routes that a router has for service addresses.
 pub(crate) fn existing_service_routes(there: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
     let Some(index) = there
-        .link_by_name(&names::loopback_ifname())
+        .link_by_name(&names::lo_ifname())
         .map(|link| link.index)
     else {
         return BTreeSet::new();
     };
     let own = there.routes.iter().filter(|it| it.link == Some(index));
-    own.map(|it| NetnsConfigObject::Route(it.with_link(Some(names::loopback_ifname()))))
+    own.map(|it| NetnsConfigObject::Route(it.with_link(Some(names::lo_ifname()))))
         .collect()
 }
 
@@ -74,7 +74,9 @@ pub fn read_active_backends(
     let seen = seen
         .or_fail_with(SERVICES_TABLE.read_error_message())?
         .unwrap_or_default();
-    let all = FrontendMap::from_set_elements(&seen.elements).0.into_iter();
+    let all = BackendsByFrontend::from_set_elements(&seen.elements)
+        .0
+        .into_iter();
     Ok(all
         .map(|(front, backends)| (front, backends.into_keys().collect()))
         .collect())

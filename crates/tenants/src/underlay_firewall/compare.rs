@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use super::desired::UnderlayPortsAndLinks;
+use super::desired::ControlPlanePortsAndLanLinks;
 use crate::change_plan::PlannedChange;
 use crate::nft::{UNDERLAY_FIREWALL_TABLE, table_owner_comment};
 use crate::nft_diff;
@@ -38,7 +38,7 @@ pub(crate) fn plan_host_table_change(
         return Err(nft_diff::foreign_table_error(UNDERLAY_FIREWALL_TABLE, how));
     }
     let store_ports = [own.fabric.client_port(), own.fabric.peer_port()];
-    let around = UnderlayPortsAndLinks {
+    let around = ControlPlanePortsAndLanLinks {
         control_port: own.fabric.control_port,
         store_ports: own.etcd.is_none().then_some(store_ports),
         etcd: external_etcd_addresses(own),

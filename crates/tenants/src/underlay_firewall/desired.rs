@@ -38,7 +38,7 @@ const LAN_LINKS_SET: &str = "lans";
 
 /// What a host's table depends on, besides the other hosts.
 #[derive(Debug, Default)]
-pub struct UnderlayPortsAndLinks {
+pub struct ControlPlanePortsAndLanLinks {
     pub control_port: u16,
     /// The ports of netpipe's members for clients and for each other, unless the store is an etcd.
     pub store_ports: Option<[u16; 2]>,
@@ -128,7 +128,7 @@ pub(crate) fn build_unverified_vxlan_drop_rule(overlay: &LocalOverlayConfig) -> 
 
 /// The same rule for the router's bridges. Another transport has an empty table, which replaces that of the
 /// host's earlier fabric.
-pub(crate) fn build_bridged_vxlan_check_table(
+pub(crate) fn build_unverified_vxlan_bridge_table(
     overlay: &LocalOverlayConfig,
     store: StoreId,
 ) -> NftTable {
@@ -161,7 +161,7 @@ pub(crate) fn build_tenant_encap_drop_rule(overlay: &LocalOverlayConfig) -> Opti
 pub fn build_host_table(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
-    around: &UnderlayPortsAndLinks,
+    around: &ControlPlanePortsAndLanLinks,
     store: StoreId,
 ) -> NftTable {
     let family = IpFamily::from_ip(overlay.local);
@@ -257,7 +257,7 @@ pub fn build_host_table(
 /// these rules mark the packets, and its `input` drops them. Hosts of earlier releases know no such mark.
 fn build_tenant_to_peer_host_chain(
     overlay: &LocalOverlayConfig,
-    around: &UnderlayPortsAndLinks,
+    around: &ControlPlanePortsAndLanLinks,
 ) -> NftChain {
     let ports = around.store_ports.into_iter().flatten();
     let ports = ports.chain([around.control_port]).map(|port| (Tcp, port));
@@ -275,7 +275,7 @@ fn build_tenant_to_peer_host_chain(
 fn build_input_rules(
     overlay: &LocalOverlayConfig,
     senders: &NftSet,
-    around: &UnderlayPortsAndLinks,
+    around: &ControlPlanePortsAndLanLinks,
     sets: &mut Vec<NftSet>,
 ) -> Vec<NftRule> {
     let family = IpFamily::from_ip(overlay.local);

@@ -37,7 +37,7 @@ pub(super) fn apply_plans(
     let (mut together, alone): (VecDeque<_>, VecDeque<_>) =
         plans.into_iter().partition(is_batchable);
     while let Some(group) = take_next_batch(&mut together) {
-        if poll_interrupt(ctx, report) {
+        if note_pending_signal_in_report(ctx, report) {
             together.extend(group);
             break;
         }
@@ -47,7 +47,7 @@ pub(super) fn apply_plans(
     // Plans that were deferred keep their relative order from the file.
     for plan in together.into_iter().chain(alone) {
         let items = plan.items.len();
-        match poll_interrupt(ctx, report) {
+        match note_pending_signal_in_report(ctx, report) {
             true => {
                 let items = plan.items.into_iter();
                 let noted = items.map(|item| (item.change, ChangeResult::NotBegun));
@@ -60,7 +60,7 @@ pub(super) fn apply_plans(
     }
 }
 
-fn poll_interrupt(ctx: &Context, report: &mut ApplyReport) -> bool {
+fn note_pending_signal_in_report(ctx: &Context, report: &mut ApplyReport) -> bool {
     report.signal = pending_signal(ctx).or(report.signal);
     report.signal.is_some()
 }
@@ -469,7 +469,7 @@ impl AttachmentUndo {
             Self::Detach(target, ifname) => {
                 detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname)).map(drop)
             }
-            Self::Shorten(before, after) => remove_added_addresses(ctx, &before, &after),
+            Self::Shorten(before, after) => roll_back_added_addresses(ctx, &before, &after),
             Self::PutBack(before) => restore_replaced_attachment(ctx, &before),
             Self::Revert(before) => {
                 update::lock_and_update_attachment(ctx, &before.owner, |record| {
@@ -509,7 +509,7 @@ fn resolve_and_lock_target(
 }
 
 /// Removes the addresses that `after` added, through the same path as crash recovery.
-fn remove_added_addresses(
+fn roll_back_added_addresses(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -535,7 +535,7 @@ fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Resu
         return Err(Error::failed("its record no longer exists"));
     };
     remove::roll_back_replacement(ctx, TargetPresence::Here(&place), &now, before)?;
-    attach::restore_from_record(ctx, &place, before)
+    attach::restore_torn_down_attachment(ctx, &place, before)
 }
 
 /// Withdraws published ports from attachments that will be changed, if others are to get them.

@@ -15,7 +15,7 @@ use netpipe_attach::attach::omitted_options;
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_lookup::target::canonicalize_target;
+use netpipe_lookup::target::canonicalize_netns_path;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_reconcile::DriftRemedy;
 use netpipe_registry::record::AttachmentRecord;
@@ -101,7 +101,7 @@ pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&Attachme
         let asked = &item.request.target;
         let target = seen
             .entry(asked)
-            .or_insert_with(|| canonicalize_target(asked));
+            .or_insert_with(|| canonicalize_netns_path(asked));
         let at = *index.entry(target.clone()).or_insert(groups.len());
         match groups.get_mut(at) {
             Some((_, items)) => items.push(item),
@@ -405,12 +405,12 @@ fn diff_request_with_record(
             ));
         found
             .conflicts
-            .extend(omitted_options::describe_uncompared_option_diffs(
+            .extend(omitted_options::describe_unmet_minor_options(
                 request, record,
             ));
         // An exported file does not tell these apart, and applying it must change nothing.
         if found.conflicts.is_empty() && survey.options.prune == PruneMode::Settings {
-            found.conflicts = omitted_options::describe_own_vs_inherited_diffs(request, record);
+            found.conflicts = omitted_options::describe_setting_origin_mismatches(request, record);
         }
     }
     // Two services cannot share a port, so backends that do cannot change their service one after the other.
@@ -449,7 +449,7 @@ fn may_replace(
 }
 
 /// Whether the attachment will get exactly the settings of the request, as far as its record tells.
-pub(super) fn will_be_replaced(
+pub(super) fn will_overwrite_conflicting_settings(
     survey: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -600,10 +600,12 @@ fn move_request_off_pruned_network(
         return Ok(());
     }
     let mut networks = survey.network_specs();
-    let now = network::default_network_for_request(&networks, request, &request.link.name)?;
+    let now =
+        network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
     if survey.leaving.contains(&now) && request.peer.is_none() {
         networks.retain(|(name, _)| !survey.leaving.contains(name));
-        let then = network::default_network_for_request(&networks, request, &request.link.name)?;
+        let then =
+            network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
         request.network = Some(then).filter(|then| *then != now);
     }
     Ok(())

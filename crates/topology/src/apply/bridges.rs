@@ -11,7 +11,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::bridge::change::{self, PlannedBridgeChange};
 use netpipe_host::bridge::{self, DesiredBridgeConfig, port};
 use netpipe_host::lifecycle;
-use netpipe_lookup::target::canonicalize_target;
+use netpipe_lookup::target::canonicalize_netns_path;
 use netpipe_reconcile::ObjectKind;
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::record::AttachmentRecord;
@@ -39,7 +39,7 @@ pub(super) struct BridgeTask {
 }
 
 /// The change that a bridge needs, if any.
-pub(super) fn plan_change(
+pub(super) fn plan_creation_or_change(
     survey: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
 ) -> Option<(ResourceChange, Result<BridgeTask>)> {
@@ -182,7 +182,8 @@ fn will_attachment_release_ip(
     let mut records = survey.attachments.values().flatten().filter(has);
     records.any(|record| {
         let all = survey.topology.attachments.iter().map(|item| &item.request);
-        let all = all.filter(|request| canonicalize_target(&request.target) == record.owner.target);
+        let all =
+            all.filter(|request| canonicalize_netns_path(&request.target) == record.owner.target);
         let requests: Vec<_> = all.collect();
         let keeps = |request: &&AttachRequest| {
             request.wants_auto_address() || request.static_addresses().any(|own| own.ip.ip() == ip)
@@ -240,7 +241,7 @@ fn plan_port_changes(ctx: &Context, item: &BridgeItem, wanted: &mut BridgeTask) 
                 .repairs
                 .add_if_drifted(ctx, ObjectKind::Port, record)?;
             let is_same = port.take == Some(record.moved.is_some());
-            if is_same && lifecycle::is_active_in_this_boot(ctx, record)? {
+            if is_same && lifecycle::is_record_active_in_this_boot(ctx, record)? {
                 continue;
             }
         }
@@ -332,7 +333,7 @@ pub(super) fn apply_task(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     let mut pruned = wanted.pruned.iter();
     let removed = pruned.try_for_each(|it| port::delete(ctx, &it.bridge, &it.nic).map(drop));
     removed
-        .and_then(|()| change_bridge(ctx, wanted))
+        .and_then(|()| create_or_update_bridge(ctx, wanted))
         .map_err(|error| restore_pruned_ports_on_error(ctx, &wanted.pruned, error))
 }
 
@@ -354,7 +355,7 @@ fn restore_pruned_ports_on_error(
 }
 
 /// The record changes before the repair, which would else restore what is about to go.
-fn change_bridge(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
+fn create_or_update_bridge(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     if let Some(more) = &wanted.more {
         if wanted.exact.is_some() {
             return change::apply_exact_options_then(ctx, more, || add_ports(ctx, wanted))

@@ -85,7 +85,7 @@ fn plan_networks(survey: &HostRecordsSnapshot<'_>, late: bool) -> SectionPlan<Ho
 
 fn plan_bridges(survey: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = survey.topology.bridges.iter();
-    let assessed = items.map(|item| bridges::plan_change(survey, item));
+    let assessed = items.map(|item| bridges::plan_creation_or_change(survey, item));
     collect_section_plan(assessed, HostObjectTask::Bridge)
 }
 

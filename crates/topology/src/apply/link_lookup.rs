@@ -20,7 +20,7 @@ fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> 
 }
 
 /// The bridge or the router of a network defined in the file.
-fn link_for_declared_network(
+fn bridge_or_router_of_declared_network(
     survey: &HostRecordsSnapshot<'_>,
     network: &NetworkItem,
 ) -> Result<LinkSpec> {
@@ -72,7 +72,7 @@ pub(super) fn resolve_attach_request(
     let named =
         |net: &&NetworkItem| matches!(&item.link, LinkArg::Network(name) if net.name == *name);
     let (vlan, gives_default_route) = if let Some(net) = topology.networks.iter().find(named) {
-        request.link = link_for_declared_network(survey, net)?;
+        request.link = bridge_or_router_of_declared_network(survey, net)?;
         let spec = &net.request.spec;
         (spec.vlan, spec.gives_default_route())
     } else if let LinkArg::Link(link) = &item.link {
@@ -81,7 +81,7 @@ pub(super) fn resolve_attach_request(
             .or_else(|| declared_bridge_kind(topology, &link.name));
         (None, false)
     } else {
-        let meant = network::resolve_link_arg(ctx, item.link.clone())?;
+        let meant = network::resolve_attach_link_arg(ctx, item.link.clone())?;
         request.link = meant.link;
         (meant.vlan, meant.gives_default_route)
     };

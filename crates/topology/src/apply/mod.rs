@@ -192,7 +192,7 @@ impl ApplyReport {
 }
 
 /// The context in which new records belong to the topology, if it has a name.
-fn context_for_topology(ctx: &Context, topology: &Topology) -> Context {
+fn context_with_topology_as_owner(ctx: &Context, topology: &Topology) -> Context {
     match &topology.name {
         Some(name) => ctx.for_origin(RequestOrigin::Topology(name.clone())),
         None => ctx.clone(),
@@ -210,7 +210,7 @@ pub fn apply(
     options: &ApplyOptions,
     progress: &dyn Fn(usize, usize),
 ) -> Result<ApplyReport> {
-    let ctx = &context_for_topology(ctx, topology);
+    let ctx = &context_with_topology_as_owner(ctx, topology);
     let mut report = ApplyReport::default();
     let mut survey = HostRecordsSnapshot::read(ctx, topology, options)?;
     let leaving = prune::build_prune_set(&survey)?;
@@ -246,7 +246,7 @@ pub fn plan(
     ResolvedTopology(topology): &ResolvedTopology,
     options: &ApplyOptions,
 ) -> Result<ApplyPlan> {
-    let ctx = &context_for_topology(ctx, topology);
+    let ctx = &context_with_topology_as_owner(ctx, topology);
     let mut plan = preview::build_plan(ctx, topology, options)?;
     plan.kept = preview::list_prunable_objects(ctx, topology, options, &plan);
     Ok(plan)

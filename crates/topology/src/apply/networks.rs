@@ -17,7 +17,7 @@ use netpipe_registry::record::{AttachmentId, NetworkRecord};
 use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{NetworkName, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::network;
-use netpipe_tenants::ipam::network_update::{affects_members, legacy_member_settings_to_store};
+use netpipe_tenants::ipam::network_update::{affects_members, network_baseline_for_legacy_members};
 use netpipe_tenants::{ConvergeComponentId, lookup};
 
 /// The work for one network.
@@ -106,19 +106,19 @@ fn plan_edit(
         after.topology = survey.ctx.origin.topology_name().cloned();
     }
 
-    after.original = legacy_member_settings_to_store(survey.ctx, name, known, spec)?;
+    after.original = network_baseline_for_legacy_members(survey.ctx, name, known, spec)?;
     reasons.extend(describe_member_updates(survey.ctx, name, &after)?);
 
     let edit = NetworkEdit {
         before: known.clone(),
         after,
-        moving: list_members_moved_by_file(survey, &known.spec, spec),
+        moving: list_members_given_new_link_or_route(survey, &known.spec, spec),
     };
     Ok(NetworkTask::Change(name.clone(), Box::new(edit)))
 }
 
 /// The attachments that need not follow a network, because the file itself gives them another link or default route.
-pub(super) fn list_members_moved_by_file(
+pub(super) fn list_members_given_new_link_or_route(
     survey: &HostRecordsSnapshot<'_>,
     old: &NetworkSpec,
     new: &NetworkSpec,

@@ -239,7 +239,7 @@ fn predict_planned_bridge_or_router(
             );
             let gateway = request.network.as_ref().zip(spec);
             let gateway = gateway.and_then(|(name, spec)| {
-                netpipe_tenants::managed_network::network_to_router_gateway(
+                netpipe_tenants::managed_network::network_to_router_attach_point(
                     name,
                     spec,
                     store,

@@ -305,8 +305,8 @@ impl PruneSet {
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<bool> {
         let Some(user) = self.user.clone().map(ObjectUser::Topology) else {
-            reject_strays_or_delete_bridge_ports(ctx, object)?;
-            return object_claims::remove_object(ctx, object).map(|_| true);
+            check_net_strays_or_unplug_bridge_nics(ctx, object)?;
+            return object_claims::delete_object_despite_claims(ctx, object).map(|_| true);
         };
 
         let _lock = object_claims::lock_object_users(ctx)?;
@@ -316,9 +316,10 @@ impl PruneSet {
             usage.recorded.owner == self.user || usage.recorded == RecordedObjectUsers::default();
         let is_last = usage.is_removed_when_released_by(&user, is_owner);
         if is_last {
-            reject_strays_or_delete_bridge_ports(ctx, object)?;
+            check_net_strays_or_unplug_bridge_nics(ctx, object)?;
         }
-        object_claims::release_object(ctx, object, &user, is_owner).map(|_| is_last)
+        object_claims::release_and_delete_if_last_user(ctx, object, &user, is_owner)
+            .map(|_| is_last)
     }
 
     /// The removals as commands: those before new objects are created, and those after.
@@ -402,13 +403,13 @@ fn remove_recorded_port_vlans(
     vlan::replace_port_vlans(ctx, bridge, port, &VlanEdits::default(), dry_run)
 }
 
-fn reject_strays_or_delete_bridge_ports(
+fn check_net_strays_or_unplug_bridge_nics(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
 ) -> Result<()> {
     match object {
         NetworkBridgeOrTunnelName::Network(name) => {
-            stray_links::reject_strays_in_networks(ctx, |other, _| other == name)?;
+            stray_links::refuse_network_removal_if_strays(ctx, |other, _| other == name)?;
         }
         NetworkBridgeOrTunnelName::Bridge(name) => {
             for record in port::list_records(ctx, name)? {

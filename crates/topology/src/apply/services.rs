@@ -19,7 +19,7 @@ pub(super) fn remove_dropped(survey: &HostRecordsSnapshot<'_>, report: &ApplyRep
         return;
     }
 
-    if let Err(error) = remove_unused(survey.ctx, &dropped) {
+    if let Err(error) = remove_services_without_backends(survey.ctx, &dropped) {
         survey.ctx.warn(format!(
             "a service without backends may remain until `netpipe gc`: {error}"
         ));
@@ -44,7 +44,7 @@ fn list_services_left_by_backends(
     dropped
 }
 
-fn remove_unused(ctx: &Context, services: &BTreeSet<ServiceId>) -> Result<()> {
+fn remove_services_without_backends(ctx: &Context, services: &BTreeSet<ServiceId>) -> Result<()> {
     // A store that was just restored may still lack the backends of other hosts.
     if !ctx.records.is_awaiting_hosts_after_restore()? {
         allocate::remove_unused_services(ctx, |id| services.contains(id), &[])?;

@@ -9,7 +9,7 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord, NetworkRecord};
-use netpipe_registry::tenant_numbers::UsedTenantNumbers;
+use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
 
@@ -22,7 +22,7 @@ pub(super) struct HostRecordsSnapshot<'a> {
     /// The far ends of veth pairs by target, each with the owner of the near end.
     pub veths: BTreeMap<Target, Vec<(IfName, AttachmentId)>>,
     pub networks: Vec<(NetworkName, NetworkRecord)>,
-    pub numbers: UsedTenantNumbers,
+    pub numbers: UsedOrRetiredTenantNumbers,
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
     pub leaving: Vec<NetworkName>,
@@ -77,7 +77,7 @@ impl<'a> HostRecordsSnapshot<'a> {
             networks: registry.network_records()?,
             numbers: match ctx.fabric_overlay() {
                 Some(_) => registry.used_tenant_numbers()?,
-                None => UsedTenantNumbers::default(),
+                None => UsedOrRetiredTenantNumbers::default(),
             },
             // Open vSwitch may hang, so it is asked only if its tunnels matter.
             tunnels: match topology.tunnels.is_empty() && !options.prune.removes_objects() {

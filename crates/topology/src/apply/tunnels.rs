@@ -83,7 +83,7 @@ fn plan_existing_tunnel_change(
     }
 
     if contradicts || survey.should_prune_settings(own) {
-        match exact::plan_change(survey.ctx, record, &wanted.spec) {
+        match exact::build_new_record_if_options_differ(survey.ctx, record, &wanted.spec) {
             Ok(planned) => {
                 change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default();
             }
@@ -193,7 +193,7 @@ pub(super) fn dry_run_commands(
     if let Some(record) = known.filter(|_| wanted.is_exact) {
         if coming.is_none() {
             return messages::with_error_context(&format!("cannot change tunnel `{name}`"), || {
-                let planned = exact::plan_change(ctx, record, spec)?;
+                let planned = exact::build_new_record_if_options_differ(ctx, record, spec)?;
                 planned.map_or(Ok(Vec::new()), |planned| {
                     planned.dry_run_commands(ctx, record)
                 })

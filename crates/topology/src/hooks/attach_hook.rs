@@ -3,7 +3,7 @@
 use clap::{Args as _, FromArgMatches as _};
 
 use super::conflicts::AttachRequestWithNetwork;
-use super::project::{LockedProjectHooks, group_by_service};
+use super::project::{LockedProjectHooks, group_container_names_by_service};
 use super::runs::does_run_supersede;
 use crate::apply::{ExactObjectRequest, repairs};
 use netpipe_attach::attach::compare::find_matching_attachment;
@@ -91,7 +91,7 @@ impl LockedProjectHooks {
         if let Some(peer) = &mut request.peer {
             peer.target = self
                 .ctx
-                .with_compose_services(group_by_service(&self.containers))
+                .with_compose_services(group_container_names_by_service(&self.containers))
                 .resolve_compose_service(&peer.target)?;
         }
         Ok(request)

@@ -21,8 +21,10 @@ pub(super) struct AttachRequestWithNetwork {
 
 impl AttachRequestWithNetwork {
     pub fn new(request: AttachRequest, networks: &NamedNetworkSpecs) -> Self {
-        let of_link =
-            || network::default_network_for_request(networks, &request, &request.link.name).ok();
+        let of_link = || {
+            network::choose_network_name_by_link_and_vlan(networks, &request, &request.link.name)
+                .ok()
+        };
         let network = request.network.clone().or_else(of_link);
         let spec = networks
             .iter()

@@ -21,7 +21,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, LinkKind, NetworkName, NetworkSpec, TunnelKind, TunnelSpec};
 use netpipe_tenants::ipam::network;
 
-pub(super) enum DisplacedObject {
+pub(super) enum HostObjectReplacedByHook {
     /// The hook's network under its former name.
     Network(NetworkName, Box<NetworkSpec>),
     /// The hook's tunnel under its former name.
@@ -43,7 +43,7 @@ fn tunnels_conflict(old: &TunnelRecord, spec: &TunnelSpec) -> bool {
         && old.encap.port == wanted.port
 }
 
-impl DisplacedObject {
+impl HostObjectReplacedByHook {
     fn find_conflicting(ctx: &Context, request: &HostObjectRequest) -> Result<Option<Self>> {
         let registry = ctx.registry()?;
         Ok(match request {
@@ -142,9 +142,9 @@ impl DisplacedObject {
 }
 
 /// Brings back the object that a hook has displaced before its `error`.
-pub(super) fn restore_displaced(
+pub(super) fn restore_host_object_after_hook_error(
     ctx: &Context,
-    displaced: Option<DisplacedObject>,
+    displaced: Option<HostObjectReplacedByHook>,
     error: Error,
 ) -> Error {
     match displaced.map(|object| object.restore(ctx)) {
@@ -162,7 +162,7 @@ impl LockedProjectHooks {
         &mut self,
         position: usize,
         request: &HostObjectRequest,
-    ) -> Result<Option<DisplacedObject>> {
+    ) -> Result<Option<HostObjectReplacedByHook>> {
         let new_ports = request.list_bridge_ports();
         for record in self.list_attachments()? {
             let holds_nic = record.kind == LinkKind::Phys
@@ -175,7 +175,7 @@ impl LockedProjectHooks {
             }
         }
 
-        match DisplacedObject::find_conflicting(&self.ctx, request)? {
+        match HostObjectReplacedByHook::find_conflicting(&self.ctx, request)? {
             Some(displaced) => self.remove_object_if_outdated(position, displaced),
             None => Ok(None),
         }
@@ -185,7 +185,7 @@ impl LockedProjectHooks {
     pub fn remove_conflicting_bridge_port(
         &mut self,
         position: usize,
-    ) -> Result<Option<DisplacedObject>> {
+    ) -> Result<Option<HostObjectReplacedByHook>> {
         let Some(args) = self.record.hooks[position]
             .as_attach()
             .map(parse_hook_args)
@@ -198,7 +198,7 @@ impl LockedProjectHooks {
             return Ok(None);
         };
         let Some(displaced) =
-            DisplacedObject::find_conflicting_port(&self.ctx, |old| old.nic == link.name)?
+            HostObjectReplacedByHook::find_conflicting_port(&self.ctx, |old| old.nic == link.name)?
         else {
             return Ok(None);
         };
@@ -210,8 +210,8 @@ impl LockedProjectHooks {
     fn remove_object_if_outdated(
         &mut self,
         position: usize,
-        displaced: DisplacedObject,
-    ) -> Result<Option<DisplacedObject>> {
+        displaced: HostObjectReplacedByHook,
+    ) -> Result<Option<HostObjectReplacedByHook>> {
         let object = displaced.to_object();
         if list_objects_of_hooks(self.list_other_current_hooks(position)).contains(&object)
             || !self.is_only_user(&object)?

@@ -17,6 +17,6 @@ mod sync;
 
 pub use containers::AttachOrShapeOutcome;
 pub use object_set::HostObjectRequest;
-pub use objects::disown_objects;
-pub use sidecar::HookSession;
+pub use objects::exempt_objects_from_hook_cleanup;
+pub use sidecar::OwnComposeSidecarContext;
 pub use sync::{SyncReport, clean_up_removed_projects, sync_project, sync_projects};

@@ -1,7 +1,7 @@
 //! Runs a hook that adds objects to the host. An edited hook first changes the object of its predecessor.
 
 use super::attach_hook::detach_link;
-use super::displaced::restore_displaced;
+use super::displaced::restore_host_object_after_hook_error;
 use super::object_set::{
     HostObjectRequest, intersect_objects, subtract_objects, to_network_bridge_or_tunnel,
 };
@@ -64,7 +64,7 @@ impl LockedProjectHooks {
         let displaced = self.remove_conflicting_object(position, request)?;
         let edited = self.apply_edited_object_settings(position, request.clone());
         let result = edited.and_then(|()| self.run_hook_command(request, command));
-        result.map_err(|error| restore_displaced(&self.ctx, displaced, error))
+        result.map_err(|error| restore_host_object_after_hook_error(&self.ctx, displaced, error))
     }
 
     /// Gives an object that only this project uses exactly the settings of the request.

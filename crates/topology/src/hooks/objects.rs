@@ -90,7 +90,10 @@ fn read_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Vlan
 }
 
 /// Keeps hooks from removing the peers, VLANs, ports and routes that a command or a topology file has also requested.
-pub fn disown_objects(ctx: &Context, requested: &[HookHostObjectId]) -> Result<()> {
+pub fn exempt_objects_from_hook_cleanup(
+    ctx: &Context,
+    requested: &[HookHostObjectId],
+) -> Result<()> {
     let parts = Vec::from_iter(
         requested
             .iter()
@@ -211,9 +214,9 @@ impl LockedProjectHooks {
         if let NetworkBridgeOrTunnelName::Network(name) = object
             && usage.is_removed_when_released_by(&user, is_creator)
         {
-            stray_links::reject_strays_in_networks(&self.ctx, |other, _| other == name)?;
+            stray_links::refuse_network_removal_if_strays(&self.ctx, |other, _| other == name)?;
         }
-        object_claims::release_object(&self.ctx, object, &user, is_creator)
+        object_claims::release_and_delete_if_last_user(&self.ctx, object, &user, is_creator)
     }
 }
 

@@ -47,7 +47,9 @@ fn is_topology_of_project(project: &ComposeName, topology: &TopologyName) -> boo
 }
 
 /// The regular containers of each service.
-pub(super) fn group_by_service(containers: &[ProjectContainer]) -> ContainerNamesByService {
+pub(super) fn group_container_names_by_service(
+    containers: &[ProjectContainer],
+) -> ContainerNamesByService {
     let mut services = ContainerNamesByService::new();
     for container in containers {
         let names = services.entry(container.service.to_string()).or_default();

@@ -1,13 +1,13 @@
 //! Decides which hooks a sidecar's run replaces. No I/O.
 
-use netpipe_containers::compose::{ComposeSidecar, ProjectContainer};
+use netpipe_containers::compose::{OwnSidecarContainer, ProjectContainer};
 use netpipe_registry::compose_hooks::{HookCommand, RecordedHook, SidecarRun};
 use netpipe_spec::ComposeName;
 
 /// The run of a sidecar: the one that its earlier hooks have recorded, or else the next.
 pub(super) fn current_or_next_sidecar_run(
     hooks: &[RecordedHook],
-    sidecar: &ComposeSidecar,
+    sidecar: &OwnSidecarContainer,
 ) -> SidecarRun {
     let runs = || hooks.iter().map(|hook| &hook.run);
     // `docker compose run` may end before its last hook, so it only adds to the latest run.
@@ -75,7 +75,7 @@ pub(super) fn upsert_hook(
 
 /// The services under which a sidecar has run before it was renamed. They have no container, as a second sidecar has
 /// after a prune, but their hooks are about the same targets or objects.
-fn list_former_sidecar_names(
+fn old_service_names_of_renamed_sidecar(
     hooks: &[RecordedHook],
     run: &SidecarRun,
     containers: &[ProjectContainer],
@@ -100,7 +100,7 @@ pub(super) fn mark_unrepeated_hooks_expired(
     containers: &[ProjectContainer],
 ) {
     let has_hooks = hooks.iter().any(|hook| hook.run == *run);
-    let services = list_former_sidecar_names(hooks, run, containers);
+    let services = old_service_names_of_renamed_sidecar(hooks, run, containers);
 
     for hook in hooks.iter_mut().filter(|hook| {
         (hook.run.service == run.service || services.contains(&hook.run.service))

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use super::attach_hook::detach_link;
 use super::containers::AttachOrShapeOutcome;
-use super::displaced::restore_displaced;
+use super::displaced::restore_host_object_after_hook_error;
 use super::object_set::HostObjectRequest;
 use super::objects::lock_objects;
-use super::project::{LockedProjectHooks, group_by_service};
+use super::project::{LockedProjectHooks, group_container_names_by_service};
 use super::runs::{current_or_next_sidecar_run, mark_unrepeated_hooks_expired, upsert_hook};
 use super::sync::SyncReport;
 use netpipe_base::{Error, Result, file};
-use netpipe_containers::compose::{ComposeSidecar, SidecarHooksOutcome};
+use netpipe_containers::compose::{OwnSidecarContainer, SidecarHooksOutcome};
 use netpipe_context::targets::compose_services::ContainerNamesByService;
 use netpipe_context::{Context, agent};
 use netpipe_registry::compose_hooks::{HookCommand, HookTarget, ProjectHooksRecord, RecordedHook};
-use netpipe_spec::topology::ServiceHookCounts;
+use netpipe_spec::topology::PostStartHookCountByService;
 use netpipe_spec::{Target, escape_truncated};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
 
@@ -36,9 +36,9 @@ const MAX_COMPOSE_FILE_BYTES: u64 = 4 << 20;
 const SHORT_ID_LEN: usize = 12;
 
 /// This process as a part of a Compose sidecar.
-pub struct HookSession {
-    sidecar: ComposeSidecar,
-    outline: ServiceHookCounts,
+pub struct OwnComposeSidecarContext {
+    sidecar: OwnSidecarContainer,
+    outline: PostStartHookCountByService,
 }
 
 /// A locked project, whose record has got one more hook.
@@ -50,7 +50,7 @@ struct HookInProgress {
 }
 
 /// None unless all files are on this host. Compose may have read its input, or have run on another machine.
-fn read_service_hook_counts(files: &[PathBuf]) -> Option<ServiceHookCounts> {
+fn read_service_hook_counts(files: &[PathBuf]) -> Option<PostStartHookCountByService> {
     let mut texts = Vec::new();
     for path in files {
         if !path.is_absolute() || !path.is_file() {
@@ -59,10 +59,10 @@ fn read_service_hook_counts(files: &[PathBuf]) -> Option<ServiceHookCounts> {
         let bytes = file::read_first_bytes(path, MAX_COMPOSE_FILE_BYTES).ok()?;
         texts.push(String::from_utf8(bytes).ok()?);
     }
-    ServiceHookCounts::parse(&texts)
+    PostStartHookCountByService::parse(&texts)
 }
 
-impl HookSession {
+impl OwnComposeSidecarContext {
     /// None if Compose has not created this container.
     pub fn find_for_own_container(ctx: &Context) -> Result<Option<Self>> {
         Ok(ctx
@@ -76,7 +76,7 @@ impl HookSession {
 
     /// The project's services. One without a container is known from the files, the sidecar's dependencies or a hook.
     pub fn list_services(&self, ctx: &Context) -> Result<ContainerNamesByService> {
-        let mut services = group_by_service(
+        let mut services = group_container_names_by_service(
             &ctx.connect_engine()?
                 .list_project_containers(&self.sidecar.project, &ctx.interrupt)?,
         );
@@ -184,7 +184,7 @@ impl HookSession {
             .apply_hook_to_all_targets(position)
             .map_err(|error| {
                 let error = project.roll_back_after_error(before, position, error);
-                restore_displaced(&project.ctx, displaced, error)
+                restore_host_object_after_hook_error(&project.ctx, displaced, error)
             })
     }
 

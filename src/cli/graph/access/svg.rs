@@ -9,7 +9,9 @@ use super::super::text_metrics::FontStyle;
 use super::layered_layout::{self, ArrowGeometry, LayeredLayout, LayoutEdge, LayoutNode};
 use super::{edge_colour, edge_dash_pattern, format_edge_label, format_node_details};
 use netpipe_observe::access::AccessVerdict;
-use netpipe_observe::access::access_graph::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
+use netpipe_observe::access::access_graph::{
+    AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
+};
 
 const MARGIN_PX: i32 = 20;
 
@@ -73,7 +75,7 @@ fn draw_legend(out: &mut String, all: &[AccessGraph]) -> i32 {
 }
 
 /// The edges between different nodes. Allowed ones come first, so that they lead from left to right.
-fn sorted_edges_without_self_loops(paths: &AccessGraph) -> Vec<&AccessEdge> {
+fn sorted_edges_without_self_loops(paths: &AccessGraph) -> Vec<&AllowedOrDeniedEdge> {
     let mut all = Vec::from_iter(paths.edges.iter().filter(|edge| edge.from != edge.to));
     all.sort_by_key(|edge| edge.state);
     all
@@ -110,7 +112,7 @@ pub(super) fn compute_layout(paths: &AccessGraph) -> LayeredLayout {
             is_first: node.kind == AccessNodeKind::Client,
         }
     };
-    let arrow = |edge: &AccessEdge| LayoutEdge {
+    let arrow = |edge: &AllowedOrDeniedEdge| LayoutEdge {
         from: edge.from,
         to: edge.to,
         w: FontStyle::Code.text_width(&format_edge_label(edge)) + 12,
@@ -161,7 +163,7 @@ fn draw_tenant_graph(out: &mut String, paths: &AccessGraph, layout: &LayeredLayo
     }
 }
 
-fn draw_arrow(out: &mut String, edge: &AccessEdge, route: &ArrowGeometry) {
+fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, route: &ArrowGeometry) {
     let mut points = route.points.clone();
     let (end, length) = if route.is_backwards {
         (0, -ARROWHEAD_LENGTH_PX)

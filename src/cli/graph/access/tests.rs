@@ -3,7 +3,9 @@ use std::path::Path;
 use super::super::shapes::Rect;
 use super::{render_dot, render_mermaid, render_svg};
 use netpipe_observe::access::AccessVerdict;
-use netpipe_observe::access::access_graph::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
+use netpipe_observe::access::access_graph::{
+    AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
+};
 
 /// Paths from lines `FROM TO PORTS STATE`. A client begins with `<`, and a destination with `>`.
 fn parse_access_graph(lines: &str) -> AccessGraph {
@@ -22,7 +24,7 @@ fn parse_access_graph(lines: &str) -> AccessGraph {
             AccessVerdict::Watched,
             AccessVerdict::Denied,
         ];
-        edges.push(AccessEdge {
+        edges.push(AllowedOrDeniedEdge {
             from,
             to,
             state: all.into_iter().find(|it| it.as_str() == state).unwrap(),

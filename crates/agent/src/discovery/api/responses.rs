@@ -92,7 +92,7 @@ pub fn container_summary_json(container: &DiscoveredContainer, now: i64) -> Valu
         "Command": "", "Created": about.created, "Ports": Vec::from_iter(ports), "Labels": about.labels,
         "State": "running", "Status": format!("Up {age}{}", checked.unwrap_or_default()),
         "HostConfig": {"NetworkMode": network_mode(container)},
-        "NetworkSettings": {"Networks": network_endpoints_json(container)}, "Mounts": [],
+        "NetworkSettings": {"Networks": networks_of_container_json(container)}, "Mounts": [],
     })
 }
 
@@ -114,11 +114,11 @@ pub fn container_inspect_json(container: &DiscoveredContainer) -> Value {
         "Path": "", "Args": [], "Image": image_id(container), "Platform": "linux", "State": state, "Mounts": [],
         "Config": {"Image": about.image, "Labels": about.labels, "ExposedPorts": ports(json!({})), "Env": []},
         "HostConfig": {"NetworkMode": network_mode(container)},
-        "NetworkSettings": {"Ports": ports(Value::Null), "Networks": network_endpoints_json(container)},
+        "NetworkSettings": {"Ports": ports(Value::Null), "Networks": networks_of_container_json(container)},
     })
 }
 
-fn network_endpoints_json(container: &DiscoveredContainer) -> Map<String, Value> {
+fn networks_of_container_json(container: &DiscoveredContainer) -> Map<String, Value> {
     let endpoint = |(name, link): (&String, &Arc<DiscoveredLink>)| {
         let [v4, v6] = first_address_per_family(link);
         let [ip4, ip6] = [v4, v6].map(|it| to_string_or_empty(it.map(|it| it.ip())));

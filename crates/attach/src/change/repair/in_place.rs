@@ -194,13 +194,13 @@ fn plan_ip_config_steps(
     });
     let index = inside.link(dev).map(|link| link.index);
     let left = cni_chain::copy_record_with_plugin_changes(record, inside);
-    let defaults = default_routes::list_not_displaced(&left, all);
+    let defaults = default_routes::list_not_displaced_by_other_attachment(&left, all);
     let configure = steps::plan_addresses_and_routes(&left, &defaults, &addresses, inside)?;
     let wanted = configure.into_iter().filter(|step| match step {
         Step::AddRoute(wanted) => routes && !inside.has_route(dev, &wanted.route),
         Step::DelRoute(rival) => routes && rival.dev != *dev,
         // A later plugin may have set it. No IPv6 address can be added while IPv6 is off.
-        Step::SetSysctl { setting, .. } if cni_chain::is_chained(record) => {
+        Step::SetSysctl { setting, .. } if cni_chain::allows_chained_plugins(record) => {
             setting.key.ends_with("/disable_ipv6") && !addresses.is_empty()
         }
         // Skip a sysctl for which another attachment of the target wants a different value.

@@ -118,7 +118,7 @@ pub fn repair_attachment(
     all: &[AttachmentRecord],
     inside_repair: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let labelled = labels::apply_lists_to_inherited_record(ctx, site.place, record)?;
+    let labelled = labels::save_lists_of_recreated_container(ctx, site.place, record)?;
     let record = labelled.as_ref().unwrap_or(record);
     let claimed = record.backend.is_some();
     let claimed = claimed
@@ -263,7 +263,7 @@ fn reacquire_leases(
     }
     let mut questions = lease::request_steps(&record, &kinds, &site.inside);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut questions);
-    dhcp::update_leases(ctx, site, &record, &questions, None)
+    dhcp::obtain_and_apply_leases(ctx, site, &record, &questions, None)
 }
 
 /// Removes a record's link from the snapshot, whatever name and MAC it has by now, because the repair deletes it.
@@ -305,7 +305,7 @@ fn resolve_and_check_attach_point(
 }
 
 /// Returns the missing firewall rules, and adds them to the pending record.
-fn add_firewall_rules_to_record(
+fn add_missing_accept_rules_to_draft(
     record: &AttachmentRecord,
     found: &AttachPoint,
     pending: &mut AttachmentRecord,
@@ -369,10 +369,10 @@ fn recreate_link(
         site.inside
             .check_address_free(*address, &record.owner.ifname, record.same_subnet)?;
     }
-    let rules = add_firewall_rules_to_record(record, &found, &mut pending)?;
+    let rules = add_missing_accept_rules_to_draft(record, &found, &mut pending)?;
     // First remove what is left of the link: one end of a broken pair is useless.
     steps.extend(plan_peer_cleanup(site, record)?);
-    let defaults = default_routes::list_not_displaced(&pending, all);
+    let defaults = default_routes::list_not_displaced_by_other_attachment(&pending, all);
     let (inside, far) = (
         &site.inside,
         site.far.as_ref().map(OpenVethPeerTarget::as_peer_end),

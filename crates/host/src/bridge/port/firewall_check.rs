@@ -39,7 +39,7 @@ pub(super) fn require_same_verdicts(
         .take(MAX_CHECKED_ADDRESSES)
         .map(|it| it.ip);
     let links = [nic.as_str(), bridge.as_str()];
-    let Ok(Some((obstacle, open))) = find_differing_verdict(links, addresses) else {
+    let Ok(Some((obstacle, open))) = find_flow_blocked_on_one_link_only(links, addresses) else {
         return Ok(());
     };
     let effect = match open == bridge.as_str() {
@@ -57,7 +57,7 @@ pub(super) fn require_same_verdicts(
 }
 
 /// What surely stops a packet on one of the links and not on the other, with that other link.
-fn find_differing_verdict(
+fn find_flow_blocked_on_one_link_only(
     links: [&str; 2],
     addresses: impl Iterator<Item = IpNetwork>,
 ) -> Result<Option<(FirewallBlockerAdvice, &str)>> {

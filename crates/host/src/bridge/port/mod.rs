@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::{bridge_record, linux_bridge};
-use crate::address::host_link::{self, AddressCheckStage};
+use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::lifecycle::{self, install_resource};
 use crate::network_manager::NetworkManagerAdvice;
 use netpipe_base::{Error, Result};
@@ -50,12 +50,12 @@ pub struct PortAddOutcome {
 }
 
 #[derive(Debug)]
-pub struct HostBridgePort {
+pub struct PortLinkWithOptionalRecord {
     pub link: Link,
     pub record: Option<NicPortRecord>,
 }
 
-impl HostBridgePort {
+impl PortLinkWithOptionalRecord {
     pub fn is_attachment(&self) -> bool {
         links::has_owner_mark(&self.link)
     }
@@ -89,7 +89,7 @@ fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOut
         Some(known) => known,
         None => {
             let earlier = find_record(ctx, &request.bridge, &request.nic)?;
-            create_port(ctx, &mut netlink, request, earlier.as_ref(), false)?
+            enslave_nic_and_write_record(ctx, &mut netlink, request, earlier.as_ref(), false)?
         }
     };
     // The port is made, so a failure to look must not fail the command.
@@ -116,7 +116,7 @@ pub fn build_network_manager_advice(
 }
 
 /// The same for a port that has no record of its own.
-pub fn build_unrecorded_port_advice(
+pub fn build_unmanage_advice_by_nic_name(
     ctx: &Context,
     bridge: &IfName,
     nic: &IfName,
@@ -126,7 +126,7 @@ pub fn build_unrecorded_port_advice(
 }
 
 /// Adds an unrecorded port, or recreates one from an earlier boot.
-fn create_port(
+fn enslave_nic_and_write_record(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &NicPortAddRequest,
@@ -302,17 +302,17 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             preconditions::read_bridge_and_nic(ctx, &mut ctx.open_host_netlink()?, bridge, nic)?;
         let earlier = find_record(ctx, bridge, nic)?;
         if let Some(record) = &earlier
-            && lifecycle::is_active_in_this_boot(ctx, record)?
+            && lifecycle::is_record_active_in_this_boot(ctx, record)?
         {
             return check_matches_request(record, request, &facts).map(|()| Vec::new());
         }
         let record = preconditions::build_port_record(ctx, request, &facts, false)?;
         firewall_check::require_same_verdicts(request, &record, earlier.as_ref())?;
         if earlier.is_none() {
-            host_link::reclaim_and_check_record_ips(
+            host_link::free_stale_claims_and_check_link_ips(
                 ctx,
                 &record.host_addresses(),
-                AddressCheckStage::Planned,
+                HostLinkIpAssignmentStage::Planned,
             )?;
         }
         if let Some(advice) = network_managers::build_port_advice(&record, &facts) {
@@ -398,7 +398,7 @@ fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Resul
         &record.nic,
     )?;
     network_managers::check_removal_keeps_host_online(record, &facts)?;
-    preconditions::reject_pinned_direct_routes(ctx, &record.bridge)
+    preconditions::reject_if_direct_route_pinned_to_link(ctx, &record.bridge)
 }
 
 /// The steps that restore the NIC, and announce the addresses that the bridge keeps.
@@ -457,14 +457,14 @@ fn plan_unrecorded_port_removal(
     Ok(vec![Step::new_set_master(nic, None, Some(bridge))])
 }
 
-pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<HostBridgePort>> {
+pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalRecord>> {
     let found = linux_bridge::require_bridge(ctx, name)?;
     let mut records = list_records(ctx, name)?;
     let ports = found.ports.into_iter().map(|link| {
         let own = records
             .iter()
             .position(|record| record.nic.as_str() == link.name);
-        HostBridgePort {
+        PortLinkWithOptionalRecord {
             record: own.map(|at| records.swap_remove(at)),
             link,
         }

@@ -1,7 +1,7 @@
 //! A port beside the host's network managers: when to wait for one, and what to tell the user.
 
 use crate::network_manager::{
-    self, LinkManagementState, NetworkManagerAdvice, NicToBridgeAddressMove,
+    self, LinkManagementState, NetworkManagerAdvice, ProposedManagerBridgeConfig,
 };
 use netpipe_base::{Error, Result};
 use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, has_lost_ipv4_lease};
@@ -106,7 +106,7 @@ pub(super) fn build_port_advice(
         });
     };
     let is_leased = ends || moved.routes.iter().any(|route| route.is_proto_dhcp());
-    let wanted = NicToBridgeAddressMove {
+    let wanted = ProposedManagerBridgeConfig {
         bridge,
         nic,
         mac: record.nic_mac?,

@@ -32,9 +32,9 @@ pub fn read_bridge_and_nic(
     let bridge_link = link::find(netlink, bridge.as_str()).or_fail_with(cannot)?;
     let nic_link = link::find(netlink, nic.as_str()).or_fail_with(cannot)?;
     let indices = [&bridge_link, &nic_link].map(|link| link.as_ref().map(|link| link.index));
-    let mut addresses = raw_ip_config::list_addresses(netlink).or_fail_with(cannot)?;
+    let mut addresses = raw_ip_config::list_addresses_of_all_links(netlink).or_fail_with(cannot)?;
     addresses.retain(|(link, _)| indices.contains(&Some(*link)));
-    let mut routes = raw_ip_config::list_routes(netlink).or_fail_with(cannot)?;
+    let mut routes = raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(cannot)?;
     routes.retain(|(_, route)| !route.is_kernel_local_or_multicast());
     let settings = COPIED_IPV6_SYSCTLS.iter().filter_map(|name| {
         let key = format!("net/ipv6/conf/{bridge}/{name}");
@@ -111,7 +111,7 @@ fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Re
         let NicPortRecord { bridge, nic, .. } = &other;
         if *nic == request.nic
             && *bridge != request.bridge
-            && lifecycle::is_active_in_this_boot(ctx, &other)?
+            && lifecycle::is_record_active_in_this_boot(ctx, &other)?
         {
             let recorded = format!("`{nic}` is recorded as a port of `{bridge}`");
             let hint = format!("take it out first: netpipe bridge port del {bridge} {nic}");
@@ -232,7 +232,7 @@ fn build_moved_config(
     copied.retain(|own| !is_held(own));
     let (connected, routes) = nic_routes_to_move(facts);
     reject_multipath_routes(nic, &routes)?;
-    reject_pinned_direct_routes(ctx, &request.nic)?;
+    reject_if_direct_route_pinned_to_link(ctx, &request.nic)?;
     let settings = list_sysctls_to_copy(request, facts);
     let mut saved = facts.settings.clone();
     saved.retain(|now| settings.iter().any(|s| s.key == now.key));
@@ -262,7 +262,7 @@ fn reject_multipath_routes(nic: &Link, routes: &[RawRoute]) -> Result<()> {
 }
 
 /// Refuses to move the addresses of an interface to which a direct route is pinned.
-pub fn reject_pinned_direct_routes(ctx: &Context, dev: &IfName) -> Result<()> {
+pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Result<()> {
     let all = direct_route::list_readable_records(ctx)?;
     let is_bound = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
     match all.iter().find(is_bound) {

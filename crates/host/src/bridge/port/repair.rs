@@ -1,7 +1,8 @@
 //! Compares, repairs and prunes a port.
 
 use super::{
-    NicPortAddRequest, create_port, network_managers, plan_add, plan_nic_restore, preconditions,
+    NicPortAddRequest, enslave_nic_and_write_record, network_managers, plan_add, plan_nic_restore,
+    preconditions,
 };
 use crate::bridge::recorded_vlans::apply_and_check_loops;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
@@ -20,7 +21,7 @@ use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Restores the port, and moves to the bridge what the NIC has got since.
-fn restore_port_config(
+fn reenslave_nic_and_move_addresses(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &NicPortRecord,
@@ -104,7 +105,8 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
                 confirm: None,
                 firewall: false,
             };
-            return create_port(ctx, netlink, &request, Some(self), true).map(drop);
+            return enslave_nic_and_write_record(ctx, netlink, &request, Some(self), true)
+                .map(drop);
         }
         if let Some(name) = self.missing_links(netlink)?.first() {
             return Err(Error::failed(format!("`{name}` no longer exists"))
@@ -120,7 +122,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
                 )),
             };
         }
-        restore_port_config(ctx, netlink, self, &facts)
+        reenslave_nic_and_move_addresses(ctx, netlink, self, &facts)
     }
 
     fn missing_links(&self, netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {

@@ -109,18 +109,20 @@ async fn forward_to_grpc<S: InProcessGrpcService>(
         // The message of an error is Go's there, and no status.
         let first = first.map_err(Status::unknown)?;
         let messages = futures_util::stream::iter(first).chain(source);
-        let answers = client.streaming(build_grpc_request(messages, &head), path, codec);
+        let answers =
+            client.streaming(grpc_request_with_auth_headers(messages, &head), path, codec);
         return Ok(build_streaming_response(answers.await?.into_inner()).await);
     }
     let message = first
         .map_err(Status::invalid_argument)?
         .unwrap_or_else(|| DynamicMessage::new(method.input()));
     if method.is_server_streaming() {
-        let answers = client.server_streaming(build_grpc_request(message, &head), path, codec);
+        let answers =
+            client.server_streaming(grpc_request_with_auth_headers(message, &head), path, codec);
         return Ok(build_streaming_response(answers.await?.into_inner()).await);
     }
     let answer = client
-        .unary(build_grpc_request(message, &head), path, codec)
+        .unary(grpc_request_with_auth_headers(message, &head), path, codec)
         .await?;
     Ok(json_response(
         StatusCode::OK,
@@ -129,7 +131,7 @@ async fn forward_to_grpc<S: InProcessGrpcService>(
 }
 
 /// A call with what the request's head says of who asks: the token, and the connection.
-fn build_grpc_request<T>(message: T, head: &http::request::Parts) -> Request<T> {
+fn grpc_request_with_auth_headers<T>(message: T, head: &http::request::Parts) -> Request<T> {
     let mut request = Request::new(message);
     *request.extensions_mut() = head.extensions.clone();
     // The connection's certificate is then not taken for that of who asks.

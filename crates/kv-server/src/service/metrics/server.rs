@@ -33,7 +33,7 @@ impl EtcdServices {
         self.write_raft_and_health_metrics(&mut text);
         self.write_store_metrics(&mut text);
         write_raft_and_client_counters(&mut text);
-        write_latency_histograms(&mut text);
+        write_disk_and_peer_rtt_histograms(&mut text);
         self.calls.write_metrics(&mut text);
         super::process::write_metrics(&mut text);
         text.into_string()
@@ -144,7 +144,7 @@ fn write_raft_and_client_counters(text: &mut MetricsTextBuilder) {
     }
 }
 
-fn write_latency_histograms(text: &mut MetricsTextBuilder) {
+fn write_disk_and_peer_rtt_histograms(text: &mut MetricsTextBuilder) {
     for (name, help, times) in [
         (
             "etcd_disk_wal_fsync_duration_seconds",

@@ -32,7 +32,7 @@ fn load_tls_from_flags(
     load_or_create_from_flags(
         side,
         flags,
-        &TlsPolicy::default(),
+        &TlsVersionsAndCiphers::default(),
         directory,
         &["127.0.0.1".to_owned()],
     )
@@ -151,7 +151,7 @@ fn a_listener_has_the_tls_that_its_url_asks_for() {
     let open: SocketAddr = "0.0.0.0:2379".parse().unwrap();
     let here: SocketAddr = "127.0.0.1:2379".parse().unwrap();
     let listen = |https, address, tls: Option<&Arc<ReloadingTls>>, insecure| {
-        select_listener_tls("--listen-client-urls", https, address, tls, insecure)
+        require_https_cert_or_loopback("--listen-client-urls", https, address, tls, insecure)
     };
     assert!(listen(true, open, Some(&tls), false).unwrap().is_some());
     assert!(listen(true, here, None, true).is_err());

@@ -120,7 +120,7 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
             .unwrap();
         assert_eq!(root.common_name.as_deref(), Some("root"));
         let only_13 = TlsPathsAndPolicy {
-            terms: TlsPolicy::new("TLS1.3", "", &[]).unwrap(),
+            terms: TlsVersionsAndCiphers::new("TLS1.3", "", &[]).unwrap(),
             ..build_tls_options(ours, "peer")
         };
         assert!(server.try_connect_client(only_13).await.is_some());

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use crate::stats::{ContainerStats, HostStats, InterfaceStats, StatsReport, TrafficStats};
+use crate::stats::{ContainerStats, HostStats, InterfaceStats, OneWayTrafficStats, StatsReport};
 use netpipe_base::{Result, ResultExt as _, unix_now_secs};
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_sys::boot;
@@ -94,7 +94,7 @@ type IntegerMetricDef<T> = (&'static str, &'static str, fn(&T) -> u64);
 type TrafficDirectionDef = (
     &'static str,
     &'static str,
-    fn(&InterfaceStats) -> &TrafficStats,
+    fn(&InterfaceStats) -> &OneWayTrafficStats,
 );
 
 type CgroupMetricDef = (
@@ -310,7 +310,7 @@ fn append_network_metrics(
     all: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
-    let values: [IntegerMetricDef<TrafficStats>; 4] = [
+    let values: [IntegerMetricDef<OneWayTrafficStats>; 4] = [
         ("bytes", "bytes", |flow| flow.bytes),
         ("errors", "errors encountered while", |flow| flow.errors),
         ("packets_dropped", "packets dropped while", |flow| {
@@ -350,7 +350,7 @@ fn read_trimmed_file(path: &str) -> String {
 }
 
 /// The socket and the core of each processor that is online.
-fn read_physical_cores() -> BTreeSet<(String, String)> {
+fn read_cpu_socket_and_core_ids() -> BTreeSet<(String, String)> {
     let all = fs::read_dir("/sys/devices/system/cpu").into_iter();
     let all = all.flatten().flatten().filter_map(|processor| {
         let read = |name| fs::read_to_string(processor.path().join("topology").join(name)).ok();
@@ -373,7 +373,7 @@ fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
         ("machine_id", &machine),
         ("system_uuid", own),
     ]);
-    let cores = read_physical_cores();
+    let cores = read_cpu_socket_and_core_ids();
     let sockets: BTreeSet<_> = cores.iter().map(|(socket, _)| socket).collect();
     for (name, help, count) in [
         ("machine_cpu_cores", "Logical processors.", host.processors),

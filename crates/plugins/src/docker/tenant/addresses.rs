@@ -25,7 +25,7 @@ use netpipe_sys::netns::Netns;
 use netpipe_tenants::services::allocate::retry_after_reclaiming_addresses;
 
 /// Chooses a container's addresses, given those that Docker has `offered`, after so many were `lost` to others.
-pub fn choose_or_reclaim_addresses(
+pub fn pick_offered_or_free_ips_with_gc(
     driver: &DockerDriver,
     ctx: &Context,
     name: &NetworkName,

@@ -12,7 +12,7 @@ use ipnetwork::IpNetwork;
 use super::{DockerDriver, network, records};
 use crate::builtin_driver_options;
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, agent::AgentProblem};
+use netpipe_context::{Context, agent::UnrepairedProblemReport};
 use netpipe_registry::docker::{
     DockerNetworkRecord, PLACEHOLDER_NETWORK_NAME, TenantNetworkDeclaration,
 };
@@ -43,7 +43,7 @@ pub(super) fn handle_create_network(
             && exit::validate::read_tenant_exit(ctx, &tenant)?.as_ref() != Some(exit)
         {
             exit::validate::reject_conflicting_exit(ctx, &tenant, Some(exit))?;
-            exit::validate::require_exit_on_host(ctx, exit)?;
+            exit::validate::require_host_has_exit_link_or_ip(ctx, exit)?;
         }
         let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
         let declaration = TenantNetworkDeclaration {
@@ -177,7 +177,7 @@ fn update_docker_network_record(
 
 /// Compares the records with Docker's list: new networks join their tenants, and those whose `DeleteNetwork` never
 /// arrived are removed. Returns the networks that cannot join.
-pub fn sync_networks_with_docker(ctx: &Context) -> Result<Vec<AgentProblem>> {
+pub fn sync_networks_with_docker(ctx: &Context) -> Result<Vec<UnrepairedProblemReport>> {
     let mut refused = Vec::new();
     // Read the records first, since Docker lists a network before its record has a name.
     let mut recorded = ctx.registry()?.docker_networks()?;
@@ -201,7 +201,7 @@ pub fn sync_networks_with_docker(ctx: &Context) -> Result<Vec<AgentProblem>> {
                     let why = format!("no container can start on the Docker network `{name}`");
                     let hint = format!("run `docker network rm {name}`, and correct its options");
                     let detail = crate::format_error_line(&error.with_prefix(&why));
-                    refused.push(AgentProblem::new("engine", name, detail, &hint));
+                    refused.push(UnrepairedProblemReport::new("engine", name, detail, &hint));
                 }
             }
             (None, Some(_)) => {

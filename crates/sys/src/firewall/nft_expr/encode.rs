@@ -54,7 +54,9 @@ impl NftExpr {
                 );
                 emit_cmp(list, NFT_CMP_EQ, &Ipv4Addr::LOCALHOST.octets()[..1]);
             }
-            Self::IsFamily(family) => emit_meta_match(list, NFT_META_NFPROTO, family.nfproto()),
+            Self::IsFamily(family) => {
+                emit_meta_byte_match(list, NFT_META_NFPROTO, family.nfproto());
+            }
             Self::Established => {
                 emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_ESTABLISHED | CT_STATE_RELATED);
             }
@@ -73,12 +75,12 @@ impl NftExpr {
                 emit_fib_match(list, NFT_FIB_RESULT_OIF, flags, 0);
             }
             Self::Icmp6(kind) => {
-                emit_meta_match(list, NFT_META_NFPROTO, IpFamily::V6.nfproto());
-                emit_meta_match(list, NFT_META_L4PROTO, libc::IPPROTO_ICMPV6 as u8);
+                emit_meta_byte_match(list, NFT_META_NFPROTO, IpFamily::V6.nfproto());
+                emit_meta_byte_match(list, NFT_META_L4PROTO, libc::IPPROTO_ICMPV6 as u8);
                 emit_transport_header_match(list, 0, &[kind]);
             }
             Self::Port(transport, end, port) => {
-                emit_meta_match(list, NFT_META_L4PROTO, transport as u8);
+                emit_meta_byte_match(list, NFT_META_L4PROTO, transport as u8);
                 emit_transport_header_match(list, 2 * end as u32, &port.to_be_bytes());
             }
             Self::In(ref set, ref key) | Self::VerdictMap(ref set, ref key) => {
@@ -131,7 +133,7 @@ impl NftExpr {
                 emit_meta_load(list, NFT_META_L4PROTO, 0);
                 emit_cmp(list, NFT_CMP_NEQ, &[number]);
             }
-            Self::Protocol(number) => emit_meta_match(list, NFT_META_L4PROTO, number),
+            Self::Protocol(number) => emit_meta_byte_match(list, NFT_META_L4PROTO, number),
             Self::Bits(offset, ref mask, ref value) => {
                 emit_transport_header_load(list, offset, mask.len() as u32, 0);
                 emit_bitwise_and(list, mask);
@@ -160,7 +162,7 @@ impl NftExpr {
             Self::Mark(mark) => mark.encode(list),
             Self::HasSocket => emit_socket_exists_match(list),
             Self::Hops(family, least, most) => emit_ttl_range_match(list, family, least, most),
-            Self::ToOwnMac => emit_meta_match(list, NFT_META_PKTTYPE, libc::PACKET_HOST),
+            Self::ToOwnMac => emit_meta_byte_match(list, NFT_META_PKTTYPE, libc::PACKET_HOST),
             Self::ToMac(mac) => emit_payload_match(list, NFT_PAYLOAD_LL_HEADER, 0, &mac.0),
             Self::ArpSender(ip, prefix) => emit_arp_sender_match(list, ip, prefix),
             Self::NotPriority(priority) => {
@@ -168,7 +170,9 @@ impl NftExpr {
                 emit_cmp(list, NFT_CMP_NEQ, &priority.to_ne_bytes());
             }
             Self::TooMany(ref set, group, most) => emit_connlimit(list, set, group, most),
-            Self::TooFast { per_minute, burst } => emit_rate_limit(list, per_minute, burst),
+            Self::TooFast { per_minute, burst } => {
+                emit_over_rate_limit_match(list, per_minute, burst);
+            }
             Self::SetHops(family, hops) => emit_ttl_rewrite(list, family, hops),
             Self::SetArpSender(mac) => {
                 emit_network_header_rewrite(list, ARP_SENDER_MAC_OFFSET, &mac.0, None);
@@ -290,7 +294,7 @@ fn emit_icmp_reject(list: &mut AttributeWriter, code: u8) {
 }
 
 /// nft has no syntax for a constant in a key, so this loads the packet's mark and replaces all its bits.
-fn emit_constant_load(list: &mut AttributeWriter, number: u32, register: u32) {
+fn emit_constant_load_via_bitwise(list: &mut AttributeWriter, number: u32, register: u32) {
     emit_meta_load(list, NFT_META_MARK, register);
     emit_bitwise(
         list,
@@ -336,7 +340,7 @@ fn emit_set_key_load(list: &mut AttributeWriter, key: &[SetKeyField]) {
             SetKeyField::ServerPort => {
                 conntrack::emit_ct_port_load(list, PacketSide::Destination, register);
             }
-            SetKeyField::Number(number) => emit_constant_load(list, number, register),
+            SetKeyField::Number(number) => emit_constant_load_via_bitwise(list, number, register),
             SetKeyField::Random(below) => emit_numgen(list, NFT_NG_RANDOM, below, register),
             SetKeyField::Mark => emit_meta_load(list, NFT_META_MARK, register),
         }
@@ -510,7 +514,7 @@ fn emit_dynset_update(
     });
 }
 
-fn emit_rate_limit(list: &mut AttributeWriter, per_minute: u32, burst: u32) {
+fn emit_over_rate_limit_match(list: &mut AttributeWriter, per_minute: u32, burst: u32) {
     emit_named_expr_element(list, "limit", |data| {
         put_rate_limit_attributes(data, per_minute, burst);
     });
@@ -673,7 +677,7 @@ pub(super) fn emit_meta_load(list: &mut AttributeWriter, key: u32, register: u32
     });
 }
 
-fn emit_meta_match(list: &mut AttributeWriter, key: u32, value: u8) {
+fn emit_meta_byte_match(list: &mut AttributeWriter, key: u32, value: u8) {
     emit_meta_load(list, key, 0);
     emit_cmp(list, NFT_CMP_EQ, &[value]);
 }

@@ -219,13 +219,13 @@ impl NftSet {
     pub(super) fn parse_element(&self, element: AttributeReader<'_>) -> Option<SetElement> {
         let flags = element.find_be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0);
         let value = match element.find_nested(NFTA_SET_ELEM_DATA) {
-            Some(data) => parse_values(&self.value, data)?,
+            Some(data) => decode_concatenated_values(&self.value, data)?,
             None if flags & NFT_SET_ELEM_INTERVAL_END != 0 => vec![NftValue::RangeEnd],
             None => Vec::new(),
         };
         Some(SetElement {
             set: self.name.clone(),
-            key: parse_values(&self.key, element.find_nested(NFTA_SET_ELEM_KEY)?)?,
+            key: decode_concatenated_values(&self.key, element.find_nested(NFTA_SET_ELEM_KEY)?)?,
             value,
         })
     }
@@ -285,7 +285,7 @@ pub enum NftValue {
     RangeEnd,
 }
 
-pub(super) fn encode_values(values: &[NftValue], data: &mut AttributeWriter) {
+pub(super) fn encode_concatenated_values(values: &[NftValue], data: &mut AttributeWriter) {
     let mut bytes = Vec::new();
     for value in values {
         match value {
@@ -305,7 +305,10 @@ pub(super) fn encode_values(values: &[NftValue], data: &mut AttributeWriter) {
     data.put(NFTA_DATA_VALUE, &bytes);
 }
 
-fn parse_values(parts: &[NftDataType], data: AttributeReader<'_>) -> Option<Vec<NftValue>> {
+fn decode_concatenated_values(
+    parts: &[NftDataType],
+    data: AttributeReader<'_>,
+) -> Option<Vec<NftValue>> {
     let mut offset = 0;
     let read = |part: &NftDataType| {
         let start = offset;
@@ -357,14 +360,18 @@ impl SetElement {
         timeout: Option<Duration>,
     ) {
         list.put_nested(NFTA_LIST_ELEM, |element| {
-            element.put_nested(NFTA_SET_ELEM_KEY, |data| encode_values(&self.key, data));
+            element.put_nested(NFTA_SET_ELEM_KEY, |data| {
+                encode_concatenated_values(&self.key, data);
+            });
             if let Some(timeout) = timeout {
                 let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
                 element.put(NFTA_SET_ELEM_TIMEOUT, &milliseconds.to_be_bytes());
             } else if self.value == [NftValue::RangeEnd] {
                 element.put_be32(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
             } else if with_value && !self.value.is_empty() {
-                element.put_nested(NFTA_SET_ELEM_DATA, |data| encode_values(&self.value, data));
+                element.put_nested(NFTA_SET_ELEM_DATA, |data| {
+                    encode_concatenated_values(&self.value, data);
+                });
             }
         });
     }
@@ -401,13 +408,13 @@ mod tests {
         let address = NftValue::Address([10, 0, 0, 2].into());
         let values = [address, NftValue::Protocol(17), NftValue::Port(0x1f90)];
         let mut data = AttributeWriter::default();
-        encode_values(&values, &mut data);
+        encode_concatenated_values(&values, &mut data);
         let bytes = [10, 0, 0, 2, 17, 0, 0, 0, 0x1f, 0x90, 0, 0];
         assert_eq!(
             AttributeReader(&data.0).find(NFTA_DATA_VALUE),
             Some(&bytes[..])
         );
-        let read = parse_values(&parts, AttributeReader(&data.0));
+        let read = decode_concatenated_values(&parts, AttributeReader(&data.0));
         assert_eq!(read, Some(values.into()));
     }
 }

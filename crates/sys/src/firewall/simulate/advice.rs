@@ -5,7 +5,7 @@ use std::{fmt, fs};
 use ipnetwork::IpNetwork;
 
 use super::chain_walk::{DropCause, DropLocation};
-use super::flow::{AllowRuleConditions, FilterHook, FlowProtocol, SimulatedFlow};
+use super::flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow};
 use crate::firewall::FirewallBackend;
 use crate::firewall::base_chains::BaseChain;
 use netpipe_spec::escape_truncated;
@@ -202,7 +202,7 @@ fn format_ip_or_subnet(subnet: IpNetwork) -> String {
 
 /// The conditions of a scope, each behind its keyword: input, output, source, destination.
 fn format_match_conditions(
-    scope: &AllowRuleConditions,
+    scope: &AllowRuleLinksAndSubnets,
     keywords: [&str; 4],
     link: fn(&str) -> String,
 ) -> String {

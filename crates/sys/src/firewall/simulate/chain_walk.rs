@@ -27,7 +27,7 @@ pub(super) const NO_VERDICT_JUMP_TARGET: &str = "";
 
 /// A rule with a verdict that the packet may match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MatchedRuleVerdict {
+pub(super) struct RuleVerdictWithCertainty {
     pub(super) verdict: NftVerdict,
     pub(super) is_certain: bool,
     pub(super) has_condition: bool,
@@ -38,7 +38,7 @@ pub(super) struct MatchedRuleVerdict {
     pub(super) behind: usize,
 }
 
-impl MatchedRuleVerdict {
+impl RuleVerdictWithCertainty {
     pub(super) fn new_unconditional(verdict: NftVerdict) -> Self {
         Self {
             verdict,
@@ -106,7 +106,7 @@ impl DropLocation {
 #[derive(Clone, Default)]
 struct ChainOutcome {
     may_pass: bool,
-    /// [`MatchedRuleVerdict::behind`] of the first rule at which it may return.
+    /// [`RuleVerdictWithCertainty::behind`] of the first rule at which it may return.
     returns: Option<usize>,
     stop: Option<DropLocation>,
 }
@@ -121,7 +121,7 @@ pub(super) struct ChainWalker<F> {
     seen: BTreeMap<String, ChainOutcome>,
 }
 
-impl<F: FnMut(&str) -> Result<Vec<MatchedRuleVerdict>>> ChainWalker<F> {
+impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
     pub(super) fn new(rules: F) -> Self {
         let seen = BTreeMap::new();
         Self { rules, seen }
@@ -232,12 +232,14 @@ mod tests {
     use super::*;
 
     fn find_drop_location(
-        base: &[MatchedRuleVerdict],
-        inner: &[MatchedRuleVerdict],
+        base: &[RuleVerdictWithCertainty],
+        inner: &[RuleVerdictWithCertainty],
         drops: bool,
     ) -> Option<(String, DropCause)> {
-        let of = |all: &[MatchedRuleVerdict]| {
-            MatchedRuleVerdict::collect_for_chain(all.iter().map(|it| (Some(it.clone()), true)))
+        let of = |all: &[RuleVerdictWithCertainty]| {
+            RuleVerdictWithCertainty::collect_for_chain(
+                all.iter().map(|it| (Some(it.clone()), true)),
+            )
         };
         let rules = |chain: &str| Ok(of(if chain == "base" { base } else { inner }));
         let halt = ChainWalker::new(rules)
@@ -248,7 +250,7 @@ mod tests {
 
     #[test]
     fn every_rule_that_may_stop_a_packet_is_a_hazard() {
-        let sure = MatchedRuleVerdict::new_unconditional;
+        let sure = RuleVerdictWithCertainty::new_unconditional;
         let mut maybe = sure(Accept);
         maybe.add_condition(None);
         let jump = sure(Jump("inner".into()));
@@ -272,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_packet_is_stopped_only_if_no_way_lets_it_pass() {
-        let sure = MatchedRuleVerdict::new_unconditional;
+        let sure = RuleVerdictWithCertainty::new_unconditional;
         let maybe = |verdict| {
             let mut rule = sure(verdict);
             rule.add_condition(None);

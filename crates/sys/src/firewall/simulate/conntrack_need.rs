@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::chain_walk::{MatchedRuleVerdict, NO_VERDICT_JUMP_TARGET};
+use super::chain_walk::{NO_VERDICT_JUMP_TARGET, RuleVerdictWithCertainty};
 use crate::firewall::NftVerdict;
 use netpipe_base::Result;
 
@@ -17,7 +17,7 @@ struct StatefulDropSummary {
 }
 
 pub(super) fn drops_depend_on_conntrack(
-    mut read_rules: impl FnMut(&str) -> Result<Vec<MatchedRuleVerdict>>,
+    mut read_rules: impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
     base: &str,
     policy_drops: bool,
 ) -> Result<bool> {
@@ -25,7 +25,7 @@ pub(super) fn drops_depend_on_conntrack(
         may_return: true,
         ..StatefulDropSummary::default()
     };
-    let summary = summarize_stateful_drops(
+    let summary = scan_chain_for_ct_state_drops(
         &mut read_rules,
         base,
         &mut [(NO_VERDICT_JUMP_TARGET.into(), empty)].into(),
@@ -36,8 +36,8 @@ pub(super) fn drops_depend_on_conntrack(
     )
 }
 
-fn summarize_stateful_drops(
-    read_rules: &mut impl FnMut(&str) -> Result<Vec<MatchedRuleVerdict>>,
+fn scan_chain_for_ct_state_drops(
+    read_rules: &mut impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
     chain: &str,
     known: &mut BTreeMap<String, StatefulDropSummary>,
 ) -> Result<StatefulDropSummary> {
@@ -51,7 +51,7 @@ fn summarize_stateful_drops(
     for rule in read_rules(chain)? {
         let target = match &rule.verdict {
             NftVerdict::Jump(other) | NftVerdict::Goto(other) => {
-                summarize_stateful_drops(read_rules, other, known)?
+                scan_chain_for_ct_state_drops(read_rules, other, known)?
             }
             verdict => StatefulDropSummary {
                 may_drop: *verdict == NftVerdict::Drop,

@@ -33,7 +33,7 @@ const DISCARD_PORT: u16 = 9;
 
 /// The conditions of a rule that allows a flow, beside its service. A `*` ends a prefix of names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AllowRuleConditions {
+pub struct AllowRuleLinksAndSubnets {
     pub input: Option<String>,
     pub output: Option<String>,
     pub source: Option<IpNetwork>,
@@ -52,7 +52,7 @@ pub struct SimulatedFlow {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub service: FlowProtocol,
-    pub scope: AllowRuleConditions,
+    pub scope: AllowRuleLinksAndSubnets,
     /// Whether it stays in one bridge, and so meets the filters of IP only through br_netfilter.
     pub is_bridged: bool,
     /// Whether netpipe adds a rule for it if the policy of iptables' FORWARD drops.
@@ -90,10 +90,10 @@ impl SimulatedFlow {
             what,
             hook: FilterHook::Input,
             service,
-            scope: AllowRuleConditions {
+            scope: AllowRuleLinksAndSubnets {
                 input: Some(link.to_owned()),
                 destination: Some(to.into()),
-                ..AllowRuleConditions::default()
+                ..AllowRuleLinksAndSubnets::default()
             },
             ..Self::new_routed(link, from, "", to)
         }
@@ -109,10 +109,10 @@ impl SimulatedFlow {
             source,
             destination,
             service: FlowProtocol::Any,
-            scope: AllowRuleConditions {
+            scope: AllowRuleLinksAndSubnets {
                 input: Some(input.to_owned()),
                 output: Some(output.to_owned()),
-                ..AllowRuleConditions::default()
+                ..AllowRuleLinksAndSubnets::default()
             },
             is_bridged: false,
             gets_rule: false,
@@ -138,7 +138,7 @@ impl SimulatedFlow {
             source: self.destination,
             destination: self.source,
             service: FlowProtocol::Pong,
-            scope: AllowRuleConditions {
+            scope: AllowRuleLinksAndSubnets {
                 input: self.scope.output.clone(),
                 output: self.scope.input.clone(),
                 source: self.scope.destination,

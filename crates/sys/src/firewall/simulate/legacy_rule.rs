@@ -2,16 +2,16 @@
 
 use ipnetwork::IpNetwork;
 
-use super::chain_walk::{MatchedRuleVerdict, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES};
+use super::chain_walk::{RuleVerdictWithCertainty, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES};
 use super::flow::SimulatedFlow;
 use crate::firewall::NftVerdict;
 use crate::firewall::foreign_rules::matches_ifname_pattern;
 
 /// `rule` is the line behind the chain. None if it has no verdict for the packet.
-pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<MatchedRuleVerdict> {
+pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleVerdictWithCertainty> {
     let words = shlex::split(rule)?;
     let mut words = words.iter().map(String::as_str).peekable();
-    let mut met = MatchedRuleVerdict::new_unconditional(NftVerdict::Accept);
+    let mut met = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
     loop {
         let is_inverted = words.next_if_eq(&"!").is_some();
         let option = words.next()?;
@@ -36,12 +36,12 @@ pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<MatchedR
                 continue;
             }
         };
-        return Some(MatchedRuleVerdict { verdict, ..met });
+        return Some(RuleVerdictWithCertainty { verdict, ..met });
     }
 }
 
 /// Whether the rule may do more than accept or log, for any packet.
-pub(super) fn may_drop_packets(rule: &str) -> bool {
+pub(super) fn rule_may_drop_packets(rule: &str) -> bool {
     let target = rule.split(' ').skip_while(|word| *word != "-j").nth(1);
     !matches!(target, Some("ACCEPT" | "LOG" | "NFLOG"))
 }

@@ -23,13 +23,13 @@ use super::uapi::*;
 use super::{FirewallBackend, IpFamily, NfHook, NftVerdict, forward_state, iptables_legacy};
 use crate::link::BridgeNfCallFlags;
 use crate::netlink::attribute::AttributeWriter;
-use chain_walk::{ChainWalker, MatchedRuleVerdict};
+use chain_walk::{ChainWalker, RuleVerdictWithCertainty};
 use netpipe_base::Result;
 use nft_rule::SetLookupResult;
 
 pub use advice::{DOCKER_NFT_TABLE, FirewallBlockerAdvice};
 pub use chain_walk::DropCause;
-pub use flow::{AllowRuleConditions, FilterHook, FlowProtocol, SimulatedFlow};
+pub use flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow};
 
 /// The firewall of the calling thread's network namespace. Each part is read once, when a flow
 /// first meets it.
@@ -42,7 +42,7 @@ pub struct FirewallSimulator {
 }
 
 /// Reads the rules of a chain that a flow may match.
-type ChainRulesFn<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<MatchedRuleVerdict>>;
+type ChainRulesFn<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>;
 
 /// Takes a walk through one table, from its base chain.
 trait BaseChainVisitor:
@@ -207,7 +207,7 @@ impl FirewallSimulator {
         visit: &mut impl BaseChainVisitor,
     ) -> Result<()> {
         let Self { nft, chains, .. } = self;
-        let mut rules = |chain: &str| -> Result<Vec<MatchedRuleVerdict>> {
+        let mut rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
             let rules = match chains.entry((base.family, base.table.clone(), chain.to_owned())) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(place) => place.insert(nft.query_or_default(
@@ -223,8 +223,8 @@ impl FirewallSimulator {
             let mut meet = |rule: &[u8]| nft_rule::evaluate_rule(rule, flow, sees_ports, &mut sets);
             let all = rules
                 .iter()
-                .map(|it| (meet(it), nft_rule::may_drop_packets(it)));
-            Ok(MatchedRuleVerdict::collect_for_chain(all))
+                .map(|it| (meet(it), nft_rule::rule_may_drop_packets(it)));
+            Ok(RuleVerdictWithCertainty::collect_for_chain(all))
         };
         visit(
             FirewallBackend::Nft,
@@ -263,16 +263,16 @@ impl FirewallSimulator {
             hook: flow.hook as u32,
             drops: listing.lines().any(is_drop),
         };
-        let mut rules = |chain: &str| -> Result<Vec<MatchedRuleVerdict>> {
+        let mut rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
             let start = format!("-A {chain} ");
             let rules = listing.lines().filter_map(|line| line.strip_prefix(&start));
             let all = rules.map(|it| {
                 (
                     legacy_rule::evaluate_rule(it, flow),
-                    legacy_rule::may_drop_packets(it),
+                    legacy_rule::rule_may_drop_packets(it),
                 )
             });
-            Ok(MatchedRuleVerdict::collect_for_chain(all))
+            Ok(RuleVerdictWithCertainty::collect_for_chain(all))
         };
         visit(
             FirewallBackend::Legacy,

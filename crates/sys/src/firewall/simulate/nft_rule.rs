@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use super::chain_walk::{
-    MatchedRuleVerdict, NO_VERDICT_JUMP_TARGET, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES,
+    NO_VERDICT_JUMP_TARGET, RuleVerdictWithCertainty, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES,
 };
 use super::flow::{FlowProtocol, SimulatedFlow};
 use super::xt_match;
@@ -53,9 +53,9 @@ pub(super) fn evaluate_rule(
     flow: &SimulatedFlow,
     sees_ports: bool,
     sets: SetLookupFn<'_>,
-) -> Option<MatchedRuleVerdict> {
+) -> Option<RuleVerdictWithCertainty> {
     let mut registers = NftRegisters(vec![None; DATA_REGISTER_BYTES]);
-    let mut met = MatchedRuleVerdict::new_unconditional(NftVerdict::Accept);
+    let mut met = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
     for (_, element) in AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS)? {
         let element = AttributeReader(element);
         let data = element
@@ -117,11 +117,11 @@ pub(super) fn evaluate_rule(
             }
         }
         if let Some(verdict) = ends {
-            return Some(MatchedRuleVerdict { verdict, ..met });
+            return Some(RuleVerdictWithCertainty { verdict, ..met });
         }
     }
     let verdict = NftVerdict::Jump(NO_VERDICT_JUMP_TARGET.into());
-    (flow.is_any_packet && met.is_stateful).then_some(MatchedRuleVerdict { verdict, ..met })
+    (flow.is_any_packet && met.is_stateful).then_some(RuleVerdictWithCertainty { verdict, ..met })
 }
 
 fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
@@ -154,7 +154,7 @@ fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
 }
 
 /// Whether the rule has a verdict other than `accept`, for any packet.
-pub(super) fn may_drop_packets(rule: &[u8]) -> bool {
+pub(super) fn rule_may_drop_packets(rule: &[u8]) -> bool {
     let all = AttributeReader(rule)
         .find_nested(NFTA_RULE_EXPRESSIONS)
         .into_iter();
@@ -260,7 +260,7 @@ fn find_nfta_data_value(data: AttributeReader<'_>, kind: u16) -> Option<&[u8]> {
     data.find_nested(kind)?.find(NFTA_DATA_VALUE)
 }
 
-fn to_known_bytes(bytes: &[u8]) -> PartlyKnownBytes {
+fn wrap_each_byte_as_known(bytes: &[u8]) -> PartlyKnownBytes {
     bytes.iter().copied().map(Some).collect()
 }
 
@@ -280,34 +280,36 @@ fn evaluate_meta(
     const NFT_META_BRI_IIFNAME: i32 = 17;
     const NFT_META_BRI_OIFNAME: i32 = 18;
     let name = |name: &str| {
-        let mut bytes = to_known_bytes(name.as_bytes());
+        let mut bytes = wrap_each_byte_as_known(name.as_bytes());
         bytes.resize(libc::IFNAMSIZ, Some(0));
         bytes
     };
     // No rule can have the index of a bridge that is yet to be made.
     let index = |name: &str| {
-        to_known_bytes(
+        wrap_each_byte_as_known(
             &nix::net::if_::if_nametoindex(name)
                 .unwrap_or(0)
                 .to_ne_bytes(),
         )
     };
     Some(match data.find_be32(2)?.cast_signed() {
-        libc::NFT_META_PROTOCOL => to_known_bytes(&flow_ether_type(flow)),
+        libc::NFT_META_PROTOCOL => wrap_each_byte_as_known(&flow_ether_type(flow)),
         libc::NFT_META_L4PROTO | libc::NFT_META_PKTTYPE if flow.is_any_packet => return None,
-        libc::NFT_META_L4PROTO => to_known_bytes(&[flow.protocol().0]),
+        libc::NFT_META_L4PROTO => wrap_each_byte_as_known(&[flow.protocol().0]),
         NFT_META_BRI_IIFNAME | NFT_META_BRI_OIFNAME => name(&flow.input),
         _ if sees_ports => return None,
-        libc::NFT_META_NFPROTO => to_known_bytes(&[flow.family().nfproto()]),
+        libc::NFT_META_NFPROTO => wrap_each_byte_as_known(&[flow.family().nfproto()]),
         libc::NFT_META_IIFNAME => name(&flow.input),
         libc::NFT_META_OIFNAME => name(&flow.output),
         libc::NFT_META_IIF => index(&flow.input),
         libc::NFT_META_OIF => index(&flow.output),
-        libc::NFT_META_PKTTYPE => to_known_bytes(&[match flow.destination_addr_type().0 {
-            libc::RTN_BROADCAST => libc::PACKET_BROADCAST,
-            libc::RTN_MULTICAST => libc::PACKET_MULTICAST,
-            _ => libc::PACKET_HOST,
-        }]),
+        libc::NFT_META_PKTTYPE => {
+            wrap_each_byte_as_known(&[match flow.destination_addr_type().0 {
+                libc::RTN_BROADCAST => libc::PACKET_BROADCAST,
+                libc::RTN_MULTICAST => libc::PACKET_MULTICAST,
+                _ => libc::PACKET_HOST,
+            }])
+        }
         _ => return None,
     })
 }
@@ -315,7 +317,7 @@ fn evaluate_meta(
 fn evaluate_payload(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
     let mut header: PartlyKnownBytes = vec![None; 40];
     let mut put = |at: usize, bytes: &[u8]| {
-        header[at..at + bytes.len()].copy_from_slice(&to_known_bytes(bytes));
+        header[at..at + bytes.len()].copy_from_slice(&wrap_each_byte_as_known(bytes));
     };
     match (data.find_be32(2)?.cast_signed(), flow.destination_port()) {
         (libc::NFT_PAYLOAD_LL_HEADER, _) => put(12, &flow_ether_type(flow)),
@@ -353,14 +355,14 @@ fn evaluate_payload(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<P
 
 fn evaluate_ct(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
     match data.find_be32(2)?.cast_signed() {
-        libc::NFT_CT_STATE => Some(to_known_bytes(
+        libc::NFT_CT_STATE => Some(wrap_each_byte_as_known(
             &u32::from(flow.conntrack_state().0).to_ne_bytes(),
         )),
         libc::NFT_CT_STATUS if flow.is_translated => {
-            Some(to_known_bytes(&IPS_DST_NAT.to_ne_bytes()))
+            Some(wrap_each_byte_as_known(&IPS_DST_NAT.to_ne_bytes()))
         }
         libc::NFT_CT_DIRECTION | libc::NFT_CT_STATUS if flow.service != FlowProtocol::Pong => {
-            Some(to_known_bytes(&[0; 4]))
+            Some(wrap_each_byte_as_known(&[0; 4]))
         }
         _ => None,
     }
@@ -372,5 +374,5 @@ fn evaluate_fib(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<Partl
     let is_kind =
         data.find_be32(2)? == NFT_FIB_RESULT_ADDRTYPE && data.find_be32(3)? & NFTA_FIB_F_DADDR != 0;
     (is_kind && !flow.is_any_packet)
-        .then(|| to_known_bytes(&u32::from(flow.destination_addr_type().0).to_ne_bytes()))
+        .then(|| wrap_each_byte_as_known(&u32::from(flow.destination_addr_type().0).to_ne_bytes()))
 }

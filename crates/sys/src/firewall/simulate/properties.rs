@@ -2,15 +2,15 @@
 
 use std::net::IpAddr;
 
-use super::chain_walk::MatchedRuleVerdict;
+use super::chain_walk::RuleVerdictWithCertainty;
 use super::flow::{FlowProtocol, SimulatedFlow};
 use super::legacy_rule;
 use super::nft_rule::{self, SetLookupResult};
 use crate::firewall::foreign_rules::{self, ForwardChainEntry};
 use crate::firewall::uapi::*;
 use crate::firewall::{
-    AcceptRuleMatch, IpFamily, LinkAndSubnetMatch, MatchDirection, NftVerdict, RuleBridgeName,
-    RuleSubnet, accept_rule_codec, drop_counters, iptables_legacy,
+    AcceptRuleMatch, IpFamily, IptablesSafeBridgeName, LinkAndSubnetMatch, MatchDirection,
+    NftVerdict, RuleSubnet, accept_rule_codec, drop_counters, iptables_legacy,
 };
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes};
 use netpipe_fuzz::ValueGenerator;
@@ -26,7 +26,7 @@ fn gen_flow(draw: &mut ValueGenerator<'_>) -> SimulatedFlow {
     }
 }
 
-fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<MatchedRuleVerdict> {
+fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<RuleVerdictWithCertainty> {
     nft_rule::evaluate_rule(rule, flow, false, &mut |_, _| SetLookupResult::Unknown)
 }
 
@@ -162,7 +162,7 @@ fn nft_and_legacy_rules_evaluate_alike() {
         let listed =
             iptables_legacy::parse_filter_table(flow.family(), &format!("-A FORWARD {words}"))
                 .listed;
-        let other = foreign_rules::parse_foreign_rule(AttributeReader(&rule));
+        let other = foreign_rules::parse_rule_if_it_may_block(AttributeReader(&rule));
         assert_eq!(other.is_some(), !listed.is_empty(), "{words}");
     });
 }
@@ -177,7 +177,7 @@ fn gen_own_rule(
         match draw.pick_one(&[None, Some(MatchDirection::From), Some(MatchDirection::To)]) {
             None => {
                 flow = SimulatedFlow::new_bridged(&name, flow.source, flow.destination);
-                let bridge = RuleBridgeName::new(&name).unwrap();
+                let bridge = IptablesSafeBridgeName::new(&name).unwrap();
                 (
                     AcceptRuleMatch::Bridge(bridge),
                     format!("-i {name} -o {name}"),
@@ -301,7 +301,7 @@ fn nft_rule_is_own_only_with_owner_comment() {
         if let Some((_, subject)) = accept_rule_codec::parse_own_rule(AttributeReader(rule)) {
             assert!(bytes_contain_str(rule, &subject.owner_comment()));
         }
-        foreign_rules::parse_foreign_rule(AttributeReader(rule));
+        foreign_rules::parse_rule_if_it_may_block(AttributeReader(rule));
         drop_counters::parse_drop_rule(2, AttributeReader(rule));
         for met in flows
             .iter()

@@ -30,7 +30,7 @@ const RULES_REMOVED_MARKER_TABLE: &str = "netpipe-docker-dns";
 
 /// The rules of a namespace, apart from netpipe's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DockerDnsRulesState {
+pub enum DockerDnsNatRemovalState {
     /// It has them in nf_tables, and no others.
     Alone,
     Removed,
@@ -39,16 +39,18 @@ pub enum DockerDnsRulesState {
     Unknown,
 }
 
-pub fn read_rules_state() -> KernelResult<DockerDnsRulesState> {
+pub fn read_nat_removal_state() -> KernelResult<DockerDnsNatRemovalState> {
     let mut nf = NfnetlinkSocket::open()?;
     (
-        read_rules_state_on_socket(&mut nf),
+        read_nat_removal_state_on_socket(&mut nf),
         nf.close_in_background(),
     )
         .0
 }
 
-fn read_rules_state_on_socket(nf: &mut NfnetlinkSocket) -> KernelResult<DockerDnsRulesState> {
+fn read_nat_removal_state_on_socket(
+    nf: &mut NfnetlinkSocket,
+) -> KernelResult<DockerDnsNatRemovalState> {
     let is_dockers = |rule: AttributeReader<'_>| {
         Some(DOCKER_DNS_CHAINS.contains(&rule.find_str(NFTA_RULE_CHAIN)?))
     };
@@ -61,10 +63,10 @@ fn read_rules_state_on_socket(nf: &mut NfnetlinkSocket) -> KernelResult<DockerDn
             base_chains::list_foreign_tables(nf)?.len(),
             has_inet_table_named(nf, RULES_REMOVED_MARKER_TABLE)?,
         ) {
-            (1, _) if is_plain => DockerDnsRulesState::Alone,
-            (0, true) => DockerDnsRulesState::Removed,
-            (_, true) => DockerDnsRulesState::Missed,
-            (_, false) => DockerDnsRulesState::Unknown,
+            (1, _) if is_plain => DockerDnsNatRemovalState::Alone,
+            (0, true) => DockerDnsNatRemovalState::Removed,
+            (_, true) => DockerDnsNatRemovalState::Missed,
+            (_, false) => DockerDnsNatRemovalState::Unknown,
         },
     )
 }
@@ -74,13 +76,13 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
     let (generation, found) = (
         nf.get_ruleset_generation()?,
-        read_rules_state_on_socket(&mut nf)?,
+        read_nat_removal_state_on_socket(&mut nf)?,
     );
     let mut deleted =
-        Vec::from_iter((found == DockerDnsRulesState::Alone).then_some((NFPROTO_IPV4, "nat")));
+        Vec::from_iter((found == DockerDnsNatRemovalState::Alone).then_some((NFPROTO_IPV4, "nat")));
     let is_gone = matches!(
         found,
-        DockerDnsRulesState::Alone | DockerDnsRulesState::Removed
+        DockerDnsNatRemovalState::Alone | DockerDnsNatRemovalState::Removed
     );
     deleted.extend(
         (is_gone && has_inet_table_named(&mut nf, guard)?).then_some((NFPROTO_INET, guard)),

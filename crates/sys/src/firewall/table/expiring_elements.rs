@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::batch::TableBatch;
 use super::read::{OpenNftTable, parse_counter_packets};
-use crate::firewall::set::{NftSet, NftValue, SetElement, encode_values};
+use crate::firewall::set::{NftSet, NftValue, SetElement, encode_concatenated_values};
 use crate::firewall::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
@@ -47,7 +47,7 @@ impl OpenNftTable {
 
     /// The time until an element expires; none if it is missing.
     pub fn time_until_expiry(&mut self, element: &SetElement) -> KernelResult<Option<Duration>> {
-        let key = |data: &mut AttributeWriter| encode_values(&element.key, data);
+        let key = |data: &mut AttributeWriter| encode_concatenated_values(&element.key, data);
         self.reader()
             .get_set_element(&element.set, key, &parse_time_to_expiry)
     }

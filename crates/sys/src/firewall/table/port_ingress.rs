@@ -23,7 +23,7 @@ fn rule_comments_with_digest(chain: &NftChain) -> Vec<String> {
 }
 
 /// Asks the kernel. One without nf_tables has nothing.
-fn query_nftables_or_default<T: Default>(
+fn query_or_default_if_no_nftables<T: Default>(
     question: impl FnOnce(NfnetlinkSocket) -> KernelResult<T>,
 ) -> KernelResult<T> {
     match NfnetlinkSocket::open().and_then(question) {
@@ -39,7 +39,9 @@ impl PortIngressTable<'_> {
             it.find_str(NFTA_TABLE)?.strip_prefix(PORT_TABLE_PREFIX)?;
             parse_comment(it.find(NFTA_TABLE_USERDATA)?)?.parse().ok()
         };
-        query_nftables_or_default(|mut nf| nf.dump(NFT_MSG_GETTABLE, NFPROTO_NETDEV, |_| {}, port))
+        query_or_default_if_no_nftables(|mut nf| {
+            nf.dump(NFT_MSG_GETTABLE, NFPROTO_NETDEV, |_| {}, port)
+        })
     }
 
     /// Escapes the characters that nft could not read back.
@@ -53,7 +55,7 @@ impl PortIngressTable<'_> {
 
     fn get_table_handle(&self) -> KernelResult<Option<u64>> {
         let handle = |it: AttributeReader<'_>| it.find_be64(NFTA_TABLE_HANDLE);
-        query_nftables_or_default(|mut nf| {
+        query_or_default_if_no_nftables(|mut nf| {
             nf.table_reader(NFPROTO_NETDEV, &self.table_name())
                 .get_table(&handle)
         })
@@ -69,7 +71,7 @@ impl PortIngressTable<'_> {
             self.table_name(),
             chains.iter().flat_map(rule_comments_with_digest),
         );
-        query_nftables_or_default(|mut nf| {
+        query_or_default_if_no_nftables(|mut nf| {
             let mut table = nf.table_reader(NFPROTO_NETDEV, &name);
             let found = table.list_objects(NFT_MSG_GETRULE, &|rule| {
                 Some(read::parse_rule_comment(rule))

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{NftFamily, NftTable};
 use crate::firewall::accept_rule_codec::parse_comment;
 use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
-use crate::firewall::set::{NftSet, NftValue, SetElement, encode_values};
+use crate::firewall::set::{NftSet, NftValue, SetElement, encode_concatenated_values};
 use crate::firewall::table_reader::NftTableReader;
 use crate::firewall::uapi::*;
 use crate::netlink::KernelResult;
@@ -174,7 +174,7 @@ impl OpenNftTable {
         set: &NftSet,
         key: &[NftValue],
     ) -> KernelResult<Option<SetElement>> {
-        let key = |data: &mut AttributeWriter| encode_values(key, data);
+        let key = |data: &mut AttributeWriter| encode_concatenated_values(key, data);
         let decode = |element: AttributeReader<'_>| set.parse_element(element);
         self.reader().get_set_element(&set.name, key, &decode)
     }

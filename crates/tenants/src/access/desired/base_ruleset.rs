@@ -4,14 +4,14 @@
 use ipnetwork::IpNetwork;
 
 use super::deny_log::{
-    build_deny_log_chains, build_unmatched_packet_chains, deny_log_sets, log_rate_limit_set,
+    build_log_only_chains, build_unmatched_packet_chains, deny_log_sets, log_rate_limit_set,
 };
 use super::lan::{HostLanAddresses, host_address_set, lan_set};
 use super::list_chains::{backend_hairpin_set, compile_access_lists};
-use super::member_names::{ip_to_owner_and_names_map, name_address_set};
+use super::member_names::{ip_to_owner_and_names_nft_map, name_hash_and_ip_pairs_set};
 use super::resolved_ips::resolved_ips_set;
 use super::{
-    AccessDirection, TABLE_NAME, address_to_chain_map, chain_name, goto_verdict,
+    AccessDirection, TABLE_NAME, address_to_chain_map, chain_name_for_ip_or_subnet, goto_verdict,
     icmp_protocol_number, match_initial_syn, simultaneous_open,
 };
 use crate::managed_network::ManagedNetworks;
@@ -59,7 +59,10 @@ fn all_set_definitions() -> Vec<NftSet> {
     let mut all = Vec::from_iter(lan_and_host_sets().chain(deny_log_sets()));
     for family in IpFamily::ALL {
         all.extend(AccessDirection::BOTH.map(|direction| address_to_chain_map(direction, family)));
-        all.extend([name_address_set(family), ip_to_owner_and_names_map(family)]);
+        all.extend([
+            name_hash_and_ip_pairs_set(family),
+            ip_to_owner_and_names_nft_map(family),
+        ]);
         all.extend([
             resolved_ips_set(family),
             log_rate_limit_set(family),
@@ -80,7 +83,7 @@ pub fn base_chain_and_set_count() -> usize {
     [FORWARD_CHAIN, DISPATCH_CHAIN, OUTBOUND_CHAIN].len()
         + simultaneous_open::CHAIN_COUNT
         + build_unmatched_packet_chains().len()
-        + build_deny_log_chains().len()
+        + build_log_only_chains().len()
         + all_set_definitions().len()
 }
 
@@ -109,7 +112,9 @@ pub fn build_base_ruleset(
                 IpFamily::from_ip(subnet.ip()),
             ) {
                 defaults.push((direction, *subnet));
-                pieces.chains.insert(chain_name(direction, subnet), rules);
+                pieces
+                    .chains
+                    .insert(chain_name_for_ip_or_subnet(direction, subnet), rules);
             }
         }
     }
@@ -125,8 +130,7 @@ pub fn build_base_ruleset(
             direction.filtered_connection_end(),
             subnet,
         ));
-        let default =
-            rule!("a network's list" => within, goto_verdict(chain_name(direction, subnet)));
+        let default = rule!("a network's list" => within, goto_verdict(chain_name_for_ip_or_subnet(direction, subnet)));
         match direction {
             AccessDirection::In => inbound.push(default),
             AccessDirection::Out => outbound.push(default),
@@ -159,7 +163,7 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
     let (far, [tcp, syn]) = (match_link(Source, overlay.as_str()), match_initial_syn());
     rules.push(rule!("simultaneous open" => answer, far, tcp, syn, NftExpr::Drop));
-    rules.extend(simultaneous_open::build_jumps_to_reverse_check());
+    rules.extend(simultaneous_open::build_non_tcp_jumps_to_reverse_check());
     for (why, name, verdict) in [
         (
             "leaves the tenant",

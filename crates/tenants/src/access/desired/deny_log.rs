@@ -47,14 +47,14 @@ pub struct DeniedFlowLogEntry {
 
 /// The packets that no entry of a router's lists has allowed, since its table was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DenyCounters {
+pub struct DeniedPacketTotals {
     pub inbound: u64,
     pub outbound: u64,
     /// Those that passed because of `watch`, in both directions.
     pub watched: u64,
 }
 
-impl DenyCounters {
+impl DeniedPacketTotals {
     /// Sums the counters of the first rules in the chains that end lists.
     pub fn from_chain_counters<E>(
         mut packets: impl FnMut(&str) -> Result<u64, E>,
@@ -180,7 +180,7 @@ pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> 
 }
 
 /// The chains that only note it.
-pub(super) fn build_deny_log_chains() -> BTreeMap<String, Vec<NftRule>> {
+pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
     let mut all = BTreeMap::new();
     for (end, family) in all_unmatched_packet_actions() {
         let (name, mut rules) = (format!("note-{}", end.chain_name(family)), Vec::new());

@@ -6,15 +6,15 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::base_ruleset::build_base_ruleset;
-use super::deny_log::build_deny_log_chains;
+use super::deny_log::build_log_only_chains;
 use super::list_chains::{
-    chain_names_for_address, collect_attachment_chains, parse_chain_name,
+    chain_names_for_address, collect_attachment_chains, parse_chain_direction_and_address,
     preserve_lost_network_chains,
 };
 use super::member_names::{AddressOwnerAndNames, address_in_element};
 use super::{AccessDirection, HostLanAddresses, TABLE_NAME};
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::MeshAttachmentIdentity;
+use crate::mesh::member::AttachmentIdAndAccessListNames;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{TenantName, escape_truncated};
 use netpipe_sys::firewall::{
@@ -44,7 +44,7 @@ pub struct AccessTableInputs<'f> {
     /// The addresses that the router leads to containers' ports, each with its port.
     pub routes: BTreeMap<IpAddr, String>,
     /// The tenant's members on other hosts.
-    pub far: BTreeMap<IpAddr, MeshAttachmentIdentity>,
+    pub far: BTreeMap<IpAddr, AttachmentIdAndAccessListNames>,
     /// Whether those were just read from the store. Otherwise the kernel may know better.
     pub is_current: bool,
 }
@@ -85,7 +85,7 @@ impl AccessTableInputs<'_> {
         let strays = Vec::from_iter(self.routes.keys().filter(is_stray));
         let default = |chain: &str| {
             let (direction, guarded) =
-                parse_chain_name(chain).filter(|(_, it)| it.contains('/'))?;
+                parse_chain_direction_and_address(chain).filter(|(_, it)| it.contains('/'))?;
             let subnet: IpNetwork = guarded.parse().ok()?;
             let is_used = strays.iter().any(|ip| subnet.contains(**ip));
             is_used.then_some((direction, subnet))
@@ -132,11 +132,14 @@ impl AccessTableInputs<'_> {
         }
         holdings.retain(|ip, _| !unknown.contains(ip));
         let mut pieces = build_base_ruleset(self.served, self.tenant, &self.lan, &kept);
-        pieces.chains.extend(build_deny_log_chains());
+        pieces.chains.extend(build_log_only_chains());
         for (ip, record) in local {
             holdings.insert(
                 ip,
-                AddressOwnerAndNames::new(&MeshAttachmentIdentity::from_record(record), true),
+                AddressOwnerAndNames::new(
+                    &AttachmentIdAndAccessListNames::from_record(record),
+                    true,
+                ),
             );
             collect_attachment_chains(&mut pieces, self.served, record, ip);
         }
@@ -159,9 +162,9 @@ fn member_address_in_element(element: &SetElement) -> Option<IpAddr> {
 }
 
 /// The difference that a patch removes, in words.
-pub fn describe_patch(patch: &NftTablePatch) -> String {
+pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
     let chains = patch.changed_chain_names();
-    let chains = chains.map(|chain| match parse_chain_name(chain) {
+    let chains = chains.map(|chain| match parse_chain_direction_and_address(chain) {
         Some((direction, guarded)) => {
             format!(
                 "the list `{}` of {}",

@@ -43,7 +43,7 @@ pub(super) fn host_address_set(family: IpFamily) -> NftSet {
 }
 
 /// The addresses under which this host's containers arrive at a published port.
-pub(super) fn uplink_subnet(family: IpFamily) -> IpNetwork {
+pub(super) fn all_tenant_router_uplinks_subnet(family: IpFamily) -> IpNetwork {
     names::uplink_supernet(family == IpFamily::V6)
 }
 
@@ -52,7 +52,7 @@ impl HostLanAddresses {
         let counts = |own: &IpNetwork| match own.ip() {
             IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
             IpAddr::V6(ip) => {
-                let is_uplink = uplink_subnet(IpFamily::V6).contains(ip.into());
+                let is_uplink = all_tenant_router_uplinks_subnet(IpFamily::V6).contains(ip.into());
                 !ip.is_loopback() && !ip.is_unicast_link_local() && !is_uplink
             }
         };
@@ -79,8 +79,8 @@ impl HostLanAddresses {
 
     /// Whether an entry names a client that has come by the uplink.
     pub fn client_matches_source(&self, who: &InboundSource, client: IpAddr) -> bool {
-        let is_lan =
-            self.contains(client) && !uplink_subnet(IpFamily::from_ip(client)).contains(client);
+        let is_lan = self.contains(client)
+            && !all_tenant_router_uplinks_subnet(IpFamily::from_ip(client)).contains(client);
         match who {
             InboundSource::Any => true,
             InboundSource::Lan => is_lan,

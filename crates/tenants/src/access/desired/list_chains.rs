@@ -6,15 +6,16 @@ use ipnetwork::IpNetwork;
 
 use super::deny_log::UnmatchedPacketAction;
 use super::lan::{
-    HOST_LOOPBACK_SNAT_ADDRESS, host_address_set, match_in_lan, match_not_in_lan, uplink_subnet,
+    HOST_LOOPBACK_SNAT_ADDRESS, all_tenant_router_uplinks_subnet, host_address_set, match_in_lan,
+    match_not_in_lan,
 };
 use super::member_names::match_member_name;
 use super::resolved_ips::build_domain_accept_rules;
 use super::{
-    AccessDirection, address_to_chain_map, chain_name, goto_verdict, icmp_protocol_number,
-    simultaneous_open,
+    AccessDirection, address_to_chain_map, chain_name_for_ip_or_subnet, goto_verdict,
+    icmp_protocol_number, simultaneous_open,
 };
-use crate::managed_network::{ManagedNetworks, ManagedTenantRef};
+use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
 use crate::nft::rule;
 use crate::ports::desired::to_l4_protocol;
 use crate::ports::ingress;
@@ -46,7 +47,7 @@ pub fn nft_set_keys_for_address(ip: IpAddr) -> [(NftSet, Vec<NftValue>); 3] {
 }
 
 /// The direction of a list's chain, and its address or subnet as text.
-pub(super) fn parse_chain_name(chain: &str) -> Option<(AccessDirection, String)> {
+pub(super) fn parse_chain_direction_and_address(chain: &str) -> Option<(AccessDirection, String)> {
     let (word, guarded) = chain.split_once('-')?;
     let direction = AccessDirection::BOTH
         .into_iter()
@@ -56,7 +57,7 @@ pub(super) fn parse_chain_name(chain: &str) -> Option<(AccessDirection, String)>
 
 /// The chains that an address may have.
 pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
-    AccessDirection::BOTH.map(|direction| chain_name(direction, ip))
+    AccessDirection::BOTH.map(|direction| chain_name_for_ip_or_subnet(direction, ip))
 }
 
 /// Adds the chains of one address of a local attachment. Its network's lists hold by subnet, so only an address
@@ -91,7 +92,7 @@ pub fn collect_attachment_chains(
         pieces.elements.insert(itself);
     }
     for (direction, rules) in compile_access_lists(served.for_tenant(tenant), lists, family) {
-        let chain = chain_name(direction, ip);
+        let chain = chain_name_for_ip_or_subnet(direction, ip);
         let verdict = NftValue::Verdict(NftVerdict::Goto(chain.clone()));
         let map = address_to_chain_map(direction, family).name;
         pieces
@@ -115,7 +116,12 @@ pub fn preserve_lost_network_chains(
     }
     let (own, mut has_any) = ([record.inbound.is_some(), record.outbound.is_some()], false);
     for (direction, has_own) in AccessDirection::BOTH.into_iter().zip(own) {
-        if !has_own && seen.chains.remove(&chain_name(direction, ip)).is_some() {
+        if !has_own
+            && seen
+                .chains
+                .remove(&chain_name_for_ip_or_subnet(direction, ip))
+                .is_some()
+        {
             let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
             seen.elements
                 .retain(|it| it.set != map || it.key != [NftValue::Address(ip)]);
@@ -127,13 +133,13 @@ pub fn preserve_lost_network_chains(
 
 /// The rules of those lists that are given.
 pub(super) fn compile_access_lists(
-    tenant: ManagedTenantRef<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
     family: IpFamily,
 ) -> Vec<(AccessDirection, Vec<NftRule>)> {
     let inbound = inbound.map(|list| {
         let rules = [
-            build_simultaneous_open_rules(tenant, list, family),
+            build_udp_simultaneous_open_rules(tenant, list, family),
             build_inbound_rules(tenant, list, family),
         ];
         (AccessDirection::In, list.watch, rules.concat())
@@ -187,7 +193,7 @@ fn match_subnet(family: IpFamily, end: PacketSide, subnet: IpNetwork) -> Option<
 
 /// The ways in which a client can match, which is that `end` of the connection.
 fn build_client_matches(
-    tenant: ManagedTenantRef<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     who: &InboundSource,
     family: IpFamily,
     end: PacketSide,
@@ -204,7 +210,7 @@ fn build_client_matches(
         }
         InboundSource::Lan => vec![published(&[
             match_in_lan(family, Source),
-            outside(uplink_subnet(family)),
+            outside(all_tenant_router_uplinks_subnet(family)),
         ])],
         InboundSource::Internet if family == IpFamily::V4 => {
             let loopback = IpAddr::from(HOST_LOOPBACK_SNAT_ADDRESS).into();
@@ -214,8 +220,10 @@ fn build_client_matches(
             ])]
         }
         InboundSource::Internet => {
-            let containers =
-                NftExpr::Connection(ConntrackExpr::Within(Source, uplink_subnet(family)));
+            let containers = NftExpr::Connection(ConntrackExpr::Within(
+                Source,
+                all_tenant_router_uplinks_subnet(family),
+            ));
             vec![
                 published(&[match_not_in_lan(family, Source)]),
                 published(&[containers]),
@@ -248,8 +256,8 @@ fn build_client_matches(
 }
 
 /// The rules for a connection whose two ends may [both be clients](simultaneous_open).
-fn build_simultaneous_open_rules(
-    tenant: ManagedTenantRef<'_>,
+fn build_udp_simultaneous_open_rules(
+    tenant: TenantNameAndManagedNetworks<'_>,
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {
@@ -283,12 +291,12 @@ fn build_simultaneous_open_rules(
             rules.extend(ports.iter().map(|ports| crossed(ports, &client)));
         }
     }
-    rules.push(simultaneous_open::reverse_denied_rule());
+    rules.push(simultaneous_open::goto_reverse_denied_chain_rule());
     rules
 }
 
 fn build_inbound_rules(
-    tenant: ManagedTenantRef<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::deny_log::{DENY_LOG_TIMEOUT, deny_log_sets};
 use super::{NameHash, resolved_ips_set};
-use crate::mesh::member::MeshAttachmentIdentity;
+use crate::mesh::member::AttachmentIdAndAccessListNames;
 use netpipe_plan::router::stale::VacatedAndTakenAddresses;
 use netpipe_registry::record::AttachmentId;
 use netpipe_sys::firewall::{
@@ -22,7 +22,7 @@ use netpipe_sys::firewall::{
 pub struct AddressOwnerHash(NameHash);
 
 impl AddressOwnerHash {
-    fn new(member: &MeshAttachmentIdentity, is_local: bool) -> Self {
+    fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
         let NameHash([port, _]) =
             NameHash::from_name(member.port.as_ref().map_or("", |it| it.as_str()));
         Self(NameHash([
@@ -55,7 +55,7 @@ pub struct AddressOwnerAndNames {
     names: Vec<NameHash>,
 }
 
-pub(super) fn name_address_set(family: IpFamily) -> NftSet {
+pub(super) fn name_hash_and_ip_pairs_set(family: IpFamily) -> NftSet {
     let key = [
         NftDataType::Number,
         NftDataType::Number,
@@ -64,7 +64,7 @@ pub(super) fn name_address_set(family: IpFamily) -> NftSet {
     NftSet::new(NftSet::name_with_family_suffix("names", family), &key, &[])
 }
 
-pub(super) fn ip_to_owner_and_names_map(family: IpFamily) -> NftSet {
+pub(super) fn ip_to_owner_and_names_nft_map(family: IpFamily) -> NftSet {
     let key = [NftDataType::Address(family), NftDataType::Number];
     NftSet::new(
         NftSet::name_with_family_suffix("holders", family),
@@ -74,15 +74,15 @@ pub(super) fn ip_to_owner_and_names_map(family: IpFamily) -> NftSet {
 }
 
 /// The index, and the key of an address's position in it.
-pub fn owner_and_names_map_key(ip: IpAddr, position: u32) -> (NftSet, Vec<NftValue>) {
+pub fn owner_map_key_for_ip_and_index(ip: IpAddr, position: u32) -> (NftSet, Vec<NftValue>) {
     let key = vec![NftValue::Address(ip), NftValue::Number(position)];
-    (ip_to_owner_and_names_map(IpFamily::from_ip(ip)), key)
+    (ip_to_owner_and_names_nft_map(IpFamily::from_ip(ip)), key)
 }
 
 /// Matches a connection whose `end` has this name.
 pub(super) fn match_member_name(family: IpFamily, end: PacketSide, name: &str) -> NftExpr {
     let key = NameHash::from_name(name).lookup_key_with(&[SetKeyField::Peer(family, end)]);
-    NftExpr::In(name_address_set(family).name, key)
+    NftExpr::In(name_hash_and_ip_pairs_set(family).name, key)
 }
 
 /// The address that an element of the names or of the index is about.
@@ -94,7 +94,7 @@ pub(super) fn address_in_element(element: &SetElement) -> Option<IpAddr> {
 }
 
 impl AddressOwnerAndNames {
-    pub fn new(member: &MeshAttachmentIdentity, is_local: bool) -> Self {
+    pub fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
         Self {
             holder: AddressOwnerHash::new(member, is_local),
             names: member
@@ -132,14 +132,14 @@ impl AddressOwnerAndNames {
     pub fn name_set_keys(&self, ip: IpAddr) -> impl Iterator<Item = (NftSet, Vec<NftValue>)> {
         self.names.iter().map(move |name| {
             let key = [&name.to_nft_values()[..], &[NftValue::Address(ip)]].concat();
-            (name_address_set(IpFamily::from_ip(ip)), key)
+            (name_hash_and_ip_pairs_set(IpFamily::from_ip(ip)), key)
         })
     }
 
     pub fn build_set_elements(&self, ip: IpAddr) -> Vec<SetElement> {
         let digests = std::iter::once(&self.holder.0).chain(&self.names);
         let index = (0..).zip(digests).map(|(position, digest)| {
-            let (set, key) = owner_and_names_map_key(ip, position);
+            let (set, key) = owner_map_key_for_ip_and_index(ip, position);
             SetElement::new(set.name, &key, &digest.to_nft_values())
         });
         let names = self.name_set_keys(ip);

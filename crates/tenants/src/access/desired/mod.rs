@@ -15,20 +15,21 @@ pub use base_ruleset::{
     base_chain_and_set_count, build_base_ruleset, build_table_layout, lan_and_host_sets,
 };
 pub use deny_log::{
-    DENY_LOG_BURST, DENY_LOG_TIMEOUT, DeniedFlowLogEntry, DenyCounters, MAX_DENY_LOG_ENTRIES,
+    DENY_LOG_BURST, DENY_LOG_TIMEOUT, DeniedFlowLogEntry, DeniedPacketTotals, MAX_DENY_LOG_ENTRIES,
     deny_log_sets,
 };
-pub use full_ruleset::{AccessTableInputs, describe_patch, has_access_lists};
+pub use full_ruleset::{AccessTableInputs, describe_access_list_drift, has_access_lists};
 pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses, PRIVATE_SUBNETS};
 pub use list_chains::{
     chain_names_for_address, collect_attachment_chains, nft_set_keys_for_address,
     preserve_lost_network_chains,
 };
 pub use member_names::{
-    AddressOwnerAndNames, AddressOwnerHash, find_reassigned_addresses, owner_and_names_map_key,
+    AddressOwnerAndNames, AddressOwnerHash, find_reassigned_addresses,
+    owner_map_key_for_ip_and_index,
 };
 pub use resolved_ips::{
-    AllowedDnsAnswer, RESOLVED_IP_TIMEOUT, ResolvedIpOrTargetName, resolved_ips_set,
+    AllowedDnsAnswer, RESOLVED_IP_TIMEOUT, ResolvedIpOrCnameTarget, resolved_ips_set,
 };
 
 use sha2::{Digest as _, Sha256};
@@ -99,7 +100,10 @@ fn address_to_chain_map(direction: AccessDirection, family: IpFamily) -> NftSet 
 }
 
 /// The chain for an address or a subnet. nft reads no colon in a name.
-fn chain_name(direction: AccessDirection, guarded: impl std::fmt::Display) -> String {
+fn chain_name_for_ip_or_subnet(
+    direction: AccessDirection,
+    guarded: impl std::fmt::Display,
+) -> String {
     format!("{}-{guarded}", direction.as_str()).replace(':', "_")
 }
 

@@ -25,7 +25,7 @@ const MAX_ENTRIES: u32 = 1 << 20;
 const ALLOWED_BY_DNS_CONNMARK_BIT: u32 = 1 << 31;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ResolvedIpOrTargetName {
+pub enum ResolvedIpOrCnameTarget {
     Address(IpAddr),
     /// The target of a CNAME, SRV or MX record, which the client may resolve next. No rule reads it; it is in the set
     /// so that it outlasts the agent, and ends with the client.
@@ -37,7 +37,7 @@ pub enum ResolvedIpOrTargetName {
 pub struct AllowedDnsAnswer {
     pub domain: DomainPattern,
     pub client: IpAddr,
-    pub told: ResolvedIpOrTargetName,
+    pub told: ResolvedIpOrCnameTarget,
 }
 
 impl AllowedDnsAnswer {
@@ -45,8 +45,8 @@ impl AllowedDnsAnswer {
     pub fn to_set_element(&self) -> Option<SetElement> {
         let (Self { domain, client, .. }, family) = (self, IpFamily::from_ip(self.client));
         let (text, address) = match &self.told {
-            ResolvedIpOrTargetName::Address(address) => (domain.to_string(), *address),
-            ResolvedIpOrTargetName::Name(name) => (format!("{domain} {name}"), *client),
+            ResolvedIpOrCnameTarget::Address(address) => (domain.to_string(), *address),
+            ResolvedIpOrCnameTarget::Name(name) => (format!("{domain} {name}"), *client),
         };
         let key = [
             NameHash::from_name(&text).to_nft_values(),

@@ -8,7 +8,8 @@
 use ipnetwork::IpNetwork;
 
 use super::{
-    AccessDirection, address_to_chain_map, chain_name, goto_verdict, icmp_protocol_number,
+    AccessDirection, address_to_chain_map, chain_name_for_ip_or_subnet, goto_verdict,
+    icmp_protocol_number,
 };
 use crate::nft::{match_link, rule};
 use netpipe_plan::router::names;
@@ -37,12 +38,12 @@ pub(super) fn match_reverse_check_fwmark() -> NftExpr {
 }
 
 /// The end of a list's reversed rules.
-pub(super) fn reverse_denied_rule() -> NftRule {
+pub(super) fn goto_reverse_denied_chain_rule() -> NftRule {
     rule!("both send first" => match_reverse_check_fwmark(), clear_fwmark_expr(), goto_verdict(REVERSE_DENIED_CHAIN.into()))
 }
 
 /// The rules that find those packets. TCP and ICMP show by themselves which packet is an answer.
-pub(super) fn build_jumps_to_reverse_check() -> Vec<NftRule> {
+pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
     let overlay = |end| match_link(end, names::routed_vxlan_ifname().as_str());
     let sent = |end| NftExpr::Connection(ConntrackExpr::SentBy(end));
     let evident = [
@@ -72,7 +73,7 @@ pub(super) fn build_reverse_check_chains(
     }));
     lists.extend(defaults.map(|subnet| {
         let within = NftExpr::Connection(ConntrackExpr::Within(Source, subnet));
-        rule!("a network's list" => within, goto_verdict(chain_name(AccessDirection::In, subnet)))
+        rule!("a network's list" => within, goto_verdict(chain_name_for_ip_or_subnet(AccessDirection::In, subnet)))
     }));
     lists.push(rule!("no list" => clear_fwmark_expr(), NftExpr::Accept));
     let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));

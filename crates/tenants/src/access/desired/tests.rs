@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 
 use super::*;
 use crate::managed_network::ManagedNetworks;
-use crate::mesh::member::MeshAttachmentIdentity;
+use crate::mesh::member::AttachmentIdAndAccessListNames;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::InboundSource;
 use netpipe_spec::{StoreId, TenantName};
@@ -119,7 +119,7 @@ fn ruleset_to_kernel_table(pieces: DesiredChainsAndElements) -> NftTableSnapshot
 
 #[test]
 fn names_of_other_hosts_go_only_if_the_store_says_so() {
-    let api = MeshAttachmentIdentity::address_map_from_record(&sample_attachment(
+    let api = AttachmentIdAndAccessListNames::address_map_from_record(&sample_attachment(
         "h2",
         "api",
         "10.0.0.6",

@@ -25,7 +25,7 @@ pub struct HostRoutingState {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct EgressPath {
+pub struct EgressSourceIpAndLink {
     pub source: IpAddr,
     /// None if the host's own routes choose the link.
     pub bound: Option<EgressLink>,
@@ -72,7 +72,7 @@ impl HostRoutingState {
         &self,
         exit: &TenantExitSelector,
         ipv6: bool,
-    ) -> Result<EgressPath, ExitUnavailable> {
+    ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
         match exit {
             TenantExitSelector::Link(name) => self.resolve_link_exit(name, ipv6),
             TenantExitSelector::Addresses(all) => self.resolve_address_exit(all, ipv6),
@@ -85,7 +85,11 @@ impl HostRoutingState {
         all.filter(move |it| it.ip.is_ipv6() == ipv6 && !it.link_scope && !it.duplicate)
     }
 
-    fn resolve_link_exit(&self, name: &IfName, ipv6: bool) -> Result<EgressPath, ExitUnavailable> {
+    fn resolve_link_exit(
+        &self,
+        name: &IfName,
+        ipv6: bool,
+    ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
         let is_named = |link: &&Link| {
             let mut names = link.other_names.iter().chain([&link.name]);
             names.any(|it| it == name.as_str())
@@ -108,7 +112,7 @@ impl HostRoutingState {
         };
         let source = source.ok_or_else(|| ExitUnavailable::NoAddressOn(name.clone()))?;
         let bound = self.compute_egress_link_routes(link, ipv6);
-        Ok(EgressPath {
+        Ok(EgressSourceIpAndLink {
             source: source.ip.ip(),
             bound: Some(bound.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?),
         })
@@ -119,7 +123,7 @@ impl HostRoutingState {
         &self,
         all: &[IpAddr],
         ipv6: bool,
-    ) -> Result<EgressPath, ExitUnavailable> {
+    ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
         let mut lack = ExitUnavailable::NotNamed;
         for &source in all.iter().filter(|ip| ip.is_ipv6() == ipv6) {
             let holds = |link: &&Link| {
@@ -134,7 +138,7 @@ impl HostRoutingState {
                     let bound = self
                         .compute_egress_link_routes(link, ipv6)
                         .filter(|_| is_second);
-                    return Ok(EgressPath { source, bound });
+                    return Ok(EgressSourceIpAndLink { source, bound });
                 }
                 Some(link) => lack = ExitUnavailable::Down(link.name.clone()),
                 None if lack == ExitUnavailable::NotNamed => lack = ExitUnavailable::NotHeld,
@@ -232,11 +236,13 @@ mod tests {
     fn describe_egress_path(exit: &str, ipv6: bool) -> String {
         match sample_host_state().resolve_egress_path(&exit.parse().unwrap(), ipv6) {
             Err(lack) => lack.to_string(),
-            Ok(EgressPath { source, bound }) => bound.map_or(source.to_string(), |bound| {
-                let routes = netpipe_spec::join_with_commas(&bound.routes);
-                let doubt = if bound.lacks_gateway { "?" } else { "" };
-                format!("{source} by {}: {routes}{doubt}", bound.link)
-            }),
+            Ok(EgressSourceIpAndLink { source, bound }) => {
+                bound.map_or(source.to_string(), |bound| {
+                    let routes = netpipe_spec::join_with_commas(&bound.routes);
+                    let doubt = if bound.lacks_gateway { "?" } else { "" };
+                    format!("{source} by {}: {routes}{doubt}", bound.link)
+                })
+            }
         }
     }
 

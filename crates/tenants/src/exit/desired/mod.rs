@@ -5,8 +5,8 @@
 mod egress_path;
 mod rules;
 
-pub use egress_path::{EgressLink, EgressPath, ExitUnavailable, HostRoutingState};
-pub use rules::{TABLE_NAME, build_exit_table, uplink_name_in_element};
+pub use egress_path::{EgressLink, EgressSourceIpAndLink, ExitUnavailable, HostRoutingState};
+pub use rules::{TABLE_NAME, build_exit_table, tenant_uplink_in_set_element};
 
 use std::net::IpAddr;
 
@@ -40,7 +40,7 @@ pub struct ResolvedExit {
     pub exit: TenantExitSelector,
     /// The address under which the host sees the tenant.
     pub address: IpAddr,
-    pub way: Result<EgressPath, ExitUnavailable>,
+    pub way: Result<EgressSourceIpAndLink, ExitUnavailable>,
 }
 
 impl ManagedNetworks {
@@ -71,7 +71,7 @@ impl ManagedNetworks {
 
 /// The entry by which a router sends to the host with a multicast MAC. The host forwards such a frame only after
 /// [`TABLE_NAME`] has taken it as its own, so nothing leaves while that table is missing.
-pub(crate) fn kill_switch_neighbour_entry(
+pub(crate) fn kill_switch_multicast_mac_neighbour(
     uplink: &IfName,
     number: u16,
     ipv6: bool,

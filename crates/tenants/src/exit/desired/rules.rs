@@ -36,7 +36,7 @@ const FWMARK_CHAIN_PRIORITY: i32 = -90;
 const TCP_SYN_OFFSET_AND_MASK: (u32, u8) = (13, 0x02);
 
 /// The uplink that an element of the table is about.
-pub fn uplink_name_in_element(element: &SetElement) -> Option<&str> {
+pub fn tenant_uplink_in_set_element(element: &SetElement) -> Option<&str> {
     match element.key.first()? {
         NftValue::Link(name) => Some(name),
         _ => None,
@@ -51,7 +51,7 @@ fn build_reply_accept_rule() -> NftRule {
     rule!("answers of published ports" => NftExpr::Connection(ConntrackExpr::SentBy(Destination)), Accept)
 }
 
-fn published_port_jump_rule() -> NftRule {
+fn dnat_jump_to_local_containers_rule() -> NftRule {
     rule!("published ports" => Translated, Jump(LOCAL_CONTAINERS_CHAIN))
 }
 
@@ -85,7 +85,7 @@ fn build_fwmark_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
 }
 
 /// Stops everything that is not about to leave by the exit, whatever has routed it.
-fn build_forward_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
+fn build_forward_only_via_exit_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
     let (tcp, (offset, bit)) = (
         NftExpr::Protocol(L4Protocol::Tcp as u8),
         TCP_SYN_OFFSET_AND_MASK,
@@ -113,7 +113,7 @@ fn build_forward_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
     rules.extend([
         rule!("only by the exit" => match_exit_connmark(), Drop),
         build_reply_accept_rule(),
-        published_port_jump_rule(),
+        dnat_jump_to_local_containers_rule(),
     ]);
     // The client gets an error at once. The second rule is for a kernel that cannot reject.
     rules.extend([NftExpr::Reject, Drop].map(|end| rule!("only by the exit" => end)));
@@ -128,7 +128,11 @@ fn build_snat_chain(all: &[ResolvedExit]) -> NftChain {
         };
         Some(rule!("the exit's address" => match_from_tenant_uplink(tenant), snat))
     };
-    let rules = [build_non_exit_accept_rule(), published_port_jump_rule()].into_iter();
+    let rules = [
+        build_non_exit_accept_rule(),
+        dnat_jump_to_local_containers_rule(),
+    ]
+    .into_iter();
     let rules = rules.chain(all.iter().filter_map(snat)).collect();
     base_chain(
         "translate",
@@ -146,7 +150,7 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
         build_non_exit_accept_rule(),
         inward,
         build_reply_accept_rule(),
-        published_port_jump_rule(),
+        dnat_jump_to_local_containers_rule(),
     ];
     rules.extend(IpFamily::ALL.map(|family| {
         let key = vec![
@@ -164,7 +168,7 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
 }
 
 /// Accepts the packets for this host's own containers, which do not leave it.
-fn accept_rules_for_local_containers(nat: &HostNatConfig) -> Vec<NftRule> {
+fn rules_accepting_to_local_containers(nat: &HostNatConfig) -> Vec<NftRule> {
     let bridges = nat.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
     let all =
         BTreeSet::from_iter(bridges.chain([UPLINK_IFNAME_PATTERN, "docker*", "br-*", "podman*"]));
@@ -187,7 +191,7 @@ pub fn build_exit_table(all: &[ResolvedExit], nat: &HostNatConfig, store: StoreI
             "forward",
             NfHook::Forward,
             FILTER_PRIORITY,
-            build_forward_rules(all),
+            build_forward_only_via_exit_rules(all),
         ),
         build_snat_chain(all),
         base_chain(
@@ -198,7 +202,7 @@ pub fn build_exit_table(all: &[ResolvedExit], nat: &HostNatConfig, store: StoreI
         ),
         regular_chain(
             LOCAL_CONTAINERS_CHAIN,
-            accept_rules_for_local_containers(nat),
+            rules_accepting_to_local_containers(nat),
         ),
     ];
     let mut table = nft::build_table(TABLE_NAME, store, chains);

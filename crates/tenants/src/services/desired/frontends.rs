@@ -15,9 +15,9 @@ use netpipe_sys::firewall::{
 
 /// Some or all fronts of a router, each with the backends that get its new connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FrontendMap(pub BTreeMap<Frontend, BTreeMap<SocketAddr, BackendOwnerHash>>);
+pub struct BackendsByFrontend(pub BTreeMap<Frontend, BTreeMap<SocketAddr, BackendOwnerHash>>);
 
-impl FrontendMap {
+impl BackendsByFrontend {
     /// The fronts in these elements. A position without its backend or its holder is left out.
     pub fn from_set_elements(elements: &BTreeSet<SetElement>) -> Self {
         let (mut all, mut targets, mut holders) = (Self::default(), Vec::new(), BTreeMap::new());

@@ -186,7 +186,7 @@ impl Frontend {
         Some(NetnsConfigObject::Route(StaticRoute {
             via: None,
             to: ip.into(),
-            link: Some(names::loopback_ifname()),
+            link: Some(names::lo_ifname()),
             mtu: None,
         }))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use super::frontends::FrontendMap;
+use super::frontends::BackendsByFrontend;
 use super::maps::{BackendOwnerHash, Frontend};
 use crate::mesh::services::{MeshBackend, MeshServices};
 use crate::ports::desired::{build_direct_forwards, to_l4_protocol};
@@ -43,8 +43,8 @@ impl MeshServices {
         &self,
         tenant: &TenantName,
         unreachable: &BTreeSet<String>,
-        kept: FrontendMap,
-    ) -> FrontendMap {
+        kept: BackendsByFrontend,
+    ) -> BackendsByFrontend {
         let (mut all, out) = (kept, &self.drained | unreachable);
         all.remove_backends_if(|holder| {
             holder.is_local() || out.iter().any(|host| holder.is_on_host(host))

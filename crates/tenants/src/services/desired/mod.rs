@@ -8,9 +8,11 @@ mod maps;
 mod mesh_frontends;
 mod rules;
 
-pub use frontends::{FrontendMap, describe_patch, find_stale_flows};
+pub use frontends::{BackendsByFrontend, describe_patch, find_stale_flows};
 pub use maps::{BackendOwnerHash, Frontend, hairpin_set_and_key};
-pub use rules::{build_balancer_chain, build_base_chains, build_table_layout, shared_port_maps};
+pub use rules::{
+    build_balancer_chain, build_base_chains, build_table_layout, nft_maps_for_replica_host_ports,
+};
 
 pub const TABLE_NAME: &str = "netpipe-services";
 

@@ -49,7 +49,7 @@ pub fn build_table_layout(store: StoreId) -> NftTable {
 }
 
 /// The maps of the ports that backends of this host share.
-pub fn shared_port_maps() -> impl Iterator<Item = NftSet> {
+pub fn nft_maps_for_replica_host_ports() -> impl Iterator<Item = NftSet> {
     let all =
         FrontendNftMaps::all_kinds_and_families().filter(|maps| maps.kind == FrontendKind::Port);
     all.flat_map(|maps| {

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::{BackendOwnerHash, Frontend, FrontendMap, build_table_layout};
+use super::{BackendOwnerHash, BackendsByFrontend, Frontend, build_table_layout};
 use crate::mesh::services::MeshServices;
 use netpipe_plan::router::stale::StaleServiceFlows;
 use netpipe_registry::record::AttachmentId;
@@ -27,8 +27,8 @@ fn sample_backend_owner(host: u8) -> BackendOwnerHash {
 }
 
 /// A service address and a port with the backend 10.1.0.N on each of the hosts hN.
-fn sample_frontends(hosts: &[u8]) -> FrontendMap {
-    let mut all = FrontendMap::default();
+fn sample_frontends(hosts: &[u8]) -> BackendsByFrontend {
+    let mut all = BackendsByFrontend::default();
     all.add_frontend(sample_service_frontend());
     for &host in hosts {
         let targets = [
@@ -60,7 +60,7 @@ fn the_elements_tell_the_fronts() {
             .build_chains_and_elements(&NftTableSnapshot::default())
             .elements;
         assert_eq!(
-            FrontendMap::from_set_elements(&elements),
+            BackendsByFrontend::from_set_elements(&elements),
             sample_frontends(hosts)
         );
     }

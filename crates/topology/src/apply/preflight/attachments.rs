@@ -110,8 +110,9 @@ fn list_remaining_port_owners(
     all: &[RequestedAttachment<'_>],
 ) -> Result<Vec<AttachmentRecord>> {
     let is_remade = |one: &&RequestedAttachment<'_>| {
-        one.record
-            .is_some_and(|it| attachment_plan::will_be_replaced(survey, &one.request, it))
+        one.record.is_some_and(|it| {
+            attachment_plan::will_overwrite_conflicting_settings(survey, &one.request, it)
+        })
     };
     let remade: Vec<_> = all
         .iter()
@@ -150,7 +151,10 @@ fn check_against_network(
     let name = match &request.network {
         _ if request.no_register => None,
         Some(name) => Some(name.clone()),
-        None => network::default_network_for_request(networks, request, &request.link.name).ok(),
+        None => {
+            network::choose_network_name_by_link_and_vlan(networks, request, &request.link.name)
+                .ok()
+        }
     };
     match networks
         .iter()
@@ -163,7 +167,12 @@ fn check_against_network(
             managed_network::validate_request(request, network)?;
             access::validate::validate_access_lists(ctx, &request.access_lists(), network)?;
             let own = Vec::from_iter(request.static_addresses().map(|address| address.ip));
-            services::allocate::validate_service_creation(ctx, &request.services, network, &own)
+            services::allocate::check_services_can_be_allocated(
+                ctx,
+                &request.services,
+                network,
+                &own,
+            )
         }
     }
 }

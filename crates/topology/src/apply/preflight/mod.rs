@@ -38,7 +38,7 @@ pub fn resolve_and_validate(
     options: &ApplyOptions,
 ) -> Result<Result<ResolvedTopology, FileProblems>> {
     require_name_for_prune(&topology, options)?;
-    let ctx = &super::context_for_topology(ctx, &topology);
+    let ctx = &super::context_with_topology_as_owner(ctx, &topology);
     let mut topology = resolve_link_altnames(ctx, topology)?;
     for item in &mut topology.attachments {
         item.request.target = ctx.resolve_compose_service(&item.request.target)?;
@@ -48,7 +48,7 @@ pub fn resolve_and_validate(
     for item in all.filter(|item| item.is_host_word && item.wait.is_none()) {
         item.request.target = ctx.resolve_target_arg(&TargetArg::HostWord)?;
     }
-    if can_skip_conflict_checks(ctx, &topology)? {
+    if no_managed_or_changed_network_involved(ctx, &topology)? {
         return Ok(Ok(ResolvedTopology(topology)));
     }
     // The survey of the plan or of the apply repeats this one's warnings.
@@ -56,7 +56,8 @@ pub fn resolve_and_validate(
     let mut problems = FileProblems::default();
     let survey = HostRecordsSnapshot::read(ctx, &topology, options)?;
     let leaving = prune::build_prune_set(&survey)?;
-    topology.networks = networks::complete_specs(&survey, &leaving, &mut problems);
+    topology.networks =
+        networks::fill_in_subnets_vlans_and_gateways(&survey, &leaving, &mut problems);
     let survey = HostRecordsSnapshot::read(ctx, &topology, options)?;
     attachments::check_networks_and_ports(&survey, &leaving, &mut problems)?;
     let _ = ctx.take_warnings();
@@ -69,7 +70,7 @@ pub fn resolve_and_validate(
 }
 
 /// Whether there is nothing to choose, no served network to conflict with, and no network whose members must follow.
-fn can_skip_conflict_checks(ctx: &Context, topology: &Topology) -> Result<bool> {
+fn no_managed_or_changed_network_involved(ctx: &Context, topology: &Topology) -> Result<bool> {
     let is_open = |item: &NetworkItem| item.request.spec.is_managed() || item.request.auto_vlan;
     let needs_gateway = |AttachmentItem { request, .. }: &AttachmentItem| {
         !request.publish.is_empty()
@@ -112,14 +113,14 @@ fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topolo
     if links.iter().all(|link| link.other_names.is_empty()) {
         return Ok(topology);
     }
-    for name in host_link_names_mut(&mut topology) {
+    for name in mut_refs_to_host_ifnames_in_file(&mut topology) {
         *name = ctx.canonical_link_name(name)?;
     }
     Ok(topology)
 }
 
 /// All names of host links in a file.
-fn host_link_names_mut(topology: &mut Topology) -> Vec<&mut IfName> {
+fn mut_refs_to_host_ifnames_in_file(topology: &mut Topology) -> Vec<&mut IfName> {
     let mut all = Vec::new();
     let networks = topology.networks.iter_mut();
     all.extend(networks.filter_map(|item| item.request.spec.bridge.as_mut()));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::apply::PruneMode;
 use crate::apply::networks::{
-    check_ownership_allows_change, is_applied_after_bridges, list_members_moved_by_file,
+    check_ownership_allows_change, is_applied_after_bridges, list_members_given_new_link_or_route,
     specs_match, with_unpruned_settings,
 };
 use crate::apply::prune::PruneSet;
@@ -20,7 +20,7 @@ type NamedNetworkRecord = (NetworkName, NetworkRecord);
 
 /// The complete networks in the order in which they are applied: registered ones first, since they may give up
 /// what a new one needs. One with a mistake stays as it is.
-pub(super) fn complete_specs(
+pub(super) fn fill_in_subnets_vlans_and_gateways(
     survey: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     problems: &mut FileProblems,
@@ -166,7 +166,7 @@ fn complete_and_check_spec(
     let (ctx, name, known) = (survey.ctx, &item.name, survey.find_network(&item.name));
     let mut request = item.request.clone();
     if known.is_none() && request.spec.is_managed() {
-        adopt_gateway_or_reject_overlap(survey.topology, &mut request)?;
+        use_bridge_ip_as_gateway_or_reject(survey.topology, &mut request)?;
     }
     let is_open = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
     let spec = if is_open {
@@ -211,7 +211,7 @@ fn check_members_can_follow_edit(
     wanted: &NetworkSpec,
 ) -> Result<()> {
     let ctx = survey.ctx;
-    let mut moving = list_members_moved_by_file(survey, &known.spec, wanted);
+    let mut moving = list_members_given_new_link_or_route(survey, &known.spec, wanted);
     let owners = survey.attachments.values().flatten().map(|it| &it.owner);
     moving.extend(owners.filter(|it| leaving.will_detach(it)).cloned());
     let released = network_update::validate_network_change(ctx, name, known, wanted, &moving)?;
@@ -224,13 +224,13 @@ fn check_members_can_follow_edit(
     if moving.is_empty() && !known.spec.is_managed() {
         ctx.registry()?
             .require_addresses_in_subnets(name, wanted, &released)?;
-        network_update::require_new_gateway_ips_free(ctx, name, &known.spec, wanted)?;
+        network_update::reclaim_and_check_new_gateway_ips(ctx, name, &known.spec, wanted)?;
     }
     Ok(())
 }
 
 /// Treats the addresses of the file's bridges and tunnels as `network add` will, when the host has them.
-fn adopt_gateway_or_reject_overlap(
+fn use_bridge_ip_as_gateway_or_reject(
     topology: &Topology,
     request: &mut NetworkRequest,
 ) -> Result<()> {
