@@ -53,7 +53,7 @@ fn main() -> Result<()> {
 
 /// A namespace whose IPv6 multicasts do not flood the bridge.
 fn without_ipv6() -> Result<OwnedFd> {
-    let fd = netns::create()?;
+    let fd = netns::create_unnamed()?;
     Netns::from_fd(fd.try_clone().map_err(io)?, "new")?.run_inside(|| {
         for of in ["all", "default"] {
             let path = format!("/proc/sys/net/ipv6/conf/{of}/disable_ipv6");

@@ -15,7 +15,7 @@ use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_plugins::docker::server;
 use netpipe_reconcile::ObjectKind;
-use netpipe_spec::{escape_truncated, find_similar_name};
+use netpipe_spec::{escape_and_truncate, find_similar_name};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{clock, fd_store};
 
@@ -107,7 +107,7 @@ impl AgentCommand {
                 let out = &init_logging_and_tune_malloc(self.log_format, global);
                 let settings = self
                     .start_background_services(global, out)
-                    .inspect_err(server::fail_waiting_requests)?;
+                    .inspect_err(server::send_startup_error_to_queued_calls)?;
                 let interrupt = Interrupt::install_handlers()?;
                 let state_dir = settings.state_dir.clone();
                 let (is_json, plugin) = (out.is_json(), self.docker_plugin.as_deref());
@@ -191,10 +191,14 @@ pub struct DnsServerCommand {
 impl DnsServerCommand {
     pub fn run(self, global: &GlobalOptions) -> Result<()> {
         init_logging_and_tune_malloc(self.log_format, global);
-        netpipe_sys::process::mark_long_running();
+        netpipe_sys::process::mark_process_long_running();
         let served = global.load_settings().and_then(|settings| {
             let identity = serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
-            netpipe_dns::server::run(settings, identity.into(), &Interrupt::install_handlers()?)
+            netpipe_dns::server::run_dns_server(
+                settings,
+                identity.into(),
+                &Interrupt::install_handlers()?,
+            )
         });
         // systemd tries again at once, also after a mistake in the settings.
         let pause = |_: &Error| std::thread::sleep(std::time::Duration::from_secs(1));
@@ -244,7 +248,7 @@ fn format_repair_pause(pause: &AgentPause) -> String {
     let name = pause
         .name
         .as_deref()
-        .map_or("this host".into(), escape_truncated);
+        .map_or("this host".into(), escape_and_truncate);
     format!(
         "{name}, for {}",
         format_duration(pause.until.saturating_sub(unix_now_secs()))
@@ -274,7 +278,7 @@ fn pause_arg_to_recorded_object_name(ctx: &Context, thing: &str) -> Result<Strin
     found.or_else(|| as_target().filter(known)).ok_or_else(|| {
         let error = Error::not_found(format!(
             "the agent does not manage an object named `{}`",
-            escape_truncated(thing)
+            escape_and_truncate(thing)
         ));
         match find_similar_name(thing, names.iter().map(String::as_str)) {
             Some(near) => error.with_hint(format!("did you mean `{near}`?")),
@@ -314,7 +318,7 @@ fn pause_repairs(
 fn resume_repairs(global: &GlobalOptions, out: &ConsolePrinter, thing: Option<&str>) -> Result<()> {
     let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
     let is_paused = |thing: &str| {
-        let all = pause::list_active(&state_dir).unwrap_or_default();
+        let all = pause::list_active_agent_pauses(&state_dir).unwrap_or_default();
         all.iter().any(|one| one.name.as_deref() == Some(thing))
     };
     // Its record may be gone by now.

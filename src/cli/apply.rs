@@ -131,7 +131,7 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
             (ChangeResult::TakenBack, _) => out.colourize(StatusColour::Warn, fate.status_text()),
             (ChangeResult::NotBegun, _) => out.colourize(StatusColour::Warn, "not started"),
         };
-        out.print_line(&format!("{word}: {}", format_change_subject(change)));
+        out.print_line(&format!("{word}: {}", describe_changed_object(change)));
         if let ChangeResult::Failed(error) = fate {
             out.print_error(error);
         }
@@ -142,7 +142,7 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
     ));
 }
 
-fn format_change_subject(change: &ResourceChange) -> String {
+fn describe_changed_object(change: &ResourceChange) -> String {
     let word = change.sort.section_name().trim_end_matches('s');
     let text = format!("{word} {} {}", change.name, change.what);
     text.trim_end().to_owned()

@@ -16,10 +16,10 @@ use netpipe_host::bridge::{self, BridgeAddOutcome, DesiredBridgeConfig, LinuxBri
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{
     BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, comma_list_or_dash,
-    escape_truncated,
+    escape_and_truncate,
 };
 use netpipe_sys::ovsdb;
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_objects};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_for_topology_or_command};
 use netpipe_tenants::sync_nat_with_host_routing;
 use netpipe_topology::apply::ExactObjectRequest;
 use netpipe_topology::hooks::HostObjectRequest;
@@ -209,7 +209,7 @@ impl BridgeAddArgs {
         let BridgeAddOutcome { made, changes } = bridge::add(ctx, &wanted)?;
         sync_nat_with_host_routing(ctx);
         bridge::change::warn_of_kept_options(ctx, &wanted)?;
-        claim_objects(
+        claim_for_topology_or_command(
             ctx,
             &[NetworkBridgeOrTunnelName::Bridge(wanted.name.clone())],
         )?;
@@ -265,7 +265,7 @@ fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Res
     out.print_field("vlans", format_vlan_protocol(&view));
     out.print_field("addresses", comma_list_or_dash(&view.addresses));
     for port in &found.ports {
-        let alias = port.alias.as_deref().map(netpipe_spec::escape_truncated);
+        let alias = port.alias.as_deref().map(netpipe_spec::escape_and_truncate);
         let alias = alias.map_or_else(String::new, |alias| format!(" ({alias})"));
         out.print_field("port", format!("{}{alias}", port.name));
     }
@@ -339,7 +339,7 @@ fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Resul
 fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     let mut parts = Vec::new();
     if !port.kind.is_empty() {
-        parts.push(escape_truncated(port.kind));
+        parts.push(escape_and_truncate(port.kind));
     }
     parts.extend(port.tag.map(|tag| format!("VLAN {tag}")));
     if !port.trunks.is_empty() {
@@ -353,10 +353,10 @@ fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     }
     parts.extend(
         port.error
-            .map(|error| format!("error: {}", escape_truncated(error))),
+            .map(|error| format!("error: {}", escape_and_truncate(error))),
     );
     match parts.is_empty() {
-        true => escape_truncated(port.name),
-        false => format!("{} ({})", escape_truncated(port.name), parts.join("; ")),
+        true => escape_and_truncate(port.name),
+        false => format!("{} ({})", escape_and_truncate(port.name), parts.join("; ")),
     }
 }

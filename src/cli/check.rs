@@ -76,7 +76,8 @@ impl RunCommand for CheckDriftCommand {
             bar.set_position(nth as u64);
         };
         let checking = ctx.for_origin(RequestOrigin::Check);
-        let look = || netpipe_reconcile::check_or_repair(&checking, scope, self.repair, progress);
+        let look =
+            || netpipe_reconcile::check_or_repair_scope(&checking, scope, self.repair, progress);
         // Containers get time to start or stop, unless another look would hide a repair.
         let is_repaired = |one: &ObjectReconcileOutcome| matches!(one.repair, Some(Ok(())));
         let waits = |all: &[_]| {
@@ -143,7 +144,7 @@ impl RunCommand for CheckDriftCommand {
 
 /// Does the agent's work for the containers that have started since their project's hooks ran.
 fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-    let report = netpipe_topology::hooks::sync_projects(ctx)?;
+    let report = netpipe_topology::hooks::apply_hooks_of_all_compose_projects(ctx)?;
     for change in &report.changes {
         out.print_line(change);
     }

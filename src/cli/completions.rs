@@ -126,9 +126,9 @@ fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
 
 fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
     Some(match (parent, argument) {
-        (_, "target" | "targets") => completion::list_targets,
+        (_, "target" | "targets") => completion::list_container_and_netns_names,
         ("netpipe", "from" | "to") => completion::list_trace_endpoints,
-        ("netns", "name") => completion::list_namespaces,
+        ("netns", "name") => completion::list_netns_names_except_routers,
         ("tunnel" | "peer", "name") => completion::list_tunnels,
         (_, "nic" | "dev" | "ports") => completion::list_host_interfaces,
         (_, "link") => completion::list_attachable_links,
@@ -138,7 +138,7 @@ fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
         ("host", "name") => completion::list_hosts,
         ("service", "name") => completion::list_services,
         ("netpipe", "name") => list_dns_names,
-        (_, "thing") => completion::list_pausable_objects,
+        (_, "thing") => completion::list_agent_pause_candidates,
         (_, "tenant") => completion::list_tenants,
         _ => return None,
     })
@@ -160,7 +160,7 @@ fn complete_link_arg(typed: &OsStr) -> Vec<CompletionCandidate> {
     let names: ListNamesFn = match kind {
         "" => completion::list_attachable_links,
         "net:" => completion::list_networks,
-        "veth:" => completion::list_targets,
+        "veth:" => completion::list_container_and_netns_names,
         "bridge:" | "ovs:" => completion::list_bridges,
         _ => completion::list_host_interfaces,
     };

@@ -13,7 +13,7 @@ use netpipe_plugins::compose::options::{self, ProviderOptions};
 use netpipe_plugins::compose::{self as provider, ProviderMessage, metadata};
 use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_spec::{ComposeName, comma_list_or_dash};
-use netpipe_tenants::compose;
+use netpipe_tenants::compose_provider;
 
 /// Provide bridges, networks and tunnels to Docker Compose
 ///
@@ -164,7 +164,10 @@ impl RunCommand for ComposeProviderCommand {
                 let project = require_project_name(project)?;
                 let segment = wanted.options.to_validated_request()?;
                 if wanted.service.dry_run {
-                    out.print_dry_run_commands(Ok(options::dry_run_up(&wanted.options, &segment)))
+                    out.print_dry_run_commands(Ok(options::format_commands_equivalent_to_up(
+                        &wanted.options,
+                        &segment,
+                    )))
                 } else {
                     provider::handle_up(ctx, &project, &wanted.service.service, &segment).map(send)
                 }
@@ -207,10 +210,12 @@ fn list_service_teardown_commands(
     project: &ComposeName,
     service: &ComposeName,
 ) -> Result<Vec<String>> {
-    Ok(match compose::find_service_record(ctx, project, service)? {
-        Some(record) => provider::dry_run_down(ctx, &record)?,
-        None => Vec::new(),
-    })
+    Ok(
+        match compose_provider::find_service_record(ctx, project, service)? {
+            Some(record) => provider::dry_run_down(ctx, &record)?,
+            None => Vec::new(),
+        },
+    )
 }
 
 fn print_provider_service_table(
@@ -218,7 +223,7 @@ fn print_provider_service_table(
     project: Option<&ComposeName>,
     out: &ConsolePrinter,
 ) -> Result<()> {
-    let mut all = compose::list_services_of_all_projects(ctx)?;
+    let mut all = compose_provider::list_services_of_all_projects(ctx)?;
     all.retain(|record| project.is_none_or(|project| *project == record.project));
     let row = |view: &ComposeServiceView<'_>| {
         vec![

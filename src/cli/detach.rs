@@ -70,9 +70,8 @@ impl DetachCommand {
         }
 
         let which = match &self.ifname {
-            Some(name) => {
-                select::select_interface(ctx, &target, name)?.map(InterfaceSelector::Named)
-            }
+            Some(name) => select::resolve_search_term_to_ifname(ctx, &target, name)?
+                .map(InterfaceSelector::Named),
             None if self.all => Some(InterfaceSelector::All),
             None => Some(InterfaceSelector::Only),
         };

@@ -14,7 +14,7 @@ use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::direct_route::{self, DirectRouteRequest};
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_spec::options::parse_for_clap;
-use netpipe_spec::{IfName, RouteSpec, comma_list_or_dash, escape_truncated};
+use netpipe_spec::{IfName, RouteSpec, comma_list_or_dash, escape_and_truncate};
 use netpipe_tenants::sync_nat_with_host_routing;
 use netpipe_topology::hooks::HostObjectRequest;
 
@@ -77,7 +77,7 @@ pub struct DirectRouteAddArgs {
 /// A subnet that another host can have, with the grammar of routes.
 fn parse_container_subnet(text: &str) -> std::result::Result<IpNetwork, String> {
     let refuse = |why: &str| {
-        let text = escape_truncated(text);
+        let text = escape_and_truncate(text);
         Err(format!(
             "`{text}` is not a container subnet: {why}\nhint: write one such as 10.2.0.0/24"
         ))
@@ -97,7 +97,7 @@ fn parse_container_subnet(text: &str) -> std::result::Result<IpNetwork, String> 
 }
 
 fn parse_next_hop(text: &str) -> std::result::Result<IpAddr, String> {
-    let shown = escape_truncated(text);
+    let shown = escape_and_truncate(text);
     let refuse = |why: &str| {
         Err(format!(
             "`{shown}` is not a host's address: {why}\nhint: write one such as 192.168.7.2"

@@ -56,7 +56,7 @@ impl RunCommand for ListDnsRecordsCommand {
             .flat_map(|names| self.find_matching_records(&all, names))
             .collect();
         if let (Some(name), true) = (&self.name, found.is_empty()) {
-            let name = netpipe_spec::escape_truncated(name);
+            let name = netpipe_spec::escape_and_truncate(name);
             let missing = Error::not_found(format!("there is no DNS record for `{name}`"));
             return Err(missing.with_hint("list the DNS records with: netpipe dns"));
         }

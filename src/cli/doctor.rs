@@ -38,7 +38,7 @@ impl DoctorCommand {
         let all = doctor::run_all_checks(global, &self.root, Interrupt::install_handlers()?)?;
         out.print_json(&all);
         let shown = all.iter().filter(|check| self.all || check.matters);
-        let rows: Vec<_> = shown.map(|check| format_table_row(check, out)).collect();
+        let rows: Vec<_> = shown.map(|check| format_finding_row(check, out)).collect();
         let hidden = all.len() - rows.len();
         out.print_table(&split_column_names("CHECK STATUS DETAIL"), rows);
         out.print_line("");
@@ -76,7 +76,7 @@ fn format_overall_verdict(bad: usize, warnings: usize) -> (StatusColour, String)
     }
 }
 
-fn format_table_row(check: &Finding, out: &ConsolePrinter) -> Vec<String> {
+fn format_finding_row(check: &Finding, out: &ConsolePrinter) -> Vec<String> {
     let status = match check.status {
         FindingStatus::Ok => out.colourize(StatusColour::Good, "ok"),
         FindingStatus::Warn => out.colourize(StatusColour::Warn, "warn"),

@@ -12,7 +12,7 @@ use netpipe_console::seconds_parser;
 use netpipe_context::Context;
 use netpipe_observe::host_list;
 use netpipe_registry::Registry;
-use netpipe_spec::{escape_truncated, find_similar_name};
+use netpipe_spec::{escape_and_truncate, find_similar_name};
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_tenants::drain::{
     ConnectionsLeftOnDrainedHost, DEFAULT_DRAIN_TIMEOUT, DrainWaitOptions,
@@ -47,8 +47,8 @@ impl DrainArgs {
     pub fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let host = self.name.as_deref().unwrap_or(&ctx.host);
         let (name, undo) = (
-            escape_truncated(host),
-            format!("netpipe host drain {} --undo", escape_truncated(host)),
+            escape_and_truncate(host),
+            format!("netpipe host drain {} --undo", escape_and_truncate(host)),
         );
         let timeout = self
             .timeout
@@ -63,7 +63,7 @@ impl DrainArgs {
         }
         require_known_host(ctx, host)?;
         if self.undo {
-            let changed = drain::end(ctx, host, |_| true)?;
+            let changed = drain::end_host_drain_if(ctx, host, |_| true)?;
             let line = match changed {
                 true => format!("undone: the drain of host {name}"),
                 false => format!("unchanged: host {name} is not drained"),
@@ -75,7 +75,7 @@ impl DrainArgs {
             return Ok(());
         }
         let impact = HostDrainImpactOnServices::read(ctx, host)?;
-        let changed = drain::begin(ctx, host, None)?;
+        let changed = drain::begin_host_drain(ctx, host, None)?;
         impact.warnings().for_each(|text| out.print_warning(&text));
         if self.no_wait {
             out.print_json(&drain_result_to_json(
@@ -146,15 +146,18 @@ fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
         return Ok(());
     }
     let mut all = BTreeSet::from_iter(host_list::list_with_agents(ctx)?.into_keys());
-    all.extend(mesh::read_hosts(ctx)?.0.into_keys());
+    all.extend(mesh::read_fabric_hosts(ctx)?.0.into_keys());
     if all.contains(host) {
         return Ok(());
     }
     let hint = match find_similar_name(host, all.iter().map(String::as_str)) {
-        Some(near) => format!("did you mean `{}`?", escape_truncated(near)),
+        Some(near) => format!("did you mean `{}`?", escape_and_truncate(near)),
         None => "see `netpipe host list`".into(),
     };
-    Err(Error::not_found(format!("there is no host `{}`", escape_truncated(host))).with_hint(hint))
+    Err(
+        Error::not_found(format!("there is no host `{}`", escape_and_truncate(host)))
+            .with_hint(hint),
+    )
 }
 
 /// A moment without connections proves nothing if the backends get new ones again.
@@ -162,7 +165,7 @@ fn require_still_drained(ctx: &Context, host: &str) -> Result<()> {
     match drain::list_drained_hosts(ctx) {
         Ok(all) if !all.contains_key(host) => Err(Error::conflict(format!(
             "the drain of host `{}` was undone while this command waited",
-            escape_truncated(host)
+            escape_and_truncate(host)
         ))),
         Err(error) if error.kind() != ErrorKind::Unreachable => Err(error),
         _ => Ok(()),
@@ -193,7 +196,7 @@ fn drain_for_shutdown(
     if replaced.is_empty() {
         return unchanged("this host has no backend that another host can replace");
     }
-    let changed = drain::begin(ctx, &ctx.host, Some(ctx.boot_id()?))?;
+    let changed = drain::begin_host_drain(ctx, &ctx.host, Some(ctx.boot_id()?))?;
     let left = wait.wait_until_drained(ctx, &ctx.host, replaced)?;
     if left.count() != Some(0) {
         out.print_warning(&format!(
@@ -201,7 +204,7 @@ fn drain_for_shutdown(
             left.describe()
         ));
     }
-    let line = format!("drained: host {}", escape_truncated(&ctx.host));
+    let line = format!("drained: host {}", escape_and_truncate(&ctx.host));
     out.print_json_or_line(
         &drain_result_to_json(&ctx.host, changed, &impact, &left),
         &line,

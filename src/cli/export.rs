@@ -29,7 +29,7 @@ impl RunCommand for ExportTopologyCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let file = export::export(ctx, self.name.as_ref())?;
+        let file = export::host_state_to_topology_yaml(ctx, self.name.as_ref())?;
         out.print_json(&file);
         if !out.is_json() {
             out.write_raw(file.to_yaml().as_bytes());

@@ -37,7 +37,7 @@ impl RunCommand for GcCommand {
             dry_run::enable();
         }
         let bar = out.progress_bar(usize::MAX, "collecting");
-        let mut outcome = netpipe_reconcile::gc(
+        let mut outcome = netpipe_reconcile::prune_objects_and_remove_orphans(
             ctx,
             self.force,
             address_owner::gc_removed_container_addresses,

@@ -14,7 +14,7 @@ use netpipe_observe::host_list;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::host_removal::HostRecordsToRemove;
 use netpipe_registry::trust::RemovedHosts;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_tenants::drain;
 use netpipe_tenants::mesh::unreachable_hosts;
 
@@ -103,12 +103,12 @@ impl RunCommand for HostCommand {
                 name,
                 dry_run,
                 force,
-            } => delete_host(ctx, out, &name, dry_run, force),
+            } => remove_host_and_its_records(ctx, out, &name, dry_run, force),
         }
     }
 }
 
-fn delete_host(
+fn remove_host_and_its_records(
     ctx: &Context,
     out: &ConsolePrinter,
     host: &str,
@@ -133,7 +133,7 @@ fn delete_host(
     if may_run && !is_there && removed.0.values().all(|record| record.name != host) {
         return Err(Error::not_found(format!(
             "the fabric has no host `{}`",
-            escape_truncated(host)
+            escape_and_truncate(host)
         ))
         .with_hint("see `netpipe fabric status`"));
     }
@@ -204,7 +204,7 @@ fn rotate_exposed_ca_if_forced(
     }
     let still = format!(
         "`{}` is removed, but it still has the key of the CA",
-        escape_truncated(host)
+        escape_and_truncate(host)
     );
     let rotated = admin
         .rotate_ca_if_exposed_to(ctx, host)
@@ -230,7 +230,7 @@ fn print_removal_report(
     for (kind, name) in &estate.records {
         out.print_line(&format!(
             "{removed} from {kind}: {}",
-            escape_truncated(name)
+            escape_and_truncate(name)
         ));
         records.push(json!({ "kind": kind, "name": name }));
     }
@@ -245,7 +245,7 @@ fn print_removal_report(
         "addresses": addresses,
     });
     let word = if is_there { removed } else { "not there" };
-    out.print_line(&format!("{word}: host {}", escape_truncated(host)));
+    out.print_line(&format!("{word}: host {}", escape_and_truncate(host)));
     report
 }
 
@@ -258,7 +258,7 @@ fn print_tunnel_peer_del_commands(
         "tunnels still send to its address, and trust that address's next owner; to stop that:",
     );
     let report_one = |PeerRemovalCommandLine { host, command }: &PeerRemovalCommandLine| {
-        out.print_line(&format!("  {command}  # on {}", escape_truncated(host)));
+        out.print_line(&format!("  {command}  # on {}", escape_and_truncate(host)));
         json!({ "host": host, "command": command })
     };
     removals.iter().map(report_one).collect()
@@ -268,7 +268,7 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     let all = host_list::list_with_agents(ctx)?;
     let (drained, unreachable) = (
         drain::list_drained_hosts(ctx)?,
-        unreachable_hosts::read(&ctx.state_dir),
+        unreachable_hosts::read_from_state_file(&ctx.state_dir),
     );
     let view = all.iter().map(|(host, agent)| {
         let agent = agent.as_ref();

@@ -15,7 +15,7 @@ use netpipe_registry::host_address::HostLinkId;
 use netpipe_registry::record::{AddressRecord, AttachmentId};
 use netpipe_registry::reservation_note::ReservationNote;
 use netpipe_spec::options::clap_parser_from;
-use netpipe_spec::{NetworkName, OWNER_MARK_PREFIX, comma_list_or_dash, escape_truncated};
+use netpipe_spec::{NetworkName, OWNER_MARK_PREFIX, comma_list_or_dash, escape_and_truncate};
 use netpipe_tenants::ipam::network;
 
 /// Reserve, release and list IP addresses
@@ -145,7 +145,7 @@ pub(super) fn find_address_owner(
     {
         return Ok(Some((
             found.0.clone(),
-            format_owner(&RegisteredAddressView::from(found)),
+            format_address_owner(&RegisteredAddressView::from(found)),
         )));
     }
     let mut networks = ctx.registry()?.readable_networks()?.into_iter();
@@ -170,12 +170,12 @@ pub(super) fn print_address_table(all: &[RegisteredAddressView<'_>], out: &Conso
 }
 
 /// An engine's address is a reservation in the registry, but for its user it is simply a container's.
-fn format_owner(view: &RegisteredAddressView<'_>) -> String {
+fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
     let note = view.note.map(ReservationNote::from);
     match (view.holder, view.owner, note) {
         (Some(link), ..) => format!(
             "{}/{}:{}",
-            escape_truncated(&link.host),
+            escape_and_truncate(&link.host),
             link.kind.as_str(),
             link.name
         ),
@@ -186,10 +186,14 @@ fn format_owner(view: &RegisteredAddressView<'_>) -> String {
         (None, None, Some(ReservationNote::Docker(host, holder))) => {
             let name = Some(holder.name.as_str()).filter(|name| !name.is_empty());
             let state = if holder.uses { "" } else { " (stopped)" };
-            format!("{}/{}{state}", escape_truncated(host), name.unwrap_or("?"))
+            format!(
+                "{}/{}{state}",
+                escape_and_truncate(host),
+                name.unwrap_or("?")
+            )
         }
         (None, None, Some(ReservationNote::Service(name))) => {
-            format!("service {}", escape_truncated(name))
+            format!("service {}", escape_and_truncate(name))
         }
         (None, None, _) if view.is_engines => "container".to_owned(),
         (None, None, _) => "reserved".to_owned(),
@@ -206,5 +210,5 @@ fn format_table_row(view: &RegisteredAddressView<'_>) -> Vec<String> {
         Some(ReservationNote::Service(_)) => comma_list_or_dash(None::<&str>),
         _ => comma_list_or_dash(view.note),
     };
-    vec![network, ip, format_owner(view), note]
+    vec![network, ip, format_address_owner(view), note]
 }

@@ -13,7 +13,7 @@ use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::list::{self, KernelLinkState, ListedAttachment};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
-    LinkKind, TargetArg, TenantName, comma_list_or_dash, escape_truncated, join_with_commas,
+    LinkKind, TargetArg, TenantName, comma_list_or_dash, escape_and_truncate, join_with_commas,
 };
 use netpipe_tenants::ipam::tenant;
 
@@ -92,12 +92,12 @@ impl ListAttachmentsCommand {
             called.retain(is_chosen);
             let (here, far): (_, Vec<_>) =
                 called.into_iter().partition(|it| it.owner.host == ctx.host);
-            let mut all = list::read_kernel_states(ctx, here)?;
+            let mut all = list::read_attachment_link_states(ctx, here)?;
             if self.all_hosts {
                 all.extend(list::remote_attachments(ctx, None, |it| far.contains(it))?);
             } else if !far.is_empty() {
                 let hosts =
-                    BTreeSet::from_iter(far.iter().map(|it| escape_truncated(&it.owner.host)));
+                    BTreeSet::from_iter(far.iter().map(|it| escape_and_truncate(&it.owner.host)));
                 ctx.warn(format!(
                     "to list those on {}, add --all-hosts",
                     join_with_commas(hosts)
@@ -138,7 +138,7 @@ impl RunCommand for ListAttachmentsCommand {
         let lines: Vec<AttachmentRow<'_>> = lines.collect();
         let row = |&(record, kernel): &AttachmentRow<'_>| {
             let is_here = record.owner.host == ctx.host;
-            let mut row = format_table_row(record, is_here.then_some(kernel), out);
+            let mut row = format_attachment_row(record, is_here.then_some(kernel), out);
             row.extend(more.iter().map(|(_, cell)| cell(record)));
             if self.all_hosts {
                 row.insert(1, record.owner.host.clone());
@@ -185,7 +185,7 @@ fn hideable_columns(lines: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str
     spare.map(|(name, _)| name).collect()
 }
 
-fn format_table_row(
+fn format_attachment_row(
     record: &AttachmentRecord,
     kernel: Option<KernelLinkState>,
     out: &ConsolePrinter,

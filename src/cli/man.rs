@@ -12,7 +12,7 @@ use super::help;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_host::setup::man_pages::MAN_PAGE_TITLE;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 /// The reference on a page without a parent.
 const SEE_ALSO_PAGES: [&str; 4] = ["docker (1)", "bridge (8)", "ip-link (8)", "ip-netns (8)"];
@@ -57,7 +57,7 @@ impl ManCommand {
             command = command.find_subcommand(name).ok_or_else(|| {
                 Error::usage(format!(
                     "there is no subcommand `{}`",
-                    escape_truncated(name)
+                    escape_and_truncate(name)
                 ))
                 .with_hint("`netpipe --help` lists the commands")
             })?;

@@ -38,7 +38,7 @@ impl RunCommand for MetricsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Report;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let mut text = metrics::render_all(ctx, &Arc::default(), self.cadvisor)?;
+        let mut text = metrics::collect_as_prometheus_text(ctx, &Arc::default(), self.cadvisor)?;
         let health =
             HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::OwnView);
         text += &metrics::render_finding_metrics(&health.root_causes());

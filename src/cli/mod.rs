@@ -67,7 +67,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging, run_and_print_warnings};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::setup::runc_wrapper;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{nss, wait_notice};
 use netpipe_topology::hooks::{self, HostObjectRequest};
@@ -310,7 +310,7 @@ fn escape_user_input_in_clap_error(mut error: clap::Error) -> clap::Error {
         let Some(ContextValue::String(text)) = error.get(kind) else {
             continue;
         };
-        let quoted = escape_truncated(text);
+        let quoted = escape_and_truncate(text);
         if quoted != *text {
             error.insert(kind, ContextValue::String(quoted));
             // The suggestions repeat it.
@@ -418,7 +418,7 @@ fn parse_args_and_run(
         }
     };
     logging::init_cli_log(cli.global.verbose);
-    wait_notice::set_printer(ConsolePrinter::print_notice);
+    wait_notice::set_print_callback(ConsolePrinter::print_notice);
     let out = ConsolePrinter::new(cli.global.json);
     let outcome = command(cli, &out);
     match outcome.and_then(|()| out.take_write_error()) {

@@ -84,5 +84,5 @@ fn format_table_row(row: &NetnsView<'_>) -> Vec<String> {
         true => comma_list_or_dash(&row.attachments),
         false => "(no namespace behind the name)".into(),
     };
-    vec![netpipe_spec::escape_truncated(row.name), attached]
+    vec![netpipe_spec::escape_and_truncate(row.name), attached]
 }

@@ -17,7 +17,7 @@ use netpipe_spec::{
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{network, network_defaults};
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_objects};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_for_topology_or_command};
 use netpipe_topology::apply::{ChangeAction, ExactObjectRequest};
 use netpipe_topology::hooks::HostObjectRequest;
 
@@ -256,7 +256,7 @@ impl NetworkAddArgs {
         let subnets = comma_list_or_dash(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;
         if !is_new {
-            claim_objects(
+            claim_for_topology_or_command(
                 ctx,
                 &[NetworkBridgeOrTunnelName::Network(self.name.clone())],
             )?;

@@ -193,7 +193,7 @@ pub fn host_shim_name(record: &AttachmentRecord) -> Option<String> {
     shim.map(|shim| shim.name.to_string())
 }
 
-pub fn format_backend_state(state: BackendState, out: &ConsolePrinter) -> String {
+pub fn colourize_backend_state(state: BackendState, out: &ConsolePrinter) -> String {
     let tone = match state {
         BackendState::Healthy => StatusColour::Good,
         BackendState::Unhealthy | BackendState::Unreachable => StatusColour::Bad,

@@ -12,7 +12,9 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, run_and_print_warnings};
 use netpipe_context::targets::{interface_wait, netns_exec};
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_spec::pipework::{GuestIprouteCommand, PipeworkAction, PipeworkAttachArgs, parse};
+use netpipe_spec::pipework::{
+    GuestIprouteCommand, PipeworkAction, PipeworkAttachArgs, parse_command_line,
+};
 use netpipe_sys::signal::Interrupt;
 
 /// The name by which the program is this subcommand alone.
@@ -71,11 +73,11 @@ impl PipeworkCompatCommand {
     /// Runs the command line. Every failure has the script's exit status.
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         self.parse_and_run(global, out)
-            .map_err(|error| add_conflict_hint(error).into_generic_failure())
+            .map_err(|error| with_interface_conflict_hint(error).into_generic_failure())
     }
 
     fn parse_and_run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        let parsed = parse(self.words)?;
+        let parsed = parse_command_line(self.words)?;
         parsed
             .warnings
             .iter()
@@ -110,7 +112,7 @@ impl PipeworkCompatCommand {
 }
 
 /// A conflict's hints are about the options of `netpipe attach`: says what pipework has.
-fn add_conflict_hint(error: Error) -> Error {
+fn with_interface_conflict_hint(error: Error) -> Error {
     if error.kind() != ErrorKind::Conflict {
         return error;
     }

@@ -1,13 +1,13 @@
 //! The tenants' services in `netpipe service list` and `show`. The crate `kv-cli` has the subcommands, because they
 //! share their name and options with the announced addresses.
 
-use super::output_view::format_backend_state;
+use super::output_view::colourize_backend_state;
 use netpipe_base::Result;
 use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::Context;
 use netpipe_kv_cli::{TenantServiceListOutput, TenantServiceLister};
 use netpipe_observe::service::{AllServicesStatus, BackendView, ServiceView};
-use netpipe_spec::{TenantName, comma_list_or_dash, escape_truncated};
+use netpipe_spec::{TenantName, comma_list_or_dash, escape_and_truncate};
 use netpipe_tenants::ipam::tenant;
 
 pub struct TenantServicePrinter;
@@ -29,7 +29,7 @@ impl TenantServiceLister for TenantServicePrinter {
         let all = fetch_connection_counts_and_ports(ctx, services)?;
         Ok(TenantServiceListOutput {
             json: all.iter().map(|one| serde_json::json!(one)).collect(),
-            print_table: Box::new(move |out| print_table(&all, out)),
+            print_table: Box::new(move |out| print_backends_and_port_conflicts(&all, out)),
         })
     }
 
@@ -119,13 +119,13 @@ fn format_backend_cells(backend: &BackendView, out: &ConsolePrinter) -> [String;
     [
         backend.target.clone(),
         backend.host.clone(),
-        format_backend_state(backend.state, out),
+        colourize_backend_state(backend.state, out),
         connections.unwrap_or_else(|| "unknown".into()),
         comma_list_or_dash(&backend.ports),
     ]
 }
 
-fn print_table(all: &[ServiceView], out: &ConsolePrinter) {
+fn print_backends_and_port_conflicts(all: &[ServiceView], out: &ConsolePrinter) {
     let mut spare = vec!["PORTS"];
     spare.extend(
         all.windows(2)
@@ -146,7 +146,7 @@ fn print_table(all: &[ServiceView], out: &ConsolePrinter) {
 
 fn format_port_conflicts(service: &ServiceView) -> impl Iterator<Item = String> {
     service.conflicts.iter().map(|one| {
-        let (port, protocol, host) = (one.port, one.protocol, escape_truncated(&one.host));
+        let (port, protocol, host) = (one.port, one.protocol, escape_and_truncate(&one.host));
         format!(
             "port {port}/{protocol} is taken on host `{host}` by {}",
             one.holder

@@ -146,7 +146,7 @@ impl SetupCommand {
             true => Ok(ManPagesAndCompletions::default()),
             false => render_man_and_completions(&places),
         };
-        let manual = sync_man_and_completions(wanted, &places, self.dry_run, out);
+        let manual = sync_man_and_completion_files(wanted, &places, self.dry_run, out);
         let steps = || plan.steps.iter().chain(&manual);
         out.print_json(&steps().collect::<Vec<_>>());
         steps().for_each(|step| self.print_file_change(out, step));
@@ -218,7 +218,7 @@ impl SetupCommand {
         });
         let uninstall = Uninstaller::new(global, places.clone())?;
         let mut all = uninstall.describe_removals(&warn)?;
-        if !sync_man_and_completions(Ok(ManPagesAndCompletions::default()), &places, true, out)
+        if !sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &places, true, out)
             .is_empty()
         {
             all.push("the manual pages and completions".into());
@@ -238,7 +238,7 @@ impl SetupCommand {
             return Err(Error::failed("nothing was removed"));
         }
         let steps = uninstall.run(&Interrupt::install_handlers()?, &warn)?;
-        sync_man_and_completions(Ok(ManPagesAndCompletions::default()), &places, false, out);
+        sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &places, false, out);
         let report = json!({ "done": all, "would": [] });
         out.print_json_or_line(&report, "removed: everything but netpipe's programs");
         print_next_steps(out, &steps);
@@ -291,7 +291,7 @@ pub(super) fn render_man_and_completions(places: &SetupPaths) -> Result<ManPages
 }
 
 /// Installs them. The host works without them, so a failure is a warning.
-pub(super) fn sync_man_and_completions(
+pub(super) fn sync_man_and_completion_files(
     wanted: Result<ManPagesAndCompletions>,
     places: &SetupPaths,
     dry_run: bool,

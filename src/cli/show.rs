@@ -2,7 +2,9 @@
 
 use clap::Args;
 
-use super::output_view::{NetworkAclAndServiceStatusLookup, format_backend_state, host_shim_name};
+use super::output_view::{
+    NetworkAclAndServiceStatusLookup, colourize_backend_state, host_shim_name,
+};
 use super::{RunCommand, ip};
 use netpipe_attach::check::{self, AttachmentDrift, DriftChecker};
 use netpipe_base::{Error, Result, unix_now_secs};
@@ -14,7 +16,7 @@ use netpipe_registry::lease::INFINITE_LEASE_SECS;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::IMAGE_LABEL_NARROWS_HINT;
 use netpipe_spec::{
-    AttachmentSearchTerm, Target, TargetOrSearchTerm, comma_list_or_dash, escape_truncated,
+    AttachmentSearchTerm, Target, TargetOrSearchTerm, comma_list_or_dash, escape_and_truncate,
 };
 
 /// Show the details of a container's attachments, and any differences from the records
@@ -224,7 +226,7 @@ fn print_attachment(
         }
     };
     if record.owner.host != host {
-        field("host", escape_truncated(&record.owner.host));
+        field("host", escape_and_truncate(&record.owner.host));
     }
     field("state", record.state_label().to_owned());
     field(
@@ -258,7 +260,7 @@ fn print_attachment(
     let state = around.services.backend_state(&record.owner);
     field(
         "backend",
-        comma_list_or_dash(state.map(|it| format_backend_state(it, out))),
+        comma_list_or_dash(state.map(|it| colourize_backend_state(it, out))),
     );
     let narrowed = record
         .own_access_lists()

@@ -171,7 +171,7 @@ pub fn run_compose_hook(
     let request = if is_read_only {
         None
     } else {
-        build_hook_request(&command, objects.as_ref(), &session, &restoring)?
+        command_to_recordable_hook(&command, objects.as_ref(), &session, &restoring)?
     };
     let is_recorded = request
         .as_ref()
@@ -221,7 +221,7 @@ pub fn run_compose_hook(
 }
 
 /// None for a command that only runs, and is not recorded.
-fn build_hook_request(
+fn command_to_recordable_hook(
     command: &Command,
     objects: Option<&HostObjectRequest>,
     session: &OwnComposeSidecarContext,
@@ -240,7 +240,7 @@ fn build_hook_request(
     match (command, objects) {
         (Command::Attach(attach), _) => {
             let grammar = AttachLinkArgs::augment_args(clap::Command::new("attach"));
-            let words = matches_to_canonical_args(
+            let words = clap_matches_to_canonical_argv(
                 &grammar,
                 &parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?.1,
             );
@@ -253,7 +253,7 @@ fn build_hook_request(
             let (grammar, matches) =
                 parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?;
             Ok(Some(HookCommand::Host {
-                words: matches_to_canonical_args(&grammar, &matches),
+                words: clap_matches_to_canonical_argv(&grammar, &matches),
                 objects: objects.list_objects(),
             }))
         }
@@ -277,7 +277,7 @@ fn parse_innermost_subcommand(
 }
 
 /// The typed arguments of `grammar` in one fixed spelling. Global options are left out, because they may be secret.
-fn matches_to_canonical_args(grammar: &clap::Command, matches: &ArgMatches) -> Vec<String> {
+fn clap_matches_to_canonical_argv(grammar: &clap::Command, matches: &ArgMatches) -> Vec<String> {
     let mut options = Vec::new();
     let mut positionals = vec!["--".to_owned()];
 
@@ -308,7 +308,7 @@ fn matches_to_canonical_args(grammar: &clap::Command, matches: &ArgMatches) -> V
 mod tests {
     use clap::Args as _;
 
-    use super::{AttachLinkArgs, matches_to_canonical_args, parse_innermost_subcommand};
+    use super::{AttachLinkArgs, clap_matches_to_canonical_argv, parse_innermost_subcommand};
 
     #[test]
     fn a_hook_is_recorded_in_one_spelling_without_global_options() {
@@ -320,14 +320,14 @@ mod tests {
         );
         let grammar = AttachLinkArgs::augment_args(clap::Command::new("attach"));
         assert_eq!(
-            matches_to_canonical_args(&grammar, &matches).join(" "),
+            clap_matches_to_canonical_argv(&grammar, &matches).join(" "),
             "--reserved --ifname=lan -- br0 auto fd00::5/64"
         );
 
         let (grammar, matches) =
             parse("netpipe --kv-user a:secret tunnel create gre --key 7 wan --json");
         assert_eq!(
-            matches_to_canonical_args(&grammar, &matches).join(" "),
+            clap_matches_to_canonical_argv(&grammar, &matches).join(" "),
             "--key=7 -- gre wan"
         );
     }

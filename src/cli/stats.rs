@@ -61,7 +61,7 @@ impl RunCommand for ContainerStatsCommand {
         let Some(pause) = self.watch else {
             let stats = sampler.sample()?;
             out.print_json(&stats);
-            print_stats(&stats, is_single, out);
+            print_resource_usage(&stats, is_single, out);
             return Ok(());
         };
         let mut warned = HashSet::new();
@@ -69,7 +69,7 @@ impl RunCommand for ContainerStatsCommand {
             let stats = sampler.sample()?;
             out.print_json_line(&stats);
             out.clear_screen();
-            print_stats(&stats, is_single, out);
+            print_resource_usage(&stats, is_single, out);
             // Each once: what does not answer is told of at each look.
             for warning in ctx.take_warnings() {
                 if warned.insert(warning.clone()) {
@@ -83,7 +83,7 @@ impl RunCommand for ContainerStatsCommand {
     }
 }
 
-fn print_stats(stats: &stats::StatsReport, is_single: bool, out: &ConsolePrinter) {
+fn print_resource_usage(stats: &stats::StatsReport, is_single: bool, out: &ConsolePrinter) {
     if let Some(host) = &stats.host {
         print_host_cpu_memory_disk_and_links(host, out);
         let rows = stats.images.iter().map(|image| {

@@ -13,7 +13,7 @@ use netpipe_observe::fabric;
 use netpipe_observe::finding::Finding;
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::summary::{NetworkContainerCount, PerHostStatusRow, StatusSummary};
-use netpipe_spec::{comma_list_or_dash, escape_truncated, join_with_commas};
+use netpipe_spec::{comma_list_or_dash, escape_and_truncate, join_with_commas};
 use netpipe_sys::capability;
 use netpipe_sys::signal::Interrupt;
 
@@ -69,7 +69,7 @@ impl StatusCommand {
             rows,
         );
         out.print_line("");
-        for (name, text) in format_summary_fields(&summary) {
+        for (name, text) in format_store_and_network_summary(&summary) {
             out.print_line(&format!("{:<9} {text}", format!("{name}:")));
         }
         out.print_line("");
@@ -118,7 +118,7 @@ fn format_host_row(
     let role = if host.manager { "manager" } else { "host" };
     let containers = comma_list_or_dash(is_known.then_some(host.containers));
     vec![
-        escape_truncated(&host.name),
+        escape_and_truncate(&host.name),
         comma_list_or_dash(host.address),
         role.into(),
         containers,
@@ -126,14 +126,14 @@ fn format_host_row(
     ]
 }
 
-fn format_summary_fields(summary: &StatusSummary) -> Vec<(&'static str, String)> {
+fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static str, String)> {
     let store = &summary.store;
     let place = match &store.copies[..] {
         _ if !store.answers => return vec![("store", "does not answer".into())],
         [] => store.place.clone(),
         copies => format!(
             "on {}",
-            join_with_commas(copies.iter().map(|it| escape_truncated(it)))
+            join_with_commas(copies.iter().map(|it| escape_and_truncate(it)))
         ),
     };
     let mut all = vec![("store", place)];
@@ -194,7 +194,7 @@ fn format_time_ago(at: Option<u64>) -> String {
 
 fn print_findings(all: &[Finding], word: &str, out: &ConsolePrinter) {
     for one in all {
-        let host = String::from_iter(one.host.iter().map(|it| escape_truncated(it) + ": "));
+        let host = String::from_iter(one.host.iter().map(|it| escape_and_truncate(it) + ": "));
         out.print_line(&format!("{word}: {host}{}", one.detail));
         let fix = one.fix_hint().replace('\n', "\n       ");
         out.print_line(&format!("  fix: {fix}"));

@@ -34,7 +34,7 @@ pub fn add_corrected_command_hint(words: &[OsString], mut error: clap::Error) ->
     error
 }
 
-fn is_address(word: &str) -> bool {
+fn parses_as_address_spec_list(word: &str) -> bool {
     let mut all = word.split(',');
     all.all(|one| one.parse::<AddressSpec>().is_ok())
 }
@@ -61,14 +61,21 @@ fn diagnose_attach_args(typed: &OriginalAttachArgv) -> Option<(String, String)> 
         typed.positional_arg(1)?,
         typed.positional_arg(2)?,
     ];
-    if is_address(link) && link.contains('/') && !is_address(third) {
+    if parses_as_address_spec_list(link)
+        && link.contains('/')
+        && !parses_as_address_spec_list(third)
+    {
         let line = typed.format_with_replacements(&[(1, third), (2, link)]);
         return Some((
             format!("`{link}` is an address, but the link must come before the address"),
             line,
         ));
     }
-    if looks_like_link_name(third) && typed.positional_arg(3).is_some_and(is_address) {
+    if looks_like_link_name(third)
+        && typed
+            .positional_arg(3)
+            .is_some_and(parses_as_address_spec_list)
+    {
         let line = typed.format_with_replacements(&[(1, third), (2, "")]);
         return Some((
             format!("`{third}` is not an address: each command attaches one container to one link"),
@@ -98,7 +105,7 @@ fn diagnose_missing_equals(typed: &OriginalAttachArgv) -> Option<(String, String
         let (option, value) = (typed.words[at - 1].as_str(), typed.words[*at].as_str());
         let is_value = match option {
             "--hold" => ["background", "foreground"].contains(&value),
-            "--wait" => netpipe_spec::parse_seconds(value).is_some(),
+            "--wait" => netpipe_spec::parse_duration_as_seconds(value).is_some(),
             _ => false,
         };
         is_value.then(|| {
@@ -113,7 +120,7 @@ fn diagnose_missing_equals(typed: &OriginalAttachArgv) -> Option<(String, String
 fn pipework_or_docker_syntax_hints(words: &[OsString]) -> Vec<String> {
     let texts: Option<Vec<&str>> = words.iter().map(|word| word.to_str()).collect();
     let texts = texts.unwrap_or_default();
-    let parsed = pipework::parse(words.to_vec());
+    let parsed = pipework::parse_command_line(words.to_vec());
     let dockers = "write `netpipe attach CONTAINER net:NETWORK`, or `netpipe detach CONTAINER`";
     match texts.as_slice() {
         ["network", "connect" | "disconnect", ..] => return vec![dockers.into()],

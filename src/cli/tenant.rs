@@ -281,7 +281,7 @@ fn print_tenant_details(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
         rows,
     );
     if whole.attachments().next().is_some() {
-        print_containers(whole, out);
+        print_tenant_attachment_table(whole, out);
     }
     print_access_lists(whole, out);
 }
@@ -316,7 +316,7 @@ fn print_access_lists(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
     }
 }
 
-fn print_containers(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
+fn print_tenant_attachment_table(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
     out.print_line("");
     let has_others = !whole.others.is_empty();
     let rows = whole.attachments().map(|one| {

@@ -11,7 +11,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::Context;
 use netpipe_spec::topology::FileProblems;
-use netpipe_spec::{Topology, TopologyName, escape_truncated};
+use netpipe_spec::{Topology, TopologyName, escape_and_truncate};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
 use netpipe_topology::apply::{self, ApplyOptions, PruneMode, ResolvedTopology};
 
@@ -96,7 +96,7 @@ impl TopologyApplyArgs {
     fn file_display_name(&self) -> String {
         match self.file.as_os_str().as_encoded_bytes() {
             b"-" => "standard input".into(),
-            _ => escape_truncated(&self.file.display().to_string()),
+            _ => escape_and_truncate(&self.file.display().to_string()),
         }
     }
 

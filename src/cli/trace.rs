@@ -7,12 +7,12 @@ use std::str::FromStr;
 use clap::Args;
 
 use super::RunCommand;
-use super::output_view::format_backend_state;
+use super::output_view::colourize_backend_state;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::trace::{self, TraceEndpointArg};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_spec::options::parse_for_clap;
 
 /// Trace the path between two containers, hosts or addresses, and find where packets stop
@@ -104,7 +104,7 @@ impl RunCommand for TracePathCommand {
             return Err(Error::usage("two ports are given").with_hint("specify only one port"));
         }
         let port = own.or(apart);
-        let found = trace::trace_path(ctx, &self.from, &to, port)?;
+        let found = trace::trace_and_probe_path(ctx, &self.from, &to, port)?;
         out.print_json(&found);
         let hops = found.way.iter();
         let rows = hops.map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
@@ -117,14 +117,14 @@ impl RunCommand for TracePathCommand {
         for one in &all {
             let host = one.host.as_deref().filter(|_| hosts.len() > 1);
             let host = host
-                .map(|it| format!(" on {}", escape_truncated(it)))
+                .map(|it| format!(" on {}", escape_and_truncate(it)))
                 .unwrap_or_default();
             let ends = format!("{} to {} ({}{port}){host}", one.from, one.to, one.address);
             print_trace_result(one, &ends, all.len() > 1, out);
         }
         let backends = found.service.iter().flat_map(|service| &service.backends);
         for one in backends.filter(|one| !one.is_healthy()) {
-            let state = format_backend_state(one.state, out);
+            let state = colourize_backend_state(one.state, out);
             out.print_line(&format!(
                 "left out: {} on {} is {state}",
                 one.target, one.host

@@ -18,7 +18,7 @@ use netpipe_spec::{
     IfName, Mac, Trunk, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelEncapParams,
     TunnelKind, TunnelSpec, VlanId, comma_list_or_dash,
 };
-use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_objects};
+use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_for_topology_or_command};
 use netpipe_topology::apply::ExactObjectRequest;
 use netpipe_topology::hooks::HostObjectRequest;
 
@@ -89,7 +89,8 @@ impl RunCommand for TunnelCommand {
                 if dry_run {
                     return out.print_dry_run_commands(tunnel::dry_run_delete(ctx, &name));
                 }
-                let removed = netpipe_tenants::tunnel::delete_and_update_nat(ctx, &name)?;
+                let removed =
+                    netpipe_tenants::guarded_host_tunnel::delete_and_update_nat(ctx, &name)?;
                 out.print_named_change("removed", removed, "tunnel", name.as_str());
             }
             Self::List => {
@@ -101,7 +102,7 @@ impl RunCommand for TunnelCommand {
                 );
             }
             Self::Show(TunnelNameArg { name }) => {
-                let listed = tunnel::require_list_entry(ctx, &name)?;
+                let listed = tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?;
                 let view = TunnelView::from(&listed);
                 out.print_json(&view);
                 view.print_details(out);
@@ -177,7 +178,9 @@ impl TunnelAddArgs {
                 return exact_output::print_dry_run(ctx, &object, out);
             }
             let result = object.apply(ctx)?;
-            let view = json!(TunnelView::from(&tunnel::require_list_entry(ctx, &name)?));
+            let view = json!(TunnelView::from(
+                &tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?
+            ));
             let what = format!("tunnel {name}, MTU {}", view["mtu"]);
             exact_output::print_bridge_or_tunnel_outcome(&result, view, &what, out);
             return Ok(());
@@ -190,11 +193,15 @@ impl TunnelAddArgs {
             .registry()?
             .tunnel(&spec.name)
             .is_ok_and(|record| record.is_some());
-        let added = netpipe_tenants::tunnel::add(ctx, &spec)?;
+        let added =
+            netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &spec)?;
         if existed {
             tunnel::exact::warn_of_kept_options(ctx, &added.record, &spec)?;
         }
-        claim_objects(ctx, &[NetworkBridgeOrTunnelName::Tunnel(spec.name.clone())])?;
+        claim_for_topology_or_command(
+            ctx,
+            &[NetworkBridgeOrTunnelName::Tunnel(spec.name.clone())],
+        )?;
         let listed = TunnelListEntry {
             record: Some(added.record),
             found: None,
@@ -244,12 +251,12 @@ impl TunnelPeerCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(TunnelPeerArgs { name, host }) => {
-                let added = netpipe_tenants::tunnel::add_peer(ctx, &name, host)?;
+                let added = netpipe_tenants::guarded_host_tunnel::add_peer(ctx, &name, host)?;
                 let peer = json!({ "name": name, "peer": host });
                 out.print_change("added", added, peer, &format!("peer {host} of {name}"));
             }
             Self::Del(TunnelPeerArgs { name, host }) => {
-                let removed = netpipe_tenants::tunnel::delete_peer(ctx, &name, host)?;
+                let removed = netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &name, host)?;
                 let peer = json!({ "name": name, "peer": host });
                 out.print_change("removed", removed, peer, &format!("peer {host} of {name}"));
             }
@@ -335,7 +342,8 @@ fn encap_params_of_list_entry(listed: &TunnelListEntry) -> &TunnelEncapParams {
     }
 }
 
-const PLACEHOLDER_ENCAP: TunnelEncapParams = netpipe_sys::tunnel::empty_encap(TunnelKind::Gre);
+const PLACEHOLDER_ENCAP: TunnelEncapParams =
+    netpipe_sys::tunnel::empty_encap_params(TunnelKind::Gre);
 
 impl TunnelView<'_> {
     fn print_details(&self, out: &ConsolePrinter) {

@@ -24,7 +24,7 @@ use netpipe_topology::hooks::HostObjectRequest;
 pub enum VlanCommand {
     /// Add VLANs to a bridge port
     #[command(visible_alias = "create")]
-    Add(VlanAddArgs),
+    Add(AddPortVlansArgs),
     /// Remove VLANs from a bridge port
     #[command(visible_alias = "rm")]
     Del(VlanDelArgs),
@@ -56,7 +56,7 @@ Examples:
   netpipe vlan add br0 eth0 10,20-29
   netpipe vlan add br0 eth0 5 --pvid --untagged
   netpipe vlan add br0 br0 10")]
-pub struct VlanAddArgs {
+pub struct AddPortVlansArgs {
     #[command(flatten)]
     port: PortAndVlanIdsArgs,
     /// Put untagged frames from the port into this VLAN (PVID)
@@ -107,7 +107,7 @@ impl RunCommand for VlanCommand {
     }
 
     fn requested_objects(&self, ctx: &Context) -> Option<HostObjectRequest> {
-        let Self::Add(VlanAddArgs { port, .. }) = self else {
+        let Self::Add(AddPortVlansArgs { port, .. }) = self else {
             return None;
         };
         Some(HostObjectRequest::Part(HookHostObjectId::Vlans {

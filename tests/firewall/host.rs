@@ -242,11 +242,11 @@ pub fn needed_rules(bridge: &str) -> Result<Vec<BridgeAcceptRule>> {
 }
 
 pub fn add_rule(rule: &BridgeAcceptRule) -> Result<()> {
-    firewall::add_accept_rules(from_ref(rule))
+    firewall::ensure_forward_accept_rules(from_ref(rule))
 }
 
 pub fn remove_rule(rule: &BridgeAcceptRule) -> Result<()> {
-    firewall::remove_accept_rules(from_ref(rule))
+    firewall::remove_forward_accept_rules(from_ref(rule))
 }
 
 /// Whether the rule is there, with netpipe's mark.

@@ -1,9 +1,9 @@
 //! The rules that let subnets behind NAT pass a FORWARD chain whose policy drops.
 
 use netpipe_sys::firewall::{
-    FirewallBackend, LinkAndSubnetMatch, MatchDirection, add_accept_rules,
-    list_own_bridge_accept_rules, list_own_nat_subnet_accept_rules, list_own_route_accept_rules,
-    missing_nat_subnet_accept_rules, remove_accept_rules, rules_not_yet_installed,
+    FirewallBackend, LinkAndSubnetMatch, MatchDirection, accept_rules_not_yet_installed,
+    ensure_forward_accept_rules, list_own_bridge_accept_rules, list_own_nat_subnet_accept_rules,
+    list_own_route_accept_rules, missing_nat_subnet_accept_rules, remove_forward_accept_rules,
 };
 
 use crate::host::{
@@ -39,10 +39,13 @@ fn round(backend: FirewallBackend) {
     reach(false);
     let rules = missing();
     assert_eq!(
-        (rules.len(), &rules_not_yet_installed(&rules).unwrap()),
+        (
+            rules.len(),
+            &accept_rules_not_yet_installed(&rules).unwrap()
+        ),
         (6, &rules)
     );
-    add_accept_rules(&rules).unwrap();
+    ensure_forward_accept_rules(&rules).unwrap();
     reach(true);
 
     let [v4, v6] = iptables_programs(backend);
@@ -71,17 +74,17 @@ fn round(backend: FirewallBackend) {
     assert_eq!(
         (
             misplaced.len(),
-            rules_not_yet_installed(&misplaced).unwrap()
+            accept_rules_not_yet_installed(&misplaced).unwrap()
         ),
         (2, vec![])
     );
-    add_accept_rules(&misplaced).unwrap();
+    ensure_forward_accept_rules(&misplaced).unwrap();
     assert_eq!(
         (missing(), &list_own_nat_subnet_accept_rules().unwrap()),
         (vec![], &rules)
     );
     reach(false);
-    remove_accept_rules(&rules).unwrap();
+    remove_forward_accept_rules(&rules).unwrap();
     assert_eq!(list_own_nat_subnet_accept_rules().unwrap(), []);
 
     let mut bad = flows();

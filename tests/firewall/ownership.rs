@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use netpipe_sys::firewall::{
-    FirewallBackend, IpFamily, IptablesChainName, add_accept_rules, list_own_bridge_accept_rules,
-    remove_accept_rules,
+    FirewallBackend, IpFamily, IptablesChainName, ensure_forward_accept_rules,
+    list_own_bridge_accept_rules, remove_forward_accept_rules,
 };
 
 use crate::host::{
@@ -26,11 +26,11 @@ fn removing_leaves_the_rules_as_they_were() {
             .flat_map(|b| needed_rules(b).unwrap())
             .collect();
         assert_eq!(rules.len(), 4);
-        add_accept_rules(&[rules.clone(), rules.clone()].concat()).unwrap();
+        ensure_forward_accept_rules(&[rules.clone(), rules.clone()].concat()).unwrap();
         assert_ne!(dump_rules(), before);
         assert_eq!(list_own_bridge_accept_rules(Some("br1")).unwrap().len(), 2);
         assert_eq!(list_own_bridge_accept_rules(None).unwrap().len(), 4);
-        remove_accept_rules(&rules).unwrap();
+        remove_forward_accept_rules(&rules).unwrap();
         assert_eq!(dump_rules(), before);
     });
 }

@@ -1,8 +1,8 @@
 //! Two containers on one bridge, real packets.
 
 use netpipe_sys::firewall::{
-    FirewallBackend, IpFamily, IptablesChainName, add_accept_rules, list_own_bridge_accept_rules,
-    remove_accept_rules,
+    FirewallBackend, IpFamily, IptablesChainName, ensure_forward_accept_rules,
+    list_own_bridge_accept_rules, remove_forward_accept_rules,
 };
 
 use crate::host::{
@@ -30,9 +30,9 @@ fn round(backends: &[FirewallBackend]) {
     check(false);
     let rules = needed_rules("br0").unwrap();
     assert_eq!(rules.len(), 2 * backends.len());
-    add_accept_rules(&rules).unwrap();
+    ensure_forward_accept_rules(&rules).unwrap();
     check(true);
-    remove_accept_rules(&rules).unwrap();
+    remove_forward_accept_rules(&rules).unwrap();
     check(false);
 }
 
@@ -53,7 +53,7 @@ fn both_filters_at_once_need_a_rule_each() {
 
 /// Adds what is missing, as an attach or a repair does.
 fn settle() {
-    add_accept_rules(&needed_rules("br0").unwrap()).unwrap();
+    ensure_forward_accept_rules(&needed_rules("br0").unwrap()).unwrap();
     assert!(needed_rules("br0").unwrap().is_empty());
 }
 
@@ -128,7 +128,7 @@ fn a_rule_of_an_earlier_netpipe_gives_way_to_a_drop() {
                 .iter()
                 .all(|rule| rule.chain == IptablesChainName::Forward)
         );
-        remove_accept_rules(&rules).unwrap();
+        remove_forward_accept_rules(&rules).unwrap();
         assert!(list_own_bridge_accept_rules(None).unwrap().is_empty());
     });
 }

@@ -5,7 +5,7 @@ use netpipe_plan::Step;
 use netpipe_plan::step::HostToTargetVeth;
 use netpipe_spec::Mac;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::netns::{Netns, create};
+use netpipe_sys::netns::{Netns, create_unnamed};
 use netpipe_sys::signal::Interrupt;
 
 use crate::support::Host;
@@ -15,7 +15,7 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
     let host = Host::new();
     host.sh("ip link add br0 type bridge && ip link del br0");
     host.sh("ip link add br0 index 77 type bridge");
-    let target = Netns::from_fd(create().unwrap(), "target").unwrap();
+    let target = Netns::from_fd(create_unnamed().unwrap(), "target").unwrap();
     let pair = |n: u8, master, bridge: &str| {
         Step::AddVeth(HostToTargetVeth {
             up: true,

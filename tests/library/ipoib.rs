@@ -35,7 +35,7 @@ fn sender() {
         birth: None,
     };
     let mut netlink = NetlinkSocket::open().unwrap();
-    let parent = link::require_index(&mut netlink, "nic0").unwrap();
+    let parent = link::require_index_by_name(&mut netlink, "nic0").unwrap();
     let error = add_ipoib(&mut netlink, &child, parent, ipoib).unwrap_err();
     println!("errno {}", error.errno);
 }

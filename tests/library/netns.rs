@@ -1,12 +1,12 @@
 //! Visits of the program's own thread to a namespace, and its way back.
 
-use netpipe_sys::netns::{Netns, create};
+use netpipe_sys::netns::{Netns, create_unnamed};
 
 use crate::support::Host;
 
 #[test]
 fn a_visit_ends_where_it_began() {
-    let other = |name| Netns::from_fd(create().unwrap(), name).unwrap();
+    let other = |name| Netns::from_fd(create_unnamed().unwrap(), name).unwrap();
     let (first, second) = (other("first"), other("second"));
     Host::new().namespaces().run(|| {
         assert!(!first.is_current().unwrap());
@@ -24,7 +24,7 @@ fn a_visit_ends_where_it_began() {
 
 #[test]
 fn a_visit_that_panics_ends_where_it_began() {
-    let other = Netns::from_fd(create().unwrap(), "other").unwrap();
+    let other = Netns::from_fd(create_unnamed().unwrap(), "other").unwrap();
     Host::new().namespaces().run(|| {
         let visit = std::panic::AssertUnwindSafe(|| other.run_inside(|| panic!("on purpose")));
         assert!(std::panic::catch_unwind(visit).is_err());

@@ -96,7 +96,7 @@ pub(crate) fn start_or_stop_server(
             return stop_dns_and_unblock_fallbacks(&settings.state_dir);
         };
         ensure_server_running(&options, &settings, json_log, interrupt);
-        query_launch_config(&settings.state_dir);
+        query_running_server_config(&settings.state_dir);
     });
     is_done
 }
@@ -117,13 +117,14 @@ fn ensure_server_running(
 ) {
     let own = DnsLaunchConfig::new(options, settings);
     let state_dir = settings.state_dir.clone();
-    let running = agent::dns_server_pid(&state_dir).and_then(|_| query_launch_config(&state_dir));
+    let running =
+        agent::dns_server_pid(&state_dir).and_then(|_| query_running_server_config(&state_dir));
     if let Some(its) = running.filter(|its| *its != own) {
         let is_alike =
             (&its.program, &its.options, its.is_unit) == (&own.program, &own.options, own.is_unit);
         let order = is_alike.then_some(DnsControlRequest::Restart);
         agent::call_dns_server(&state_dir, &order.unwrap_or(DnsControlRequest::Stop));
-        let _ = is_alike.then(|| query_launch_config(&state_dir));
+        let _ = is_alike.then(|| query_running_server_config(&state_dir));
     }
     // A unit that has just been told to stop may still count as active.
     let start_unit =
@@ -133,7 +134,8 @@ fn ensure_server_running(
     }
     let user = options.remote.kv_user.clone();
     let spawn = move || {
-        let mut command = process::build_own_binary_command(process::ParentDeathPolicy::None)?;
+        let mut command =
+            process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::None)?;
         command
             .arg("dns-server")
             .args(&own.options)
@@ -179,7 +181,7 @@ fn forward_server_output(number: u8, write: impl Fn(String) + Send + 'static) ->
 }
 
 /// Waits for a server that is starting.
-fn query_launch_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
+fn query_running_server_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
     agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
 }
 

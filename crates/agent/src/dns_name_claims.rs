@@ -21,13 +21,13 @@ pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent)
                 &DnsControlRequest::Claim(project.clone(), service.clone()),
             );
         }
-        EngineEvent::Connected => claim_stopped_service_names(state_dir, socket),
+        EngineEvent::Connected => claim_stopped_compose_services(state_dir, socket),
         _ => {}
     }
 }
 
 /// Does the same for the stopped containers, whose names the server keeps only while they are claimed again.
-pub fn claim_stopped_service_names(state_dir: &Path, socket: &Path) {
+pub fn claim_stopped_compose_services(state_dir: &Path, socket: &Path) {
     let (state_dir, engine) = (state_dir.to_owned(), socket.display().to_string());
     std::thread::spawn(move || {
         let only = [("label", &[COMPOSE_SERVICE_LABEL][..])];

@@ -62,7 +62,7 @@ pub fn run_agent(
     let (retries, warnings) = (inbox.clone(), reporter.clone());
     let _ports =
         netpipe_tenants::ports::reservation_sockets::PortReservationGuard::enable_for_process();
-    let plugin = server::start(
+    let plugin = server::start_plugin_server_thread(
         options,
         &settings,
         docker_plugin,
@@ -79,17 +79,18 @@ pub fn run_agent(
     let _only = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent runs on this host").with_hint("netpipe agent status")
     })?;
-    process::mark_long_running();
+    process::mark_process_long_running();
     let has_dns = dns::start_or_stop_server(dns, options, &settings, interrupt.clone());
     #[cfg(feature = "cluster")]
     netpipe_fabric::controller_process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
-    let (routers, saver) = mesh_sync::start(&ctx, &settings, &cache, &inbox).unzip();
+    let (routers, saver) =
+        mesh_sync::start_router_sync_threads(&ctx, &settings, &cache, &inbox).unzip();
     let discovery = DiscoveryServer::start(&ctx, &cache, &inbox)?;
     discovery.register_with_docker_driver(docker);
     if let Some(routers) = routers {
-        host_probes::start(&ctx, &cache, routers, &discovery, reporter.clone())?;
+        host_probes::spawn_prober_thread(&ctx, &cache, routers, &discovery, reporter.clone())?;
     }
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();
@@ -133,7 +134,7 @@ pub fn run_agent(
     let _ = sd_notify::notify(false, &[NotifyState::Ready]);
     let end = runtime.block_on(async {
         tokio::select! {
-            end = event_loop::run_until_stopped(messages, &work) => end,
+            end = event_loop::run_work_queue_until_stopped(messages, &work) => end,
             () = wait_until_stop_blocks_on_store(&work) => Ok(()),
         }
     });

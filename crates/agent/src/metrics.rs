@@ -59,7 +59,7 @@ pub fn start_server(
         }
     });
     std::thread::spawn(move || {
-        if let Err(error) = runtime.block_on(serve(listener, settings, cadvisor)) {
+        if let Err(error) = runtime.block_on(serve_http_connections(listener, settings, cadvisor)) {
             tracing::error!(%error, "cannot serve metrics any more");
         }
     });
@@ -69,7 +69,7 @@ pub fn start_server(
 /// The most connections of one address, and of all.
 const CONNECTION_LIMITS: (usize, usize) = (16, 64);
 
-async fn serve(
+async fn serve_http_connections(
     listener: TcpListener,
     settings: ResolvedHostOptions,
     cadvisor: bool,
@@ -117,7 +117,7 @@ async fn handle_http_request(
                 let _turn = turn;
                 let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
                 ctx.records.wait_for_cache_sync();
-                let text = metrics::render_all(&ctx, &files, cadvisor);
+                let text = metrics::collect_as_prometheus_text(&ctx, &files, cadvisor);
                 for warning in ctx.take_warnings() {
                     tracing::warn!(%warning, "cannot collect all metrics");
                 }

@@ -109,7 +109,7 @@ struct QueueEntry {
     problem: Option<WorkHealthChange>,
 }
 
-fn exponential_backoff((first, last): (Duration, Duration), count: u32) -> Duration {
+fn exponential_backoff_delay((first, last): (Duration, Duration), count: u32) -> Duration {
     last.min(first * (1 << count.saturating_sub(1).min(16)))
 }
 
@@ -135,7 +135,7 @@ impl QueueEntry {
             .filter(|(_, by)| !has_echo || *by == WorkPriority::Engine);
         self.echo_until = has_echo.then(|| now + SELF_CAUSED_EVENT_WINDOW);
         self.schedule(
-            now + exponential_backoff(FAILURE_BACKOFF_RANGE, self.failures),
+            now + exponential_backoff_delay(FAILURE_BACKOFF_RANGE, self.failures),
             WorkPriority::Event,
         );
         if let Some((at, priority)) = events {
@@ -176,7 +176,7 @@ impl QueueEntry {
             || total >= CONTESTED_REPAIR_THRESHOLDS.1
         {
             contested += 1;
-            self.floor = Some(now + exponential_backoff(CONTESTED_BACKOFF_RANGE, contested));
+            self.floor = Some(now + exponential_backoff_delay(CONTESTED_BACKOFF_RANGE, contested));
             self.due = None;
         }
         self.repairs = Some(RepairHistory {

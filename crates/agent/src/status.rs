@@ -154,7 +154,7 @@ impl AgentReporter {
         };
         thread::spawn(move || {
             for stream in listener.incoming() {
-                status.paused = pause::list_active(&state_dir).unwrap_or_default();
+                status.paused = pause::list_active_agent_pauses(&state_dir).unwrap_or_default();
                 status.dns = FallbackDnsBlockSymlinkDir::new(&state_dir).is_active();
                 status.dns_pid = agent::dns_server_pid(&state_dir);
                 let of_dns =

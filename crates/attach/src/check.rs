@@ -21,7 +21,7 @@ use netpipe_lookup::net_admin::NetnsInodeAndMainPid;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_registry::attachment_list::AttachmentList;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_spec::{IfName, NetworkName, Target, escape_truncated};
+use netpipe_spec::{IfName, NetworkName, Target, escape_and_truncate};
 use netpipe_tenants::ComparisonDepth;
 
 #[derive(Debug)]
@@ -185,7 +185,7 @@ impl<'a> DriftChecker<'a> {
             inside,
         )?;
         if found.is_empty() {
-            let difference = bypass_guard::find_drift(self.ctx, record, guard)?;
+            let difference = bypass_guard::find_docker_dns_block_drift(self.ctx, record, guard)?;
             found.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
         }
         found.extend(self.compare_with_network(record)?);
@@ -196,7 +196,7 @@ impl<'a> DriftChecker<'a> {
         let Some(name) = record.network.clone() else {
             return Ok(None);
         };
-        let read = || inherited_settings::read_network(self.ctx, record);
+        let read = || inherited_settings::read_attachment_network_record(self.ctx, record);
         let Some(network) = self.networks.entry(name).or_insert_with(read) else {
             return Ok(None);
         };
@@ -204,9 +204,10 @@ impl<'a> DriftChecker<'a> {
         if inherited_settings::is_on_old_bridge_or_vlan(self.ctx, record, network)? {
             return Ok(Some(Drift::LeftBehind));
         }
-        let updated = inherited_settings::plan_record_update(self.ctx, record, network)?;
-        Ok(updated
-            .map(|it| Drift::NetworkChanged(inherited_settings::describe_update(record, &it))))
+        let updated = inherited_settings::plan_record_matching_network(self.ctx, record, network)?;
+        Ok(updated.map(|it| {
+            Drift::NetworkChanged(inherited_settings::describe_inherited_changes(record, &it))
+        }))
     }
 
     fn resolve_and_read_target(
@@ -291,7 +292,7 @@ pub fn list_attachments_with_drift(
                     nothing.with_hint(format!("for the network: netpipe network show {target}"))
                 }
                 Some(near) => {
-                    nothing.with_hint(format!("did you mean `{}`?", escape_truncated(&near)))
+                    nothing.with_hint(format!("did you mean `{}`?", escape_and_truncate(&near)))
                 }
                 None => nothing.with_hint("`netpipe list` shows all attachments"),
             },
@@ -318,7 +319,7 @@ pub fn has_net_admin(ctx: &Context, record: &AttachmentRecord) -> bool {
 }
 
 /// The records to check: all of this host's, or one target's.
-pub fn load_records(ctx: &Context, target: Option<&Target>) -> Result<AttachmentList> {
+pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Result<AttachmentList> {
     let found = match target {
         Some(target) => {
             let name = ctx.recorded_target_name(target)?;
@@ -344,13 +345,13 @@ pub fn repair_attachment_and_renewer(
     record: &AttachmentRecord,
     rebuild: bool,
 ) -> Result<()> {
-    lock_and_repair(ctx, record)?;
+    lock_and_repair_attachment(ctx, record)?;
     // An engine writes the resolv.conf anew for a container that starts again.
     if rebuild
         && record.container.is_some()
         && let Some(mut now) = ctx.registry()?.attachment(&record.owner)?
     {
-        crate::change::resolv_conf::add_nameserver(ctx, &mut now);
+        crate::change::resolv_conf::add_netpipe_nameserver(ctx, &mut now);
     }
     renewer_process::restart_if_needed(ctx, &record.owner, rebuild)?;
 
@@ -360,8 +361,8 @@ pub fn repair_attachment_and_renewer(
     })
 }
 
-fn lock_and_repair(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
-    let Some(locked) = target_state::query_and_lock(ctx, seen)? else {
+fn lock_and_repair_attachment(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
+    let Some(locked) = target_state::query_and_lock_attachment(ctx, seen)? else {
         return Err(Error::failed("it was detached meanwhile"));
     };
     let record = &locked.record;

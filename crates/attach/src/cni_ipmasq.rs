@@ -68,7 +68,7 @@ pub fn create_or_extend_network(
         spec: spec.validated()?,
         ..before.clone()
     };
-    network_update::replace_network(ctx, name, &before, &after, &[], &|_| Ok(()))
+    network_update::replace_network_and_update_members(ctx, name, &before, &after, &[], &|_| Ok(()))
 }
 
 /// Removes those without an address or another user.

@@ -5,7 +5,7 @@ use crate::link::nic;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state;
-use netpipe_host::address::unrecorded_use;
+use netpipe_host::address::ip_and_mac_in_use;
 use netpipe_registry::pool::AddressPool;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, IfName, NetworkName, NetworkSpec};
@@ -61,7 +61,7 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
     let beside = link.map(|link| registry.link_address_spaces(link, spec.vlan));
     let mut beside = beside.transpose()?.unwrap_or_default();
     beside.retain(|space| space != name);
-    let used = unrecorded_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
+    let used = ip_and_mac_in_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
     let pool = AddressPool {
         beside: &beside,
         ..AddressPool::new(name, spec, used)

@@ -59,7 +59,7 @@ fn explain_if_record_lost_ip_or_network(
 /// Removes the attachment if there is still a [`explain_lost_address_or_network`].
 pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let seen = ctx.registry()?.attachment(owner)?;
-    let locked = seen.map(|seen| target_state::query_and_lock(ctx, &seen));
+    let locked = seen.map(|seen| target_state::query_and_lock_attachment(ctx, &seen));
     let Some(locked) = locked.transpose()?.flatten() else {
         return Ok(());
     };

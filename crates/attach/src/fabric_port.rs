@@ -31,16 +31,16 @@ pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>)
         .with_hint(
             "specify one with --service or the label netpipe.service, or leave `fabric:` out",
         )),
-        (_, Some(service)) => {
-            port_claims::check_port_limit(&FabricPortClaims::from_published_ports(service, ports))
-        }
+        (_, Some(service)) => port_claims::check_fabric_port_limit(
+            &FabricPortClaims::from_published_ports(service, ports),
+        ),
         (None, None) => Ok(()),
     }
 }
 
 /// Refuses ports that clash with those of other hosts, or that netpipe uses itself. Returns those that are not open
 /// for the service yet. Other hosts' attachments are read only for a new port on every host, or after a clash.
-pub fn check_remote_conflicts(
+pub fn check_ports_against_other_hosts(
     ctx: &Context,
     ports: &[PortMapping],
     service: Option<&ServiceId>,
@@ -48,14 +48,14 @@ pub fn check_remote_conflicts(
     if ports.is_empty() {
         return Ok(Vec::new());
     }
-    let claims = port_claims::read(ctx)?;
+    let claims = port_claims::read_fabric_port_claims(ctx)?;
     let lacking = |ports: &[PortMapping]| {
         let wanted = service.map(|service| FabricPortClaims::from_published_ports(service, ports));
         wanted.unwrap_or_default().difference(&claims)
     };
     let mut new = ports.to_vec();
     new.retain(|one| !one.fabric || !lacking(&[*one]).is_empty());
-    reject_reserved_ports(ctx, &new)?;
+    reject_ports_used_by_netpipe(ctx, &new)?;
     let doubtful = Vec::from_iter(new.iter().filter(|one| one.fabric || claims.overlaps(one)));
     let Some(first) = doubtful.first().filter(|_| ctx.fabric_overlay().is_some()) else {
         return Ok(new);
@@ -83,12 +83,12 @@ pub fn check_remote_conflicts(
     }
     let mut all = lacking(&new);
     all.add_unclaimed(claims);
-    port_claims::check_port_limit(&all)?;
+    port_claims::check_fabric_port_limit(&all)?;
     Ok(new)
 }
 
 /// Refuses netpipe's own ports for every host. Only some hosts have sockets at them, and that changes.
-fn reject_reserved_ports(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
+fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
     if !ports.iter().any(|one| one.fabric) {
         return Ok(());
     }
@@ -111,7 +111,7 @@ fn reject_reserved_ports(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
             let store = [fabric.client_port(), fabric.peer_port()];
             own.extend(store.map(|port| (PortProtocol::Tcp, port, "the fabric's store")));
         }
-        let hosts = mesh::read_hosts(ctx)?.0.into_values();
+        let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
         let tunnels = hosts.filter_map(|(_, vtep)| vtep.port).chain(fabric.port);
         own.extend(tunnels.map(|port| (PortProtocol::Udp, port, "the fabric's tunnels")));
     }

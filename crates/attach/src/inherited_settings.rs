@@ -8,7 +8,7 @@ use crate::link::nic;
 use crate::multihomed;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::address::{self, neighbour_probe, unrecorded_use};
+use netpipe_host::address::{self, ip_and_mac_in_use, neighbour_probe};
 use netpipe_plan::update::find_freed_addresses;
 use netpipe_registry::inherited_settings::InheritedNetworkSettings;
 use netpipe_registry::pool::AddressPool;
@@ -18,19 +18,22 @@ use netpipe_spec::{LinkKind, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::{member_settings, network};
 
 /// An attachment's registered network. One that a newer release has written does not stop a repair.
-pub(crate) fn read_network(ctx: &Context, record: &AttachmentRecord) -> Option<NetworkRecord> {
+pub(crate) fn read_attachment_network_record(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Option<NetworkRecord> {
     let name = record.network.as_ref()?;
     ctx.registry().ok()?.network_record(name).ok()?
 }
 
 /// The record that a member of `network` should have, or none if it is up to date. A new subnet stands in for the
 /// address that `auto` will choose in it.
-pub(crate) fn plan_record_update(
+pub(crate) fn plan_record_matching_network(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    plan_record_with_addresses(
+    plan_updated_record_with_new_ips(
         ctx,
         record,
         network,
@@ -48,7 +51,7 @@ pub(crate) fn list_subnets_needing_address(
     })
 }
 
-fn plan_record_with_addresses(
+fn plan_updated_record_with_new_ips(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
@@ -64,7 +67,8 @@ fn plan_record_with_addresses(
         return Ok(None);
     }
 
-    let mut updated = member_settings::build_updated_record(record, &inherited, spec, added);
+    let mut updated =
+        member_settings::build_updated_attachment_record(record, &inherited, spec, added);
     if record.has_port_security() && !updated.has_port_security() {
         // Another network in the same bridge and VLAN may still ask for it.
         let all = ctx.registry()?.readable_networks()?;
@@ -153,14 +157,14 @@ pub(crate) fn merge_network_into_record(
     record: &mut AttachmentRecord,
     choice: &FormerIpsAndRetryCount<'_>,
 ) -> Result<()> {
-    let Some(network) = read_network(ctx, record) else {
+    let Some(network) = read_attachment_network_record(ctx, record) else {
         return Ok(());
     };
     let mut pool = network.spec.clone();
     pool.subnets = list_subnets_needing_address(record, &network);
 
     let added = choose_free_ip_per_new_subnet(ctx, record, &pool, choice)?;
-    if let Some(updated) = plan_record_with_addresses(ctx, record, &network, &added)? {
+    if let Some(updated) = plan_updated_record_with_new_ips(ctx, record, &network, &added)? {
         *record = updated;
     }
     Ok(())
@@ -172,7 +176,9 @@ pub(crate) fn merge_network_for_link_rebuild(
     record: &mut AttachmentRecord,
 ) -> Result<()> {
     let needs_address = |network| !list_subnets_needing_address(record, &network).is_empty();
-    if ctx.records.is_offline() && read_network(ctx, record).is_some_and(needs_address) {
+    if ctx.records.is_offline()
+        && read_attachment_network_record(ctx, record).is_some_and(needs_address)
+    {
         return Ok(());
     }
     merge_network_into_record(ctx, record, &FormerIpsAndRetryCount::default())
@@ -215,7 +221,9 @@ fn choose_free_ip_per_new_subnet(
         used.extend(&other.gateways);
     }
     if record.kind != LinkKind::Routed {
-        used.extend(unrecorded_use::list_host_and_gateway_ips(ctx, &mut host)?);
+        used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
+            ctx, &mut host,
+        )?);
     }
 
     let pool = AddressPool {
@@ -256,7 +264,10 @@ pub(crate) fn is_on_old_bridge_or_vlan(
 }
 
 /// What a member gets by following its network, such as `the gateway 10.0.0.2`.
-pub(crate) fn describe_update(before: &AttachmentRecord, after: &AttachmentRecord) -> String {
+pub(crate) fn describe_inherited_changes(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> String {
     let mut parts = Vec::new();
     for address in after
         .addresses

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
-use crate::attach::host_target::check_subnet_overlaps;
+use crate::attach::host_target::check_subnets_against_host_routes;
 use crate::change::update::lock_and_update_attachment;
 use crate::inherited_settings::{
-    self, FormerIpsAndRetryCount, describe_update, plan_record_update,
+    self, FormerIpsAndRetryCount, describe_inherited_changes, plan_record_matching_network,
 };
 use crate::inspect::self_managed::is_self_managed;
 use netpipe_base::{Error, ErrorKind, Result};
@@ -22,7 +22,7 @@ use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_spec::{
-    AccessLists, NetworkName, TenantExitSelector, escape_truncated, join_with_commas,
+    AccessLists, NetworkName, TenantExitSelector, escape_and_truncate, join_with_commas,
 };
 use netpipe_tenants::ipam::{member_settings, network_defaults, network_update};
 
@@ -39,7 +39,7 @@ pub fn update_network_and_members(
         .registry()?
         .find_attachments(&[AttachmentFilter::Network(name)])?;
     let update = |ctx: &Context| update_members_restoring_former_ips(ctx, name, &former);
-    network_update::replace_network(ctx, name, before, after, moving, &update)?;
+    network_update::replace_network_and_update_members(ctx, name, before, after, moving, &update)?;
     netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
 
     if before.spec.is_managed() && !after.spec.is_managed() {
@@ -48,7 +48,7 @@ pub fn update_network_and_members(
         ));
     }
     if before.spec.subnets != after.spec.subnets
-        || network_update::affects_members(&before.spec, &after.spec)
+        || network_update::change_affects_attachments(&before.spec, &after.spec)
     {
         warn_of_outdated_members(ctx, name, before);
     }
@@ -66,7 +66,7 @@ pub fn set_access_lists_exit_and_ipv6(
 ) -> Result<bool> {
     let update = |ctx: &Context| {
         if ipv6 {
-            update_members(ctx, name)
+            sync_local_attachments_to_network(ctx, name)
         } else {
             Ok(())
         }
@@ -92,8 +92,8 @@ pub fn describe_member_updates(
         .find_attachments(&[AttachmentFilter::Network(name)])?
     {
         let AttachmentId { target, ifname, .. } = &member.owner;
-        if let Some(updated) = plan_record_update(ctx, &member, network)? {
-            let what = describe_update(&member, &updated);
+        if let Some(updated) = plan_record_matching_network(ctx, &member, network)? {
+            let what = describe_inherited_changes(&member, &updated);
             lines.push(format!("`{ifname}` of `{target}` follows, and gets {what}"));
         } else if is_this_attachment_mid_update(&member) {
             lines.push(format!(
@@ -111,7 +111,7 @@ fn is_this_attachment_mid_update(member: &AttachmentRecord) -> bool {
 }
 
 /// Makes this host's members match the stored network.
-pub fn update_members(ctx: &Context, name: &NetworkName) -> Result<()> {
+pub fn sync_local_attachments_to_network(ctx: &Context, name: &NetworkName) -> Result<()> {
     update_members_restoring_former_ips(ctx, name, &[])
 }
 
@@ -135,20 +135,20 @@ fn update_members_restoring_former_ips(
             .find(|it| it.owner == member.owner)
             .unwrap_or(&member);
         let AttachmentId { target, ifname, .. } = &member.owner;
-        update_member(ctx, &member, &network, &former.addresses).map_err(|error| {
-            error.with_prefix(&format!("`{ifname}` of `{target}` cannot follow"))
-        })?;
+        apply_network_settings_to_member(ctx, &member, &network, &former.addresses).map_err(
+            |error| error.with_prefix(&format!("`{ifname}` of `{target}` cannot follow")),
+        )?;
     }
     Ok(())
 }
 
-fn update_member(
+fn apply_network_settings_to_member(
     ctx: &Context,
     member: &AttachmentRecord,
     network: &NetworkRecord,
     former: &[IpNetwork],
 ) -> Result<()> {
-    let updated = plan_record_update(ctx, member, network)?;
+    let updated = plan_record_matching_network(ctx, member, network)?;
     if let Some(updated) = &updated {
         reject_subnets_routed_in_container(ctx, member, updated)?;
     }
@@ -174,7 +174,7 @@ fn update_member(
             && is_any_ip_taken_by_other(ctx, member, &chosen)?
         {
             choice.lost += 1;
-        } else if !neighbour_probe::send_probes(ctx)? {
+        } else if !neighbour_probe::send_queued_address_probes(ctx)? {
             return Err(error);
         }
     }
@@ -209,7 +209,7 @@ fn reject_subnets_routed_in_container(
         return Ok(());
     }
     if member.is_host_target() {
-        return check_subnet_overlaps(ctx, updated).map(drop);
+        return check_subnets_against_host_routes(ctx, updated).map(drop);
     }
     let TargetState::Here(place) = target_state::query_for_record(ctx, member)? else {
         return Ok(());
@@ -232,7 +232,7 @@ fn reject_subnets_routed_in_container(
 
 /// Makes one attachment match its network.
 pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord) -> Result<()> {
-    let network = inherited_settings::read_network(ctx, member);
+    let network = inherited_settings::read_attachment_network_record(ctx, member);
     let Some((name, network)) = member.network.as_ref().zip(network) else {
         return Ok(());
     };
@@ -243,7 +243,7 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
             "apply the topology again, or run: netpipe attach {target} net:{name} -i {ifname} --exact"
         )));
     }
-    update_member(ctx, member, &network, &[])
+    apply_network_settings_to_member(ctx, member, &network, &[])
 }
 
 /// Tells of the members that this process has not brought fully up to date.
@@ -278,9 +278,9 @@ fn try_warn_of_outdated_members(
             new_resolver.insert(member.owner.target.to_string());
         }
 
-        let updated = plan_record_update(ctx, &member, &network)?;
+        let updated = plan_record_matching_network(ctx, &member, &network)?;
         if updated.is_some() {
-            hosts.insert(escape_truncated(&member.owner.host));
+            hosts.insert(escape_and_truncate(&member.owner.host));
         }
 
         let member = updated.unwrap_or(member);

@@ -16,7 +16,7 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{FabricPortClaims, ServiceId};
 use netpipe_spec::{
     BridgeOrPortFlag, IfName, LinkKind, NetworkSpec, PortMapping, PortProtocol, Target, TenantName,
-    escape_truncated,
+    escape_and_truncate,
 };
 use netpipe_sys::listeners;
 use netpipe_sys::lock::FileLock;
@@ -130,11 +130,11 @@ fn find_port_owner<'r>(
     ports: &[PortMapping],
     all: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Option<(&'r AttachmentRecord, u16, PortProtocol)> {
-    find_conflicting_owner(ports, None, all)
+    find_attachment_with_clashing_port(ports, None, all)
 }
 
 /// The same for a backend, which shares ports with the other backends of its service.
-pub(super) fn find_conflicting_owner<'r>(
+pub(super) fn find_attachment_with_clashing_port<'r>(
     ports: &[PortMapping],
     service: Option<&ServiceId>,
     all: impl IntoIterator<Item = &'r AttachmentRecord>,
@@ -189,21 +189,22 @@ fn check_new_ports_free(
     let others = all
         .iter()
         .filter(|one| one.owner != *owner && !one.detaching);
-    check_attachment_conflicts(ctx, &new, service, others)?;
+    reject_ports_of_other_attachments(ctx, &new, service, others)?;
     check_host_ip_and_port_available(
         ctx,
-        &fabric_port::check_remote_conflicts(ctx, &new, service)?,
+        &fabric_port::check_ports_against_other_hosts(ctx, &new, service)?,
     )
 }
 
 /// Refuses ports that one of these attachments has, unless that shares them with the service.
-pub fn check_attachment_conflicts<'r>(
+pub fn reject_ports_of_other_attachments<'r>(
     ctx: &Context,
     ports: &[PortMapping],
     service: Option<&ServiceId>,
     others: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Result<()> {
-    let Some((record, port, protocol)) = find_conflicting_owner(ports, service, others) else {
+    let Some((record, port, protocol)) = find_attachment_with_clashing_port(ports, service, others)
+    else {
         return Ok(());
     };
     let names_host = record.has_fabric_ports() || ports.iter().any(|one| one.fabric);
@@ -241,7 +242,7 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
             .address
             .filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
         if let Some(ip) = named
-            && !route_get::find_route(&mut host, ip, None).is_ok_and(|way| way.is_own)
+            && !route_get::lookup_route_to_ip(&mut host, ip, None).is_ok_and(|way| way.is_own)
             && !allows_nonlocal_bind(ip)
         {
             return Err(Error::usage(format!(
@@ -270,7 +271,7 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
         {
             let host = one
                 .fabric
-                .then(|| format!(" on host `{}`", escape_truncated(&ctx.host)));
+                .then(|| format!(" on host `{}`", escape_and_truncate(&ctx.host)));
             return Err(port_in_use_error(
                 port,
                 one.protocol,
@@ -322,7 +323,7 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
     let tenant = network.transpose()?.flatten().and_then(|spec| spec.tenant);
     let own = registry.attachments_of_target(&target)?;
     let own = own.iter().find(|one| one.network == request.network);
-    let service = find_service_for_ports(request, tenant, own);
+    let service = choose_service_owning_ports(request, tenant, own);
     fabric_port::validate_fabric_ports(&ports, service.as_ref())?;
     for record in registry.attachments_publishing_ports()? {
         let is_its = |port: &PortMapping| find_port_owner(&[*port], [&record]).is_some();
@@ -339,7 +340,7 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
 }
 
 /// The service that a request's ports will belong to. A request that names none keeps that of its record.
-pub fn find_service_for_ports(
+pub fn choose_service_owning_ports(
     request: &netpipe_spec::AttachRequest,
     tenant: Option<TenantName>,
     record: Option<&AttachmentRecord>,
@@ -366,7 +367,7 @@ impl HostPortAllocator {
         );
         Ok(Self {
             published: ctx.registry()?.attachments_publishing_ports()?,
-            everywhere: port_claims::read(ctx)?,
+            everywhere: port_claims::read_fabric_port_claims(ctx)?,
             sockets: BTreeMap::new(),
             next: random as usize % AUTO_PORT_RANGE.len(),
         })
@@ -408,7 +409,7 @@ impl HostPortAllocator {
 }
 
 /// Replaces the ports of an attachment, all or none. An engine may tell them after the link is made.
-pub fn set_ports(
+pub fn replace_published_ports(
     ctx: &Context,
     record: &AttachmentRecord,
     ports: Vec<PortMapping>,
@@ -433,7 +434,7 @@ pub fn set_ports(
         );
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     };
-    record_update::write_and_apply(ctx, &record.owner, "its ports", change, follow)
+    record_update::update_attachment_and_host(ctx, &record.owner, "its ports", change, follow)
 }
 
 /// Withdraws the ports, lists and names of attachments whose records were removed or put back. A signal does not stop it.

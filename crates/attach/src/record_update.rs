@@ -7,7 +7,7 @@ use netpipe_sys::lock::FileLock;
 
 /// Locks the target, and edits its current record without changing the host. Returns the new record, or none if the
 /// attachment no longer exists.
-pub fn write_without_applying(
+pub fn update_attachment_record_only(
     ctx: &Context,
     owner: &AttachmentId,
     change: impl FnOnce(&mut AttachmentRecord),
@@ -29,7 +29,7 @@ pub fn write_without_applying(
 ///
 /// `change` may return a lock, which is held until the record is written. `follow` brings the host from one record to
 /// the other, and is called with the two swapped after a failure. `subject` names the changed things in the hint.
-pub(super) fn write_and_apply(
+pub(super) fn update_attachment_and_host(
     ctx: &Context,
     owner: &AttachmentId,
     subject: &str,

@@ -98,7 +98,7 @@ pub fn set_or_clear_shaping(
     with_error_context(&format_error_context(target, ifname), || {
         let seen = find_attachment_or_veth_peer(ctx, target, ifname)?;
         // Keep the same end, even if the record has changed by the time it is locked.
-        let locked = target_state::query_and_lock(ctx, &seen.record)?;
+        let locked = target_state::query_and_lock_attachment(ctx, &seen.record)?;
         let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
         let (record, _locks) = (locked.record, locked.locks);
         let place = locked
@@ -106,8 +106,8 @@ pub fn set_or_clear_shaping(
             .into_resolved_or_error(&record.owner.target)?;
         let end = AttachmentEnd { record, ..seen };
         let end = recover_interrupted_attach_or_detach(ctx, &place, end)?;
-        let (mut site, change) = plan_change(ctx, &place, end, shape)?;
-        apply_change(ctx, &mut site, change)
+        let (mut site, change) = plan_qdisc_change(ctx, &place, end, shape)?;
+        write_record_and_set_qdiscs(ctx, &mut site, change)
     })
 }
 
@@ -126,7 +126,7 @@ pub fn dry_run_shaping(
         let end = find_attachment_or_veth_peer(ctx, target, ifname)?;
         let target_state = target_state::query_for_record(ctx, &end.record)?;
         let place = target_state.into_resolved_or_error(&end.record.owner.target)?;
-        let (_, change) = plan_change(ctx, &place, end, shape)?;
+        let (_, change) = plan_qdisc_change(ctx, &place, end, shape)?;
         Ok(steps_to_shell_commands(
             &change.steps,
             &place.nsenter_command(),
@@ -156,7 +156,7 @@ fn missing_link_error(AttachmentId { target, ifname, .. }: &AttachmentId) -> Err
         .with_hint(format!("repair it: netpipe check {target} --repair"))
 }
 
-fn plan_change<'p>(
+fn plan_qdisc_change<'p>(
     ctx: &Context,
     place: &'p ResolvedTarget,
     end: AttachmentEnd,
@@ -191,7 +191,7 @@ fn plan_change<'p>(
 
 /// Writes the record, then runs the steps. A crash in between leaves drift, which the same command
 /// or a repair fixes.
-fn apply_change(
+fn write_record_and_set_qdiscs(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     change: PlannedChange,
@@ -218,7 +218,7 @@ fn apply_change(
 /// The interface of a target that has one attachment.
 pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<IfName> {
     let (found, name) = (
-        check::load_records(ctx, Some(target))?,
+        check::load_attachments_to_check(ctx, Some(target))?,
         ctx.recorded_target_name(target)?,
     );
     let ends = found.records.into_iter();
@@ -247,7 +247,7 @@ pub fn list_shaped_interfaces(
     ctx: &Context,
     target: Option<&Target>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let found = check::load_records(ctx, target)?;
+    let found = check::load_attachments_to_check(ctx, target)?;
     let name = target
         .map(|target| ctx.recorded_target_name(target))
         .transpose()?;

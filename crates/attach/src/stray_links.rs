@@ -22,7 +22,7 @@ use netpipe_registry::record::{
 use netpipe_registry::{attachment_list, keys, tunnel};
 use netpipe_spec::{
     IfName, LinkKind, NetworkName, NetworkSpec, PortVlanMode, Target, TenantName, VlanId,
-    escape_truncated,
+    escape_and_truncate,
 };
 use netpipe_sys::firewall::PortIngressTable;
 use netpipe_sys::link::{self, Link};
@@ -104,7 +104,7 @@ pub fn reject_ip_in_use_by_engine(
     }
 }
 
-fn find_marked_links(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
+fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
     let own = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
     let inside = read_in_each_netns(paths, |it| {
         Some((Some(it.netns_cookie()), link::list(it).ok()?))
@@ -148,7 +148,7 @@ fn find_marked_links(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>>
 }
 
 /// Those of the links that no record describes.
-fn filter_unrecorded(ctx: &Context, mut all: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
+fn keep_links_without_record(ctx: &Context, mut all: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
     let found = ctx.registry()?.attachments()?;
     let unreadable: HashSet<_> = found.broken.into_iter().filter_map(|it| it.owner).collect();
     let (mut marks, mut names, mut macs) = (HashSet::new(), HashSet::new(), HashSet::new());
@@ -186,13 +186,13 @@ pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<
 }
 
 fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
-    let mut found = find_marked_links(ctx, paths)?;
+    let mut found = find_links_with_our_owner_mark(ctx, paths)?;
     if !found.is_empty() {
-        found = filter_unrecorded(ctx, found)?;
+        found = keep_links_without_record(ctx, found)?;
     }
     if !found.is_empty() {
         // A detach may have ended between the look at the links and that at the records.
-        let still: HashSet<_> = find_marked_links(ctx, paths)?
+        let still: HashSet<_> = find_links_with_our_owner_mark(ctx, paths)?
             .into_iter()
             .map(|one| one.mark)
             .collect();
@@ -274,7 +274,7 @@ impl StrayLink {
     pub fn display_name(&self) -> String {
         match &self.owner {
             Some(owner) => format!("{} {}", owner.target, owner.ifname),
-            None => format!("link {}", escape_truncated(&self.link.name)),
+            None => format!("link {}", escape_and_truncate(&self.link.name)),
         }
     }
 
@@ -283,7 +283,7 @@ impl StrayLink {
     pub fn adopt_into_registry(&self, ctx: &Context) -> Result<AttachmentRecord> {
         let boot = ctx.boot_id()?;
         let remembered = ctx.records.journal_records().into_iter();
-        let remembered = remembered.filter(|(key, _)| keys::parse_attachment(key).is_some());
+        let remembered = remembered.filter(|(key, _)| keys::parse_attachment_id(key).is_some());
         let mut remembered = remembered
             .filter_map(|(key, value)| attachment_list::decode_attachment(&key, &value).ok());
         let record =
@@ -302,7 +302,7 @@ impl StrayLink {
     }
 
     fn cannot_adopt_error(&self, why: &str) -> Error {
-        let name = escape_truncated(&self.link.name);
+        let name = escape_and_truncate(&self.link.name);
         let remedy = match self.cookie {
             None => "`netpipe gc --force`".into(),
             Some(_) => format!("`ip link del {name}` in its namespace"),

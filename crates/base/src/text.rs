@@ -1,7 +1,7 @@
 //! Text from outside.
 
 /// Quotes hostile text for a message: control characters escaped, at most 64 characters.
-pub fn escape_truncated(text: &str) -> String {
+pub fn escape_and_truncate(text: &str) -> String {
     const MAX_SHOWN_CHARS: usize = 64;
     let mut out: String = text
         .chars()

@@ -48,7 +48,7 @@ pub fn run_and_print_warnings(
 pub fn seconds_parser<T: From<u32>>(
     bounds: RangeInclusive<u32>,
 ) -> impl Fn(&str) -> std::result::Result<T, String> + Clone {
-    move |text| match netpipe_spec::parse_seconds(text) {
+    move |text| match netpipe_spec::parse_duration_as_seconds(text) {
         Some(seconds) if bounds.contains(&seconds) => Ok(seconds.into()),
         Some(seconds) => Err(format!("{seconds} is not in {bounds:?}")),
         None => Err("write a number of seconds, such as 90 or 1m30s".into()),

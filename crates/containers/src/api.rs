@@ -190,7 +190,7 @@ impl EngineApiClient {
     ) -> EngineApiResult<Vec<ContainerListEntry>> {
         let options = ListContainersOptions {
             all,
-            filters: build_filters(only),
+            filters: build_query_filter_map(only),
             ..Default::default()
         };
         let client = self.bollard_client().await?;
@@ -318,7 +318,9 @@ fn newest_common_api_version(text: &str) -> Option<ClientVersion> {
     })
 }
 
-pub(super) fn build_filters(all: &[(&str, &[&str])]) -> Option<HashMap<String, Vec<String>>> {
+pub(super) fn build_query_filter_map(
+    all: &[(&str, &[&str])],
+) -> Option<HashMap<String, Vec<String>>> {
     let owned = |values: &[&str]| values.iter().map(ToString::to_string).collect();
     let all = all
         .iter()
@@ -327,7 +329,7 @@ pub(super) fn build_filters(all: &[(&str, &[&str])]) -> Option<HashMap<String, V
 }
 
 /// A time since 1970, as `since` and `until` take it.
-pub(super) fn format_timestamp(time: Duration) -> String {
+pub(super) fn format_unix_timestamp(time: Duration) -> String {
     format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
 }
 

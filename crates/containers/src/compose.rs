@@ -12,7 +12,7 @@ use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    EngineApiClient, EngineApiError, EngineApiResult, build_filters, format_timestamp,
+    EngineApiClient, EngineApiError, EngineApiResult, build_query_filter_map, format_unix_timestamp,
 };
 use crate::engine::EngineClient;
 use crate::runc_init::is_full_container_id;
@@ -203,9 +203,9 @@ async fn wait_for_hook_execs(
     on_hook: &dyn Fn(),
 ) -> EngineApiResult<SidecarHooksOutcome> {
     let options = EventsOptions {
-        since: Some(format_timestamp(Duration::from_nanos(sidecar.started))),
+        since: Some(format_unix_timestamp(Duration::from_nanos(sidecar.started))),
         until: None,
-        filters: build_filters(&[("type", &["container"]), ("container", &[&sidecar.id])]),
+        filters: build_query_filter_map(&[("type", &["container"]), ("container", &[&sidecar.id])]),
     };
     let mut messages = api.stream_events(options).await?;
     // The commands of the hooks that have not ended, by their exec IDs.

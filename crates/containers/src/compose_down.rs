@@ -7,7 +7,7 @@ use bollard::models::EventMessage;
 use bollard::query_parameters::EventsOptions;
 use futures_util::TryStreamExt as _;
 
-use crate::api::{REQUEST_TIMEOUT, build_filters, format_timestamp, with_timeout};
+use crate::api::{REQUEST_TIMEOUT, build_query_filter_map, format_unix_timestamp, with_timeout};
 use crate::compose::ProjectContainer;
 use crate::engine::EngineClient;
 use netpipe_base::Result;
@@ -73,11 +73,11 @@ impl EngineClient {
     ) -> Result<bool> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let options = EventsOptions {
-            since: Some(format_timestamp(
+            since: Some(format_unix_timestamp(
                 now.saturating_sub(MAX_COMPOSE_DOWN_DURATION),
             )),
-            until: Some(format_timestamp(now)),
-            filters: build_filters(&[
+            until: Some(format_unix_timestamp(now)),
+            filters: build_query_filter_map(&[
                 ("type", &["container"]),
                 ("event", &["create", "destroy", "prune"]),
             ]),

@@ -11,7 +11,7 @@ use crate::engine::EngineClient;
 use crate::health::healthcheck_status;
 use netpipe_base::Result;
 use netpipe_registry::discovery_listing::ContainerDescription;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::{DISCOVERY_LABEL, is_label_shown_in_discovery, parse_bool_label};
 use netpipe_sys::signal::Interrupt;
 
@@ -88,7 +88,7 @@ impl EngineClient {
             let of_image = image.map(|id| self.image_labels(id, interrupt));
             let asks = match of_image.unwrap_or(Ok(Some(BTreeMap::new())))? {
                 _ if value.and_then(|it| parse_bool_label(it)) != Some(true) => Ok(false),
-                None => Err(escape_truncated(&found.name)),
+                None => Err(escape_and_truncate(&found.name)),
                 Some(all) => Ok(all.get(DISCOVERY_LABEL) != value),
             };
             all.insert(found.id, asks);

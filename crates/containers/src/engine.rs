@@ -16,7 +16,7 @@ use crate::list::ListedContainer;
 use crate::starting::StartingContainer;
 use crate::{engine_socket, inspect};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{escape_truncated, find_similar_name};
+use netpipe_spec::{escape_and_truncate, find_similar_name};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::unix_socket::connect_with_deadline;
 use netpipe_sys::{boot, watch};
@@ -84,8 +84,8 @@ impl BlockingApiClient {
             let short: String = id.chars().take(12).collect();
             format!(
                 "`{}` ({})",
-                escape_truncated(&name),
-                escape_truncated(&short)
+                escape_and_truncate(&name),
+                escape_and_truncate(&short)
             )
         });
         let mut all: Vec<_> = named.collect();
@@ -107,7 +107,7 @@ fn is_ambiguous_id_error(fault: &EngineApiError) -> bool {
 
 fn ambiguous_id_error(prefix: &str, candidates: &[String]) -> Error {
     const MAX_SHOWN_MATCHES: usize = 8;
-    let prefix = escape_truncated(prefix);
+    let prefix = escape_and_truncate(prefix);
     let mut named = candidates[..candidates.len().min(MAX_SHOWN_MATCHES)].join(", ");
     if candidates.len() > MAX_SHOWN_MATCHES {
         named.push_str(", …");
@@ -227,25 +227,25 @@ impl EngineClient {
             return Ok(found);
         }
         let client = self.get_or_init_client()?;
-        let answer =
-            match client.block_on_request(interrupt, async |api| api.inspect_container(name).await)
-            {
-                Err(error) if is_ambiguous_id_error(&error) => Err(ambiguous_id_error(
-                    name,
-                    &client.describe_id_prefix_matches(name, interrupt),
-                )),
-                Err(error) if error.is_not_found() => {
-                    let all = client.list_all_containers(interrupt);
-                    let near = find_similar_name(name, all.iter().map(|one| one.name.as_str()));
-                    let missing = self.explain_api_error(name, error);
-                    Err(match near {
-                        Some(near) => missing
-                            .replace_hints(format!("did you mean `{}`?", escape_truncated(near))),
-                        None => missing,
-                    })
-                }
-                answer => answer.map_err(|error| self.explain_api_error(name, error)),
-            };
+        let answer = match client
+            .block_on_request(interrupt, async |api| api.inspect_container(name).await)
+        {
+            Err(error) if is_ambiguous_id_error(&error) => Err(ambiguous_id_error(
+                name,
+                &client.describe_id_prefix_matches(name, interrupt),
+            )),
+            Err(error) if error.is_not_found() => {
+                let all = client.list_all_containers(interrupt);
+                let near = find_similar_name(name, all.iter().map(|one| one.name.as_str()));
+                let missing = self.explain_api_error(name, error);
+                Err(match near {
+                    Some(near) => missing
+                        .replace_hints(format!("did you mean `{}`?", escape_and_truncate(near))),
+                    None => missing,
+                })
+            }
+            answer => answer.map_err(|error| self.explain_api_error(name, error)),
+        };
         interrupt.fail_if_interrupted()?;
         answer.map(Container::from)
     }
@@ -371,7 +371,7 @@ impl EngineClient {
         let socket = self.socket.display();
         let engine = match name.is_empty() {
             true => format!("the engine at {socket}"),
-            false => format!("`{}` at {socket}", escape_truncated(name)),
+            false => format!("`{}` at {socket}", escape_and_truncate(name)),
         };
         Err(Error::usage(format!(
             "{engine} runs in a virtual machine, where its containers are too"
@@ -404,15 +404,15 @@ impl EngineClient {
         match fault {
             fault if fault.is_not_found() => Error::not_found(format!(
                 "there is no container `{}`",
-                escape_truncated(name)
+                escape_and_truncate(name)
             ))
             .with_hint(format!(
                 "the engine at {socket} does not know it; see `docker ps -a`"
             )),
             EngineApiError::Refused { message, .. } => Error::unreachable(format!(
                 "the engine refused `{}`: {}",
-                escape_truncated(name),
-                escape_truncated(&message)
+                escape_and_truncate(name),
+                escape_and_truncate(&message)
             )),
             EngineApiError::Silent => engine_timeout_error(&self.socket),
             EngineApiError::Broken(cause) => {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::engine_status;
 use netpipe_base::{Error, Result};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_sys::mounts;
 
 pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
@@ -114,7 +114,7 @@ fn url_to_socket_path(url: &str) -> Result<PathBuf> {
     }
     Err(Error::usage(format!(
         "engine `{}` is not a unix socket of this host",
-        escape_truncated(url)
+        escape_and_truncate(url)
     ))
     .with_hint("netpipe enters namespaces, so it runs where the engine runs: unix:///PATH"))
 }
@@ -147,7 +147,7 @@ fn active_docker_context_url() -> Result<Option<String>> {
             .ok_or_else(|| {
                 Error::not_found(format!(
                     "docker context `{}` has no docker endpoint",
-                    escape_truncated(name)
+                    escape_and_truncate(name)
                 ))
                 .with_hint("see `docker context ls`, or give the socket with --engine")
             }),

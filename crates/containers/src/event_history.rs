@@ -7,7 +7,7 @@ use bollard::query_parameters::EventsOptions;
 use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{REQUEST_TIMEOUT, format_timestamp, with_timeout};
+use crate::api::{REQUEST_TIMEOUT, format_unix_timestamp, with_timeout};
 use crate::engine::EngineClient;
 use netpipe_sys::signal::Interrupt;
 
@@ -64,8 +64,8 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Option<Vec<PastEvent>> {
         let options = EventsOptions {
-            since: Some(format_timestamp(Duration::from_nanos(first.0))),
-            until: Some(format_timestamp(UNIX_EPOCH.elapsed().ok()?)),
+            since: Some(format_unix_timestamp(Duration::from_nanos(first.0))),
+            until: Some(format_unix_timestamp(UNIX_EPOCH.elapsed().ok()?)),
             filters: None,
         };
         let all = self.run_request("", interrupt, async |api| {

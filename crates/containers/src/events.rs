@@ -10,7 +10,7 @@ use bollard::query_parameters::EventsOptions;
 use futures_util::StreamExt;
 
 use crate::api::{
-    EngineApiClient, EngineApiError, EngineApiResult, build_filters, format_timestamp,
+    EngineApiClient, EngineApiError, EngineApiResult, build_query_filter_map, format_unix_timestamp,
 };
 use crate::container::{Container, strip_leading_slash};
 use crate::engine_status;
@@ -156,9 +156,9 @@ fn nearest_existing_parent_dir(socket: &Path) -> PathBuf {
 /// `since` makes them repeat what falls in between.
 fn event_options_since_now(types: &[&str], actions: &[&str]) -> EventsOptions {
     EventsOptions {
-        since: UNIX_EPOCH.elapsed().ok().map(format_timestamp),
+        since: UNIX_EPOCH.elapsed().ok().map(format_unix_timestamp),
         until: None,
-        filters: build_filters(&[("type", types), ("event", actions)]),
+        filters: build_query_filter_map(&[("type", types), ("event", actions)]),
     }
 }
 

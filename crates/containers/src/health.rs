@@ -10,8 +10,8 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 
 use crate::api::{
-    EngineApiClient, EngineApiResult, REQUEST_TIMEOUT, build_filters, format_timestamp,
-    with_timeout,
+    EngineApiClient, EngineApiResult, REQUEST_TIMEOUT, build_query_filter_map,
+    format_unix_timestamp, with_timeout,
 };
 use crate::discovery;
 use crate::engine::EngineClient;
@@ -167,8 +167,8 @@ async fn query_signals_since_start(
     let events = ["start", "kill"];
     let options = EventsOptions {
         since: Some("1".into()),
-        until: UNIX_EPOCH.elapsed().ok().map(format_timestamp),
-        filters: build_filters(&[("container", &[id]), ("event", &events)]),
+        until: UNIX_EPOCH.elapsed().ok().map(format_unix_timestamp),
+        filters: build_query_filter_map(&[("container", &[id]), ("event", &events)]),
     };
     let (mut messages, mut signals) = (api.stream_events(options).await?, SentSignals::default());
     while let Some(message) = messages.next().await.transpose()? {

@@ -12,7 +12,7 @@ use crate::api::parse_skipping_invalid_fields;
 use crate::container::Container;
 use crate::engine;
 use netpipe_base::Result;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::unix_socket::connect_with_deadline;
 use netpipe_sys::wait_notice;
@@ -61,7 +61,7 @@ fn read_inspect_response(
         let left = deadline.saturating_duration_since(Instant::now());
         let quiet = left.min(wait_notice::NOTICE_DELAY);
         if !interrupt.wait_readable(&stream, quiet)? {
-            let engine = escape_truncated(&socket.to_string_lossy());
+            let engine = escape_and_truncate(&socket.to_string_lossy());
             wait_notice::print(&format!("waiting for the container engine at {engine}"));
             if !interrupt.wait_readable(&stream, left.saturating_sub(quiet))? {
                 return Err(engine::engine_timeout_error(socket));

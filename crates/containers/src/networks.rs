@@ -11,7 +11,9 @@ use bollard::query_parameters::{ListNetworksOptions, PruneNetworksOptions};
 use ipnetwork::IpNetwork;
 
 use crate::EngineClient;
-use crate::api::{EngineApiClient, EngineApiError, EngineApiResult, build_filters, with_timeout};
+use crate::api::{
+    EngineApiClient, EngineApiError, EngineApiResult, build_query_filter_map, with_timeout,
+};
 use crate::engine::SHORT_REQUEST_TIMEOUT;
 use crate::network_settings::user_specified_gateways;
 use netpipe_base::{Error, Result};
@@ -73,7 +75,7 @@ async fn list_networks(
     only: &[(&str, &[&str])],
 ) -> EngineApiResult<Vec<Network>> {
     let options = ListNetworksOptions {
-        filters: build_filters(only),
+        filters: build_query_filter_map(only),
     };
     api.request_object(async |client| client.list_networks(Some(options)).await)
         .await
@@ -278,7 +280,8 @@ impl EngineClient {
     /// Whether Docker is pruning. It refuses a second prune before it reads the filters (moby's daemon/prune.go), and
     /// these are invalid and match nothing.
     pub fn is_pruning(&mut self, interrupt: &Interrupt) -> Result<bool> {
-        let filters = build_filters(&[("until", &["never"]), ("label", &["no such label"])]);
+        let filters =
+            build_query_filter_map(&[("until", &["never"]), ("label", &["no such label"])]);
         let options = Some(PruneNetworksOptions { filters });
         self.run_request("", interrupt, async |api| {
             let answer = api

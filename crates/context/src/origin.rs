@@ -7,7 +7,7 @@ use crate::command_line;
 use netpipe_base::{Error, Result};
 use netpipe_containers::StartingContainer;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership};
-use netpipe_spec::{Target, TopologyName, escape_truncated};
+use netpipe_spec::{Target, TopologyName, escape_and_truncate};
 
 #[derive(Clone, Default)]
 pub enum RequestOrigin {
@@ -100,12 +100,12 @@ impl RequestOrigin {
         let (target, ifname) = (&record.owner.target, &record.owner.ifname);
         Err(Error::conflict(format!(
             "`{ifname}` of `{target}` is in the {}, whose engine manages it",
-            escape_truncated(&network.name.to_string())
+            escape_and_truncate(&network.name.to_string())
         ))
         .with_hint(match network.engine_and_name() {
             Some((engine, name)) => format!(
                 "{engine} network disconnect {} {target}",
-                escape_truncated(name)
+                escape_and_truncate(name)
             ),
             None => "disconnect the container with its engine".into(),
         }))

@@ -24,7 +24,7 @@ pub fn pause_file_path(state_dir: &Path) -> PathBuf {
 }
 
 /// The pauses that have not ended.
-pub fn list_active(state_dir: &Path) -> Result<Vec<AgentPause>> {
+pub fn list_active_agent_pauses(state_dir: &Path) -> Result<Vec<AgentPause>> {
     let path = pause_file_path(state_dir);
     let text = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?;
     // A power cut may leave the file empty, and a pause would have ended by itself anyway.
@@ -40,7 +40,7 @@ pub fn update_pause_file<T>(
     change: impl FnOnce(&mut Vec<AgentPause>) -> T,
 ) -> Result<T> {
     let _lock = lock::acquire_exclusive(state_dir, "pause", "all", &Interrupt::default())?;
-    let before = list_active(state_dir)?;
+    let before = list_active_agent_pauses(state_dir)?;
     let mut all = before.clone();
     let result = change(&mut all);
     let path = pause_file_path(state_dir);

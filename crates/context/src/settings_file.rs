@@ -15,8 +15,8 @@ use crate::options::HostGlobalOptions;
 use netpipe_base::{Error, Result, ResultExt as _, file};
 use netpipe_containers::engine_socket;
 use netpipe_spec::options::{JsonOptionValue, SettableOptions as _};
-use netpipe_spec::{escape_truncated, find_similar_name};
-use netpipe_store::server_flags::{FLAGS, FlagValueKind, find_flag};
+use netpipe_spec::{escape_and_truncate, find_similar_name};
+use netpipe_store::server_flags::{FLAGS, FlagValueKind, find_flag_definition};
 
 /// Its path below a system's root.
 pub const SETTINGS_FILE: &str = "etc/netpipe/netpipe.toml";
@@ -177,7 +177,7 @@ impl SettingsFile {
         value.ok_or_else(|| {
             Error::usage(format!(
                 "`{}` is no text, number or list",
-                escape_truncated(key)
+                escape_and_truncate(key)
             ))
             .with_hint(format!("the only table is `[{MEMBER_TOML_TABLE}]`"))
         })
@@ -219,7 +219,10 @@ fn list_prerequisite_keys(key: &str) -> impl Iterator<Item = &'static str> {
 }
 
 fn unknown_setting_error<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Error {
-    let error = Error::usage(format!("there is no setting `{}`", escape_truncated(key)));
+    let error = Error::usage(format!(
+        "there is no setting `{}`",
+        escape_and_truncate(key)
+    ));
     match find_similar_name(key, known) {
         Some(near) => error.with_hint(format!("did you mean `{near}`?")),
         None => error.with_hint("the settings have the names of the options, without the dashes"),
@@ -228,7 +231,7 @@ fn unknown_setting_error<'a>(key: &str, known: impl Iterator<Item = &'a str>) ->
 
 /// An option of `netpipe kv serve` that may hold for every start of a member.
 pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, String)> {
-    let flag = find_flag(key)
+    let flag = find_flag_definition(key)
         .ok_or_else(|| unknown_setting_error(key, FLAGS.iter().map(|flag| flag.display_name())))?;
     let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
     let text = match value {

@@ -37,7 +37,7 @@ pub use host_liveness::HostLiveness;
 pub use name_record::NameRecord;
 pub use name_table::NameTable;
 pub use netpipe_host::dns::server::{
-    choose_nameserver, is_netpipe_dns_at, list_listen_addresses, needs_netpipe_dns,
+    find_usable_netpipe_nameserver, is_netpipe_dns_at, list_listen_addresses, needs_netpipe_dns,
 };
 
 use std::net::IpAddr;

@@ -32,7 +32,7 @@ pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
 }
 
 /// The elements that note for these domains what an answer has told a link with these `clients` addresses.
-pub fn build_resolved_ip_entries<'d>(
+pub fn build_allowed_answer_set_elements<'d>(
     domains: impl IntoIterator<Item = &'d DomainPattern>,
     clients: &[IpAddr],
     told: &[ResolvedIpOrCnameTarget],
@@ -254,7 +254,7 @@ mod tests {
             ResolvedIpOrCnameTarget::Address([192, 0, 2, 7].into()),
             exit.list.domains(),
         );
-        let all = build_resolved_ip_entries(
+        let all = build_allowed_answer_set_elements(
             domains.filter(|it| domain_matches_query(it, "api.test")),
             &exit.clients,
             &[told],

@@ -159,7 +159,7 @@ fn build_authoritative_response(
     let is_wanted = |(kind, _): &&TypeAndRdata| [*kind, ANY_TYPE_OR_CLASS].contains(&query.qtype());
     let wanted = all.iter().filter(is_wanted).take(MAX_ANSWER_RECORDS);
     let wanted: Vec<_> = wanted
-        .map(|(kind, data)| encode_record(QNAME_POINTER, *kind, data, ttl))
+        .map(|(kind, data)| encode_resource_record(QNAME_POINTER, *kind, data, ttl))
         .collect();
     let respond = |answers: &[_], authority: &[_]| {
         query.build_response(rcode::NOERROR, flag::AUTHORITATIVE, answers, authority)
@@ -207,7 +207,7 @@ pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
 /// The type and the data of a record.
 type TypeAndRdata = (u16, Vec<u8>);
 
-fn encode_record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
+fn encode_resource_record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
     let (kind, class) = (kind.to_be_bytes(), CLASS_IN.to_be_bytes());
     let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
     [owner, &kind, &class, &ttl.to_be_bytes(), &length, data].concat()
@@ -217,7 +217,7 @@ fn encode_record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
 fn encode_soa_record(zone: &[u8], ttl: u32) -> Vec<u8> {
     let server = message::encode_name(PROBE_QUERY_NAME).unwrap_or_default();
     let serial_and_times = [1, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
-    encode_record(
+    encode_resource_record(
         zone,
         TYPE_SOA,
         &[&server, ROOT_NAME, &serial_and_times].concat(),

@@ -36,7 +36,7 @@ impl ExcludedBackendHosts {
         let rest = name.strip_prefix("tasks.")?;
         names.find(rest, None)?.first().filter(|it| it.is_service)?;
         let service = rest.split('.').next()?;
-        let unreachable = unreachable_hosts::read(&self.state_dir);
+        let unreachable = unreachable_hosts::read_from_state_file(&self.state_dir);
         let is_reached = |one: &&NameRecord| {
             let is_out = self.drained.contains(&one.host) || unreachable.contains(&one.host);
             !is_out && self.alone.as_ref().is_none_or(|own| *own == one.host)

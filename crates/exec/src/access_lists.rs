@@ -12,7 +12,7 @@ use netpipe_sys::firewall::{NftSet, NftTablePatch, NftValue, OpenNftTable, SetEl
 use netpipe_sys::netlink::KernelResult;
 
 /// Applies a patch in the namespace of this thread.
-pub(super) fn apply_table_patch(
+pub(super) fn patch_nft_table_and_purge_old_ips(
     patch: &NftTablePatch,
     stale: &VacatedAndTakenAddresses,
 ) -> Result<()> {

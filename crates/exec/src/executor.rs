@@ -83,7 +83,7 @@ impl<'a> Executor<'a> {
             }
             fault_injection::inject_if_due("a step")?;
         }
-        vlan_notrack::update_table_after_steps(self.host, steps);
+        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, steps);
         self.interrupt.fail_if_interrupted()
     }
 
@@ -98,14 +98,14 @@ impl<'a> Executor<'a> {
                 failed.push((step.clone(), error));
             }
         }
-        vlan_notrack::update_table_after_steps(self.host, steps);
+        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, steps);
         failed
     }
 
     /// Runs a step that deletes something if that is what it is taken for; whether it did.
     pub fn run_step_without_undo(&mut self, step: &Step) -> Result<bool> {
         let done = self.apply_step(step)?;
-        vlan_notrack::update_table_after_steps(self.host, std::slice::from_ref(step));
+        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, std::slice::from_ref(step));
         fault_injection::inject_if_due("a step").map(|()| done)
     }
 
@@ -118,7 +118,7 @@ impl<'a> Executor<'a> {
                 failed.push((step.clone(), error));
             }
         }
-        vlan_notrack::update_table_after_steps(self.host, &steps);
+        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, &steps);
         failed
     }
 
@@ -195,8 +195,8 @@ impl<'a> Executor<'a> {
             Step::AddRoute(wanted) => self.add_or_delete_route(wanted, true),
             Step::DelRoute(wanted) => self.add_or_delete_route(wanted, false),
             Step::SetSysctl { side, setting, .. } => self.set_sysctl(*side, setting).map(|()| true),
-            Step::AddRules(rules) => add_firewall_rules(rules).map(|()| true),
-            Step::DelRules(rules) => firewall::remove_accept_rules(rules).map(|()| true),
+            Step::AddRules(rules) => add_accept_rules_or_roll_back(rules).map(|()| true),
+            Step::DelRules(rules) => firewall::remove_forward_accept_rules(rules).map(|()| true),
             Step::SecurePort { port, .. } => self.apply_port_security(port).map(|()| true),
             Step::UnsecurePort(port) => PortIngressTable(&port.name)
                 .delete()
@@ -252,7 +252,7 @@ impl<'a> Executor<'a> {
         if let Some((_, _, index)) = known.find(|(of, held, _)| *of == side && held == name) {
             return Ok(Ok(*index));
         }
-        let index = link::require_index(self.netlink_for_side(side)?, name.as_str());
+        let index = link::require_index_by_name(self.netlink_for_side(side)?, name.as_str());
         if let Ok(index) = index {
             self.indices.push((side, name.clone(), index));
         }
@@ -283,9 +283,11 @@ impl<'a> Executor<'a> {
 /// rely on it.
 fn build_undo_step(step: &Step) -> Result<Option<Step>> {
     Ok(match step {
-        Step::AddRules(rules) => Some(Step::DelRules(firewall::rules_not_yet_installed(rules)?)),
+        Step::AddRules(rules) => Some(Step::DelRules(firewall::accept_rules_not_yet_installed(
+            rules,
+        )?)),
         Step::Lan(HostIpConfigStep::AddRules(rules)) => {
-            let new = firewall::rules_not_yet_installed(rules)?;
+            let new = firewall::accept_rules_not_yet_installed(rules)?;
             Some(Step::Lan(HostIpConfigStep::DelRules(new)))
         }
         _ => step.inverse(),
@@ -293,14 +295,14 @@ fn build_undo_step(step: &Step) -> Result<Option<Step>> {
 }
 
 /// Adds firewall rules, all or none: those of one backend may be there when another refuses.
-pub(super) fn add_firewall_rules<R: Clone>(rules: &[R]) -> Result<()>
+pub(super) fn add_accept_rules_or_roll_back<R: Clone>(rules: &[R]) -> Result<()>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,
 {
-    let new = firewall::rules_not_yet_installed(rules)?;
-    firewall::add_accept_rules(rules).inspect_err(|_| {
+    let new = firewall::accept_rules_not_yet_installed(rules)?;
+    firewall::ensure_forward_accept_rules(rules).inspect_err(|_| {
         // Rules that cannot be removed again carry netpipe's mark, by which `gc` finds them.
-        let _ = firewall::remove_accept_rules(&new);
+        let _ = firewall::remove_forward_accept_rules(&new);
     })
 }
 

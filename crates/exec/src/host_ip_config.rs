@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 
 use crate::Executor;
-use crate::executor::add_firewall_rules;
+use crate::executor::add_accept_rules_or_roll_back;
 use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
 use crate::new_link::retry_on_errno;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -31,7 +31,7 @@ impl Executor<'_> {
             }
             HostIpConfigStep::DelAddress { dev, address } => ignore_not_found(
                 self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
-                    delete_address(host, index, address)
+                    delete_address_and_prefix_route(host, index, address)
                 })?,
             ),
             HostIpConfigStep::AddRoute { dev, route } => {
@@ -86,9 +86,11 @@ impl Executor<'_> {
                     .announce_host_addresses(dev, *mac, addresses)
                     .map(|()| true);
             }
-            HostIpConfigStep::AddRules(rules) => return add_firewall_rules(rules).map(|()| true),
+            HostIpConfigStep::AddRules(rules) => {
+                return add_accept_rules_or_roll_back(rules).map(|()| true);
+            }
             HostIpConfigStep::DelRules(rules) => {
-                return firewall::remove_accept_rules(rules).map(|()| true);
+                return firewall::remove_forward_accept_rules(rules).map(|()| true);
             }
         };
         done.map_err(|error| host_ip_config_step_error(step, error))
@@ -137,7 +139,8 @@ impl Executor<'_> {
             .or_fail_with(|| format!("cannot ask neighbours on `{dev}`"))?;
         let end = Instant::now() + Duration::from_secs(seconds.into());
         let by = arp_probe::ProbeSourceInterface::new(index, mac);
-        let answers = arp_probe::query_neighbours(by, questions, end, self.interrupt)?;
+        let answers =
+            arp_probe::probe_neighbours_by_arp_or_ndp(by, questions, end, self.interrupt)?;
         self.spent.extend(answers.spent);
         let silent: Vec<_> = questions
             .iter()
@@ -161,7 +164,7 @@ impl Executor<'_> {
 
 /// Deletes an address, and the route to its subnet where the kernel leaves that behind and no
 /// other address needs it.
-fn delete_address(
+fn delete_address_and_prefix_route(
     netlink: &mut NetlinkSocket,
     link: u32,
     address: &RawAddress,
@@ -191,7 +194,7 @@ fn set_ipv6_prefix_length(
         // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has run.
         routes.iter().try_for_each(|route| {
             retry_on_errno(&Interrupt::default(), libc::EINVAL, || {
-                route_prefsrc::restore_source(netlink, route)
+                route_prefsrc::restore_preferred_source(netlink, route)
             })
         })
     };

@@ -50,7 +50,7 @@ impl Executor<'_> {
             }
             NicSubinterfaceStep::AddHostRoute(route) => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, &route.dev, |host, index| {
-                    add_route_to_container(host, index, route)
+                    add_host_route_for_container(host, index, route)
                 })?
             }
             NicSubinterfaceStep::DelHostRoute(route) => {
@@ -89,7 +89,7 @@ fn build_host_link_params<'a>(
 }
 
 /// Adds the route and its neighbour entry, both or neither.
-fn add_route_to_container(
+fn add_host_route_for_container(
     host: &mut NetlinkSocket,
     index: u32,
     wanted: &HostRouteToContainer,

@@ -60,8 +60,8 @@ fn create_tunnel_or_wireguard_link(
         link::delete(below, name)?;
     }
     tunnel::add(below, &new)?;
-    let index = link::require_index(below, name.as_str())?;
-    link::set_netns(below, index, netns.as_fd(), name)
+    let index = link::require_index_by_name(below, name.as_str())?;
+    link::move_to_netns_and_rename(below, index, netns.as_fd(), name)
 }
 
 fn tunnel_creation_error(wanted: &DesiredOverlayLink, error: KernelError) -> Error {
@@ -81,7 +81,7 @@ fn tunnel_creation_error(wanted: &DesiredOverlayLink, error: KernelError) -> Err
 }
 
 /// In the namespace of the calling thread.
-pub(super) fn configure_wireguard(
+pub(super) fn set_wireguard_key_and_peers(
     key_file: &Path,
     port: u16,
     gone: &[HexBytes32],
@@ -101,7 +101,7 @@ pub fn try_tunnel_in_scratch_netns(
     wanted: &DesiredOverlayLink,
     private_key: HexBytes32,
 ) -> Result<Option<HexBytes32>> {
-    let new = || Netns::from_fd(netns::create()?, "a trial");
+    let new = || Netns::from_fd(netns::create_unnamed()?, "a trial");
     let (below, above) = (new()?, new()?);
     let made = below.run_inside(|| {
         create_tunnel_or_wireguard_link(&mut NetlinkSocket::open()?, wanted, &above)
@@ -126,12 +126,12 @@ pub fn set_or_delete_remote_container_route(
     ip: IpAddr,
     route: Option<&StaticRoute<IfName>>,
 ) -> Result<()> {
-    let Some(router) = router::find_netns(netns)? else {
+    let Some(router) = router::open_named_netns_if_exists(netns)? else {
         return Ok(());
     };
     let done = router.run_inside(|| {
         let mut netlink = NetlinkSocket::open_with_port_id(MESH_SYNC_NETLINK_PORT_ID)?;
-        let link = Some(link::require_index(
+        let link = Some(link::require_index_by_name(
             &mut netlink,
             names::routed_vxlan_ifname().as_str(),
         )?);

@@ -44,7 +44,7 @@ impl Executor<'_> {
                 before,
             } => self
                 .with_ovsdb_client(&uninterrupted, db, |client| {
-                    ovsdb::update_bridge(client, name, *setting, *before)
+                    ovsdb::apply_bridge_setting(client, name, *setting, *before)
                 })
                 .map(|()| true),
             OvsStep::AddPort { db, port } => self

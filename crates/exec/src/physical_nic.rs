@@ -56,8 +56,10 @@ impl Executor<'_> {
         }
         let netns = netns.as_fd().try_clone_to_owned().or_fail_with(cannot)?;
         match nic.home.radio {
-            None => link::set_netns(self.host, found.index, netns.as_fd(), &nic.ifname)
-                .map_err(|error| nic_move_error(cannot(), error))?,
+            None => {
+                link::move_to_netns_and_rename(self.host, found.index, netns.as_fd(), &nic.ifname)
+                    .map_err(|error| nic_move_error(cannot(), error))?;
+            }
             Some(radio) => {
                 let radios = Nl80211Socket::open().or_fail_with(cannot)?;
                 move_wiphy_to_netns(radios, radio, netns.as_fd(), &cannot)?;
@@ -133,7 +135,7 @@ impl Executor<'_> {
             return Err(nic_return_error(nic, error));
         }
         let (_, netlink) = self.target_netns_and_netlink()?;
-        link::set_netns(netlink, found.index, home.as_fd(), &nic.name)
+        link::move_to_netns_and_rename(netlink, found.index, home.as_fd(), &nic.name)
             .map_err(|error| nic_return_error(nic, error))
     }
 

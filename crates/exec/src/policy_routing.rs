@@ -13,7 +13,7 @@ impl Executor<'_> {
         let outcome = match step {
             PolicyRoutingStep::AddRoute { dev, route } => {
                 self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
-                    ignore_already_exists(policy_routing::add_route(
+                    ignore_already_exists(policy_routing::add_non_main_table_route(
                         netlink,
                         &route_with_ifindex(route, link),
                     ))
@@ -21,7 +21,10 @@ impl Executor<'_> {
             }
             PolicyRoutingStep::DelRoute { dev, route } => ignore_not_found(
                 self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
-                    policy_routing::delete_route(netlink, &route_with_ifindex(route, link))
+                    policy_routing::delete_non_main_table_route(
+                        netlink,
+                        &route_with_ifindex(route, link),
+                    )
                 })?,
             ),
             PolicyRoutingStep::AddRule(rule) => policy_routing::add_source_rule_if_absent(

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
 
-use crate::executor::add_firewall_rules;
+use crate::executor::add_accept_rules_or_roll_back;
 use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
 use crate::stale_flows::StaleFlowFilter;
 use crate::{Executor, access_lists, overlay, tenant_exit};
@@ -122,7 +122,7 @@ fn apply_step_in_current_netns(
             port,
             gone,
             new,
-        } => overlay::configure_wireguard(key_file, *port, gone, new)?,
+        } => overlay::set_wireguard_key_and_peers(key_file, *port, gone, new)?,
         RouterStep::Add(item) => {
             return apply_link_route_or_sysctl_setting(netlink, item)
                 .map_err(|error| wrap_kernel_error(format!("cannot set {item}"), error));
@@ -151,11 +151,11 @@ fn apply_step_in_current_netns(
                 .map_err(|error| nft_table_error(patch.table_name(), error))?;
         }
         RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Holders(stale)) => {
-            access_lists::apply_table_patch(patch, stale)?;
+            access_lists::patch_nft_table_and_purge_old_ips(patch, stale)?;
         }
         RouterStep::Exit(step) => return tenant_exit::apply_exit_routing_step(netlink, step),
-        RouterStep::AddRules(rules) => add_firewall_rules(rules)?,
-        RouterStep::DelRules(rules) => firewall::remove_accept_rules(rules)?,
+        RouterStep::AddRules(rules) => add_accept_rules_or_roll_back(rules)?,
+        RouterStep::DelRules(rules) => firewall::remove_forward_accept_rules(rules)?,
     }
     Ok(true)
 }
@@ -232,22 +232,28 @@ fn apply_link_route_or_sysctl_setting(
             };
             link::add_bridge(netlink, &bridge)
         }
-        NetnsConfigObject::Master(name, bridge) => link::require_index(netlink, bridge.as_str())
-            .and_then(|index| link::set_master(netlink, name, index)),
+        NetnsConfigObject::Master(name, bridge) => {
+            link::require_index_by_name(netlink, bridge.as_str())
+                .and_then(|index| link::set_master(netlink, name, index))
+        }
         NetnsConfigObject::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
         NetnsConfigObject::NoSnooping(name) => link::set_multicast_snooping(netlink, name, false),
         NetnsConfigObject::Up(name) => link::set_up(netlink, name),
-        NetnsConfigObject::Fdb(name, mac, to) => link::require_index(netlink, name.as_str())
-            .and_then(|index| fdb::set_vxlan_entry(netlink, index, *mac, *to)),
-        NetnsConfigObject::Neighbour(name, ip, mac) => link::require_index(netlink, name.as_str())
-            .and_then(|index| neigh::set_permanent(netlink, index, *ip, *mac)),
-        NetnsConfigObject::Address(name, ip) => link::require_index(netlink, name.as_str())
+        NetnsConfigObject::Fdb(name, mac, to) => {
+            link::require_index_by_name(netlink, name.as_str())
+                .and_then(|index| fdb::set_vxlan_remote_for_mac(netlink, index, *mac, *to))
+        }
+        NetnsConfigObject::Neighbour(name, ip, mac) => {
+            link::require_index_by_name(netlink, name.as_str())
+                .and_then(|index| neigh::set_permanent(netlink, index, *ip, *mac))
+        }
+        NetnsConfigObject::Address(name, ip) => link::require_index_by_name(netlink, name.as_str())
             .and_then(|index| addr::add(netlink, index, *ip)),
         NetnsConfigObject::Route(route) | NetnsConfigObject::MarkedRoute(_, route) => {
             let link = route
                 .link
                 .as_ref()
-                .map(|name| link::require_index(netlink, name.as_str()));
+                .map(|name| link::require_index_by_name(netlink, name.as_str()));
             let route = route.with_link(link.transpose()?);
             match item {
                 NetnsConfigObject::MarkedRoute(mark, _) => {
@@ -265,14 +271,14 @@ fn delete_address_route_or_l2_entry(
 ) -> KernelResult<bool> {
     let link = item
         .link_name()
-        .map(|name| link::require_index(netlink, name.as_str()));
+        .map(|name| link::require_index_by_name(netlink, name.as_str()));
     match (item, link.transpose()?) {
         (NetnsConfigObject::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
         (NetnsConfigObject::Master(name, _), _) => {
             link::set_master(netlink, name, 0).map(|()| true)
         }
         (NetnsConfigObject::Fdb(_, mac, to), Some(index)) => {
-            fdb::delete_vxlan_entry(netlink, index, *mac, *to)
+            fdb::delete_vxlan_remote_for_mac(netlink, index, *mac, *to)
         }
         (NetnsConfigObject::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
         (NetnsConfigObject::Route(route), index) => {

@@ -19,10 +19,10 @@ pub(super) fn apply_exit_routing_step(
             ignore_not_found(tenant_exit_rule::delete(netlink, *rule))
         }
         TenantExitRoutingStep::AddRoute(route, _) => {
-            ignore_already_exists(policy_routing::add_route(netlink, route))
+            ignore_already_exists(policy_routing::add_non_main_table_route(netlink, route))
         }
         TenantExitRoutingStep::DelRoute(route) => {
-            ignore_not_found(policy_routing::delete_route(netlink, route))
+            ignore_not_found(policy_routing::delete_non_main_table_route(netlink, route))
         }
         TenantExitRoutingStep::Forget(all) => {
             conntrack::delete_flows_with_stale_snat(all).map(|count| count > 0)

@@ -116,7 +116,7 @@ impl Executor<'_> {
             (TunnelKind::Vxlan, Some(before)) => {
                 set_vxlan_remote(self.host, &found, remote, before)
             }
-            _ => tunnel::set_remote(self.host, &found, remote),
+            _ => tunnel::set_remote_ip(self.host, &found, remote),
         }
         .or_fail_with(cannot)
     }
@@ -223,7 +223,7 @@ fn set_vxlan_remote(
 ) -> KernelResult<()> {
     let index = found.link.index;
     fdb::add_duplicate_flood_entry(netlink, index, before)?;
-    let outcome = tunnel::set_remote(netlink, found, remote)
+    let outcome = tunnel::set_remote_ip(netlink, found, remote)
         .and_then(|()| fdb::add_flood_entry(netlink, index, before));
     fdb::delete_duplicate_flood_entry(netlink, index, before)?;
     outcome?;
@@ -247,22 +247,22 @@ fn move_peer_between_gre_links(
     let mut interim = taker.clone();
     interim.dev = match taker.dev {
         Some(_) => None,
-        None => route_get::find_route(netlink, remote, None)
+        None => route_get::lookup_route_to_ip(netlink, remote, None)
             .ok()
             .map(|way| way.link),
     };
     // Without a route to the peer, there is no traffic to keep.
     if interim.dev != taker.dev {
-        tunnel::set_remote(netlink, &interim, remote)?;
-        fdb::flush_port(netlink, giver.link.index)?;
+        tunnel::set_remote_ip(netlink, &interim, remote)?;
+        fdb::flush_macs_learned_on_port(netlink, giver.link.index)?;
     }
 
     giver.dev = None;
     giver.encap.local = None;
-    tunnel::set_remote(netlink, &giver, remote)?;
-    tunnel::set_remote(netlink, taker, remote)?;
+    tunnel::set_remote_ip(netlink, &giver, remote)?;
+    tunnel::set_remote_ip(netlink, taker, remote)?;
     // A link that is being deleted stops sending before its bridge forgets it.
-    fdb::flush_port(netlink, giver.link.index)
+    fdb::flush_macs_learned_on_port(netlink, giver.link.index)
 }
 
 fn tunnel_creation_error(new: &NewTunnelLink, error: KernelError) -> Error {

@@ -51,16 +51,16 @@ fn set_port_vlans(
     if changes.is_empty() {
         return Ok(false);
     }
-    let done = apply_vlan_changes(netlink, place, &changes);
+    let done = apply_port_vlan_diff(netlink, place, &changes);
     if done.is_err()
         && let Ok(now) = bridge_vlan::get_port_vlans(netlink, place.index)
     {
-        let _ = apply_vlan_changes(netlink, place, &PortVlanDiff::between(&now, &before));
+        let _ = apply_port_vlan_diff(netlink, place, &PortVlanDiff::between(&now, &before));
     }
     done.map(|()| true)
 }
 
-fn apply_vlan_changes(
+fn apply_port_vlan_diff(
     netlink: &mut NetlinkSocket,
     place: PortOrBridgeIndex,
     changes: &PortVlanDiff,

@@ -21,7 +21,7 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
 /// Whether the table is wrong about an existing port. A port that has ended with its container does no harm.
-pub fn is_table_outdated(tracking: &VlanBridgeNotrackSnapshot) -> bool {
+pub fn is_nft_table_outdated(tracking: &VlanBridgeNotrackSnapshot) -> bool {
     let has_link = |name: &String| tracking.links.iter().any(|link| link.name == *name);
     let exists =
         |port: &SetElement| matches!(&port.key[..], [NftValue::Link(name)] if has_link(name));
@@ -38,7 +38,7 @@ pub fn is_table_outdated(tracking: &VlanBridgeNotrackSnapshot) -> bool {
 }
 
 /// None if there is nothing to write.
-fn write_table_changes(tracking: &VlanBridgeNotrackSnapshot) -> Option<KernelResult<()>> {
+fn write_nft_table_changes(tracking: &VlanBridgeNotrackSnapshot) -> Option<KernelResult<()>> {
     Some(
         match (&tracking.table, build_notrack_table(&tracking.bridges)) {
             (None, wanted) => wanted?.create_or_replace(),
@@ -56,14 +56,14 @@ fn write_table_changes(tracking: &VlanBridgeNotrackSnapshot) -> Option<KernelRes
 }
 
 /// Creates, changes or deletes the table. Each writer looks again after its write, so the last one leaves it right.
-pub fn update_table(host: &mut NetlinkSocket) -> Result<()> {
+pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
     }
 
     let mut written = Ok(());
     for _ in 0..MAX_UPDATE_ATTEMPTS {
-        match write_table_changes(&VlanBridgeNotrackSnapshot::read(host)?) {
+        match write_nft_table_changes(&VlanBridgeNotrackSnapshot::read(host)?) {
             None => return Ok(()),
             Some(Err(_)) if !is_bridge_notrack_supported() => return Ok(()),
             Some(outcome) => written = outcome,
@@ -76,11 +76,11 @@ pub fn update_table(host: &mut NetlinkSocket) -> Result<()> {
 }
 
 /// Updates the table if these steps may have outdated it. VLANs work without it, so this fails no command.
-pub(crate) fn update_table_after_steps(host: &mut NetlinkSocket, steps: &[Step]) {
+pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
     if steps
         .iter()
         .any(|step| step_may_change_vlan_ports(host, step))
-        && let Err(error) = update_table(host)
+        && let Err(error) = sync_nft_table_with_bridges(host)
     {
         tracing::warn!("{error}; run `netpipe check --repair`");
     }

@@ -55,7 +55,7 @@ fn ignore_exists_or_not_found<T>(done: Result<T>) -> Result<()> {
 }
 
 /// The connection settings for the store, with a manager's permissions. `etcd` comes from the host's settings.
-pub(super) fn manager_store_config(
+pub(super) fn store_client_config_as_manager(
     state_dir: &Path,
     own: &FabricMembership,
     etcd: Option<&SharedStoreConfig>,
@@ -96,7 +96,8 @@ impl FabricAdminClient {
             ))
             .with_hint(format!("run this on: {}", join_with_commas(&managers))));
         }
-        let remote = manager_store_config(&ctx.state_dir, own, ctx.records.shared_store_config())?;
+        let remote =
+            store_client_config_as_manager(&ctx.state_dir, own, ctx.records.shared_store_config())?;
         let admin = Self::open(&remote, own.etcd.is_none()).map_err(add_fabric_status_hint)?;
         // A manager's credentials still open the store after its removal.
         let removal = removed_hosts::read_own_public_key_digest(&ctx.state_dir)
@@ -227,7 +228,7 @@ impl FabricAdminClient {
     /// Frees all records of a host. Retries on conflicts, because its agent may still be shutting down.
     pub(super) fn delete_host_records(&self, registry: &Registry<'_>, host: &str) -> Result<()> {
         let retire = || {
-            self.kv.delete(&keys::agent_key(host))?;
+            self.kv.delete(&keys::running_agent_key(host))?;
             registry.delete_host_records(host, &registry.records_of_stopped_host(host)?)
         };
         for _ in 0..MAX_CAS_ATTEMPTS {

@@ -16,7 +16,7 @@ use netpipe_registry::fabric::{self, FabricHosts, JoinTokenRecord, NodeRecord, V
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_registry::{Registry, keys, prefix_unchanged_since_guard, restore_record};
-use netpipe_spec::{HexBytes32, escape_truncated, is_valid_name};
+use netpipe_spec::{HexBytes32, escape_and_truncate, is_valid_name};
 use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Txn};
 
 /// How conflicts name the store.
@@ -40,7 +40,11 @@ pub struct AdmissionUndoLog {
     imported: ImportUndoLog,
 }
 
-fn check_token(token: Option<&JoinTokenRecord>, claimed_end: u64, now: u64) -> Result<()> {
+fn check_join_token_usable(
+    token: Option<&JoinTokenRecord>,
+    claimed_end: u64,
+    now: u64,
+) -> Result<()> {
     let why = match token {
         _ if token.map_or(claimed_end, |token| token.expires) < now => "the token has expired",
         None => "the token does not belong to this fabric, or was revoked",
@@ -67,7 +71,7 @@ fn find_rejoining_host_number(
     if !is_valid_name(name, 253, "._-", "._-") {
         return Err(Error::usage(format!(
             "`{}` is not a valid host name",
-            escape_truncated(name)
+            escape_and_truncate(name)
         ))
         .with_hint("pass --host-name, with letters, digits, '.', '-' and '_'"));
     }
@@ -136,12 +140,12 @@ impl FabricAdminClient {
     ) -> Result<FabricHosts> {
         let token = fabric::get_and_decode_by_key(
             &self.kv,
-            &keys::token_key(HexBytes32::sha256(&hello.secret)),
+            &keys::join_token_key(HexBytes32::sha256(&hello.secret)),
         )?;
         let node: Option<NodeRecord> =
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(&hello.name))?;
         if node.is_none_or(|node| node.key != key) {
-            check_token(token.as_ref(), hello.expires, now)?;
+            check_join_token_usable(token.as_ref(), hello.expires, now)?;
         }
         if self.kv.get(&keys::removed_host_key(key))?.is_some() {
             return Err(netpipe_context::records::removed_hosts::host_removed_error());
@@ -293,10 +297,10 @@ impl FabricAdminClient {
     fn add_token_use_to_txn(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
         let now = netpipe_base::unix_now_secs;
         let Some(pair) = self.kv.get(key)? else {
-            return check_token(None, u64::MAX, now());
+            return check_join_token_usable(None, u64::MAX, now());
         };
         let mut token: JoinTokenRecord = decode(key, &pair.value)?;
-        check_token(Some(&token), u64::MAX, now())?;
+        check_join_token_usable(Some(&token), u64::MAX, now())?;
         token.uses = token.uses.map(|left| left - 1);
         txn.compares
             .push(Compare::mod_revision_equals(key, pair.mod_revision));
@@ -352,7 +356,8 @@ mod tests {
             })
         };
         let check = |token: Option<JoinTokenRecord>, claimed| {
-            check_token(token.as_ref(), claimed, 1000).map_err(|error| error.to_string())
+            check_join_token_usable(token.as_ref(), claimed, 1000)
+                .map_err(|error| error.to_string())
         };
         assert_eq!(check(token(1000, None), 0), Ok(()));
         assert_eq!(check(token(2000, Some(1)), 0), Ok(()));

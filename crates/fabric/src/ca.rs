@@ -212,10 +212,12 @@ impl<'d> LockedCaFiles<'d> {
         own: &FabricMembership,
     ) -> Result<()> {
         let state_dir = self.state_dir;
-        let key =
-            || pki::read_key(FabricFileName::Key, state_dir).map(|key| PublicKey::from_pair(&key));
+        let key = || {
+            pki::read_private_key_file(FabricFileName::Key, state_dir)
+                .map(|key| PublicKey::from_pair(&key))
+        };
         let address = own.address.to_string();
-        if pki::needs_renewal(
+        if pki::certificate_needs_renewal(
             FabricFileName::ManagerCertificate,
             state_dir,
             Some(&address),
@@ -223,7 +225,7 @@ impl<'d> LockedCaFiles<'d> {
             let certificate = authority.issue_manager_certificate(&key()?, own.address)?;
             FabricFileName::ManagerCertificate.write(state_dir, certificate)?;
         }
-        if pki::needs_renewal(FabricFileName::Certificate, state_dir, None) {
+        if pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
             FabricFileName::Certificate
                 .write(state_dir, authority.issue_host_certificate(&key()?)?)?;
         }

@@ -143,7 +143,7 @@ impl FabricAdminClient {
             if self.compare_and_swap_ca_record(
                 revision,
                 &record,
-                Some(Op::delete_prefix(keys::tokens_prefix())),
+                Some(Op::delete_prefix(keys::join_tokens_prefix())),
             )? {
                 files.install(&next, None)?;
                 tracing::warn!("the fabric's CA has been replaced");

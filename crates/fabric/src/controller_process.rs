@@ -66,8 +66,8 @@ pub fn start(state_dir: &Path) -> Result<u32> {
     }
     let cannot = || "cannot start the fabric's controller".to_owned();
     let state_dir = std::path::absolute(state_dir).or_fail_with(cannot)?;
-    let mut command =
-        process::build_own_binary_command(process::ParentDeathPolicy::None).or_fail_with(cannot)?;
+    let mut command = process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::None)
+        .or_fail_with(cannot)?;
     command
         .args(["fabric", "controller", "--state-dir"])
         .arg(&state_dir);

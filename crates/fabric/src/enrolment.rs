@@ -19,7 +19,7 @@ use netpipe_host::setup::{self, SetupPaths, SetupPlan, systemd};
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_registry::{host, keys};
-use netpipe_spec::{HexBytes32, escape_truncated};
+use netpipe_spec::{HexBytes32, escape_and_truncate};
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_store::{Kv as _, LocalKv};
 use netpipe_sys::capability::{self, Capability};
@@ -132,7 +132,7 @@ impl<'o> LockedLocalHost<'o> {
             .into_iter()
             .find(|other| other != name)
         {
-            let other = escape_truncated(&other);
+            let other = escape_and_truncate(&other);
             return Err(Error::conflict(format!(
                 "this host's records have the name `{other}`, and it would join as `{name}`"
             ))
@@ -154,7 +154,8 @@ impl<'o> LockedLocalHost<'o> {
 
     /// The host's key from an interrupted join, or a new one.
     pub fn load_or_generate_key(&self) -> Result<rcgen::KeyPair> {
-        pki::read_key(FabricFileName::Key, self.state_dir()).or_else(|_| pki::generate_key())
+        pki::read_private_key_file(FabricFileName::Key, self.state_dir())
+            .or_else(|_| pki::generate_key())
     }
 
     /// The plan of `netpipe setup`. `None` if the host's settings name another state directory.
@@ -218,7 +219,7 @@ impl<'o> LockedLocalHost<'o> {
         converge_host_or_warn(&ctx);
         underlay::warn_if_old_hosts_ignore_custom_port(&ctx, own);
         firewall_check::warn_of_blocking_rules(&ctx, |survey| {
-            survey.check_fabric(mesh::read_hosts(&ctx)?)?;
+            survey.check_fabric(mesh::read_fabric_hosts(&ctx)?)?;
             let served = lookup::read_managed_networks(&ctx)?;
             let mut names = served.networks.keys();
             names.try_for_each(|name| {
@@ -277,7 +278,7 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
         Some(_) => control_port,
     };
     for port in control_port..=last_port {
-        listener::bind(own.local, port)?;
+        listener::bind_control_port(own.local, port)?;
     }
     let private = wireguard_sync::generate_private_key()?;
     let mut vtep = VtepRecord {
@@ -303,7 +304,7 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
         manager: false,
         member: None,
     };
-    let hub = netpipe_tenants::hub::desired::build_desired_hub(
+    let hub = netpipe_tenants::hub::desired::build_desired_hub_netns_config(
         &own.overlay_config(),
         &FabricHosts([(String::new(), (dummy_peer, vtep.clone()))].into()),
         netpipe_spec::StoreId::random(),
@@ -336,12 +337,12 @@ pub(super) fn wait_for_store(like: &Context) -> Result<Context> {
             Ok(_) => return Ok(ctx),
             Err(error)
                 if error.kind() == ErrorKind::Unreachable && deadline.sleep_before_retry()? => {}
-            Err(error) => return Err(with_port_hint(&ctx, error)),
+            Err(error) => return Err(add_open_store_ports_hint(&ctx, error)),
         }
     }
 }
 
-fn with_port_hint(ctx: &Context, error: Error) -> Error {
+fn add_open_store_ports_hint(ctx: &Context, error: Error) -> Error {
     let own = ctx.membership.as_ref().filter(|own| own.etcd.is_none());
     match own.filter(|_| error.kind() == ErrorKind::Unreachable) {
         Some(own) if !own.votes => error.replace_hints(format!(
@@ -369,7 +370,7 @@ pub(super) fn converge_host_or_warn(ctx: &Context) {
 pub(super) fn count_attachments_and_networks(records: &[(String, String)]) -> usize {
     let keys = records.iter().map(|(key, _)| key.as_bytes());
     keys.filter(|key| {
-        keys::parse_attachment(key).is_some() || keys::parse_network_name(key).is_some()
+        keys::parse_attachment_id(key).is_some() || keys::parse_network_name(key).is_some()
     })
     .count()
 }

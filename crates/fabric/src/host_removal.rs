@@ -15,7 +15,7 @@ use netpipe_registry::host_removal::HostRecordsToRemove;
 use netpipe_registry::record::{RECORD_VERSION, encode};
 use netpipe_registry::trust::{HostRemovalRecord, RemovedHosts};
 use netpipe_registry::{Registry, host, keys};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_store::{Kv as _, KvError, Op, Txn};
 
 /// How long a command repeats its work while the store changes its voters, and the pause between two attempts.
@@ -121,7 +121,10 @@ impl FabricAdminClient {
             admin.remove_host(host, |_| Ok(()))?;
             admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)?;
             // Its services are under the same lease.
-            let lease = admin.kv.get(&keys::agent_key(host))?.map(|pair| pair.lease);
+            let lease = admin
+                .kv
+                .get(&keys::running_agent_key(host))?
+                .map(|pair| pair.lease);
             match lease.map(|lease| admin.kv.lease_revoke(lease)) {
                 Some(Err(error)) if !matches!(error, KvError::LeaseNotFound) => Err(error.into()),
                 _ => admin.delete_host_records(&Registry::new(&admin.kv, ""), host),
@@ -165,7 +168,7 @@ impl FabricAdminClient {
             if !deadline.sleep_before_retry()? {
                 let mut error = Error::conflict(format!(
                     "the store has no majority without `{}`, so nothing has changed",
-                    escape_truncated(host)
+                    escape_and_truncate(host)
                 ));
                 for name in voters.keys() {
                     error = error.with_hint(format!(

@@ -150,7 +150,7 @@ pub fn init(
         etcd.map(|credentials| credentials.save(state_dir))
             .transpose()?;
         let application = JoinRequest { vtep, records };
-        create_initial_records(&host, &own, &applicant, &application, &mut created)?;
+        bootstrap_store_with_first_host(&host, &own, &applicant, &application, &mut created)?;
         host.switch_to_fabric_store(&own, setup, brought)
     };
     work().map_err(|error| {
@@ -187,8 +187,11 @@ pub(super) fn start_or_open_store(
     state_dir: &Path,
     own: &FabricMembership,
 ) -> Result<(FabricAdminClient, Option<MemberProcess>)> {
-    let remote =
-        admin::manager_store_config(state_dir, own, host.alone.records.shared_store_config())?;
+    let remote = admin::store_client_config_as_manager(
+        state_dir,
+        own,
+        host.alone.records.shared_store_config(),
+    )?;
     let start = || {
         MemberProcess::start(
             state_dir,
@@ -231,7 +234,7 @@ pub(super) fn start_or_open_store(
 }
 
 /// Writes the fabric's first records. The member runs only during this call; the controller starts it again.
-fn create_initial_records(
+fn bootstrap_store_with_first_host(
     host: &LockedLocalHost<'_>,
     own: &FabricMembership,
     applicant: &JoiningHost<'_>,

@@ -142,7 +142,7 @@ fn update_managers_from_token(
         }
         renewed => renewed?,
     };
-    if pki::needs_renewal(FabricFileName::Certificate, state_dir, None) {
+    if pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
         FabricFileName::Certificate.write(state_dir, &renewal.certificate)?;
     }
     FabricMembership::update_file(state_dir, |own| {
@@ -236,7 +236,7 @@ fn reject_new_name_or_taken_address(
             .unwrap_or_default()
             .hosts
     };
-    let hosts = mesh::read_hosts(&ctx).unwrap_or_else(saved);
+    let hosts = mesh::read_fabric_hosts(&ctx).unwrap_or_else(saved);
     let Some((_, vtep)) = hosts.0.get(&own.name) else {
         return Ok(());
     };

@@ -17,7 +17,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::records::membership::{FabricFileName, FabricMembership, STORE_SWITCH_LOCK};
 use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostGlobalOptions, StoreAccessMode, agent};
 use netpipe_exec::fault_injection;
-use netpipe_host::record_transfer::select::filter_to_own_records;
+use netpipe_host::record_transfer::select::retain_records_of_leaving_host;
 use netpipe_registry::fabric::{FabricHosts, VtepRecord};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
@@ -38,7 +38,7 @@ const AGENT_STORE_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of this host's containers that a fabric connects to other hosts.
 pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> {
     let ctx = options.build_context(StoreAccessMode::Report, Interrupt::default())?;
-    if ctx.membership.is_none() || mesh::read_hosts(&ctx)?.0.len() < 2 {
+    if ctx.membership.is_none() || mesh::read_fabric_hosts(&ctx)?.0.len() < 2 {
         return Ok(0);
     }
     let (all, boot) = (ctx.registry()?.attachments()?.records, ctx.boot_id()?);
@@ -151,7 +151,7 @@ fn drain_and_leave(
     let state_dir = host.state_dir();
     // The member of a removed voter may still answer with what it knew.
     if ctx.records.is_host_removed()
-        || own.votes && crate::refresh_removal_status(state_dir, own).is_some()
+        || own.votes && crate::sync_ca_and_detect_own_removal(state_dir, own).is_some()
     {
         return Ok(false);
     }
@@ -170,7 +170,7 @@ fn drain_and_leave(
         return switch_store_and_deregister(host, &ctx, own, true).map(|()| true);
     }
     let impact = HostDrainImpactOnServices::read(&ctx, &own.name)?;
-    let has_drained = !impact.awaited.is_empty() && drain::begin(&ctx, &own.name, None)?;
+    let has_drained = !impact.awaited.is_empty() && drain::begin_host_drain(&ctx, &own.name, None)?;
     let ready = wait_for_connection_drain(host, &ctx, &impact, wait)
         .and_then(|()| hand_over_manager_role(host, &ctx));
     let left = ready.and_then(|(ctx, own)| {
@@ -190,7 +190,7 @@ fn drain_and_leave(
             .build_context(StoreAccessMode::Claim, Interrupt::default())
     };
     let _ = reopen().and_then(|ctx| write_leaving_flag(&ctx, false));
-    let undo = |ctx: Context| drain::end(&ctx, &own.name, |_| true);
+    let undo = |ctx: Context| drain::end_host_drain_if(&ctx, &own.name, |_| true);
     if has_drained && reopen().and_then(undo).is_err() {
         return Err(error.with_hint("this host is still drained: netpipe host drain --undo"));
     }
@@ -281,14 +281,17 @@ fn deregister_and_delete_key(
             asked => asked?,
         }
     } else if own.etcd.is_some() {
-        let remote =
-            admin::manager_store_config(state_dir, own, host.alone.records.shared_store_config())?;
+        let remote = admin::store_client_config_as_manager(
+            state_dir,
+            own,
+            host.alone.records.shared_store_config(),
+        )?;
         let admin = FabricAdminClient::open(&remote, false)?;
         admin.remove_host(&own.name, |all| match keeps_records {
             true => Ok(()),
             false => admin.delete_host_records(all, &own.name),
         })?;
-        let all = [keys::fabric_prefix(), keys::tokens_prefix()].map(Op::delete_prefix);
+        let all = [keys::fabric_prefix(), keys::join_tokens_prefix()].map(Op::delete_prefix);
         admin.kv.txn(&Txn::unconditional(
             all.into_iter()
                 .chain([Op::delete(keys::tenant_numbers_key())]),
@@ -349,7 +352,7 @@ fn replace_embedded_store_records(
     let (kv, name) = (LocalKv::open(host.state_dir())?, &host.alone.host);
     let before = kv.get_prefix(&keys::root_prefix())?;
     let before = BTreeSet::from_iter(before.into_iter().map(|pair| pair.key));
-    filter_to_own_records(&mut pairs, name, all_networks, &before)?;
+    retain_records_of_leaving_host(&mut pairs, name, all_networks, &before)?;
     let gone = before.iter().filter(|key| !pairs.contains_key(*key));
     let mut ops = Vec::from_iter(gone.cloned().map(Op::delete));
     ops.extend(pairs.into_iter().map(|(key, value)| Op::put(key, value)));

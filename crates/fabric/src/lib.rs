@@ -63,7 +63,7 @@ pub fn query_removal_via_cert_renewal(state_dir: &Path, own: &FabricMembership) 
 
 /// Like [`query_removal_via_cert_renewal`], but the managers answer without the store, so an outage causes no long
 /// wait.
-pub fn refresh_removal_status(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
+pub fn sync_ca_and_detect_own_removal(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
     if !removed_hosts::is_this_host_removed(state_dir) {
         membership_check::sync_ca_and_removal_from_managers(
             state_dir,

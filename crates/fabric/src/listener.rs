@@ -73,7 +73,7 @@ impl ConnectionLimiter {
 }
 
 /// Listens on the wildcard address of the same family, because the host's address may change.
-pub fn bind(like: IpAddr, port: u16) -> Result<TcpListener> {
+pub fn bind_control_port(like: IpAddr, port: u16) -> Result<TcpListener> {
     let bound = TcpListener::bind(SocketAddr::new(default_route_prefix(like).ip(), port));
     let bound = bound.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &TCP_MSS_BYTES));
     bound.or_fail_with(|| format!("cannot listen on TCP port {port}")).map_err(|error| {
@@ -82,7 +82,10 @@ pub fn bind(like: IpAddr, port: u16) -> Result<TcpListener> {
 }
 
 /// Accepts connections within the limits, one thread each, until the process exits.
-pub fn serve(listener: TcpListener, answer: impl Fn(TcpStream) + Send + Sync + 'static) {
+pub fn spawn_rate_limited_accept_loop(
+    listener: TcpListener,
+    answer: impl Fn(TcpStream) + Send + Sync + 'static,
+) {
     let (limiter, answer) = (
         Arc::new(Mutex::new(ConnectionLimiter::default())),
         Arc::new(answer),

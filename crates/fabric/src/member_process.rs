@@ -24,12 +24,12 @@ fn https_url(ip: IpAddr, port: u16) -> String {
     format!("https://{}", SocketAddr::new(ip, port))
 }
 
-pub fn peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
+pub fn raft_peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
     https_url(address, fabric.peer_port())
 }
 
 /// Whether this host has a member's data, and so must run the member until it is removed.
-pub fn has_data(state_dir: &Path) -> bool {
+pub fn has_raft_member_data(state_dir: &Path) -> bool {
     FabricFileName::Member
         .path(state_dir)
         .join("member.json")
@@ -46,7 +46,7 @@ pub fn read_member_id(state_dir: &Path) -> Option<u64> {
 /// the store, so only the administrator deletes it.
 pub fn archive_data_dir(state_dir: &Path) -> Result<Option<PathBuf>> {
     let from = FabricFileName::Member.path(state_dir);
-    if !has_data(state_dir) {
+    if !has_raft_member_data(state_dir) {
         // A member that never got its identity has never stored anything.
         return FabricFileName::Member.remove(state_dir).map(|()| None);
     }
@@ -86,7 +86,7 @@ impl MemberProcess {
     ) -> Result<Self> {
         let path = |file: FabricFileName| file.path(state_dir).display().to_string();
         let (fabric, any) = (&own.fabric, default_route_prefix(own.local).ip());
-        let own_url = peer_url(fabric, own.address);
+        let own_url = raft_peer_url(fabric, own.address);
         let others = others
             .iter()
             .enumerate()
@@ -130,8 +130,9 @@ impl MemberProcess {
             ]);
         }
         let cannot = || "cannot start the member of the store".to_owned();
-        let mut command = process::build_own_binary_command(process::ParentDeathPolicy::Parent)
-            .or_fail_with(cannot)?;
+        let mut command =
+            process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::Parent)
+                .or_fail_with(cannot)?;
         command.args(["kv", "serve"]).args(flags);
         command.stdout(Stdio::null()).stderr(log);
         for (name, _) in std::env::vars_os() {

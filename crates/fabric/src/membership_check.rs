@@ -100,7 +100,7 @@ pub(super) struct RemovalAndCaPoller(Sender<Option<Vec<SocketAddr>>>);
 impl RemovalAndCaPoller {
     pub fn start(state_dir: PathBuf) -> Self {
         let (tell, told) = mpsc::channel();
-        std::thread::spawn(move || run_poll_loop(&state_dir, &told));
+        std::thread::spawn(move || run_ca_and_removal_sync_loop(&state_dir, &told));
         Self(tell)
     }
 
@@ -114,7 +114,7 @@ impl RemovalAndCaPoller {
     }
 }
 
-fn run_poll_loop(state_dir: &Path, told: &Receiver<Option<Vec<SocketAddr>>>) {
+fn run_ca_and_removal_sync_loop(state_dir: &Path, told: &Receiver<Option<Vec<SocketAddr>>>) {
     let (mut managers, mut pause, mut next) = (None, QUERY_BACKOFF_RANGE.0, Instant::now());
     loop {
         let left = managers

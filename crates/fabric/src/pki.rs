@@ -48,7 +48,7 @@ pub fn generate_key() -> Result<KeyPair> {
     KeyPair::generate().map_err(certificate_creation_error)
 }
 
-pub fn read_key(file: FabricFileName, state_dir: &Path) -> Result<KeyPair> {
+pub fn read_private_key_file(file: FabricFileName, state_dir: &Path) -> Result<KeyPair> {
     let cannot = || format!("`{}` has no key", file.path(state_dir).display());
     KeyPair::from_pem(&file.read(state_dir)?).or_fail_with(cannot)
 }
@@ -269,7 +269,11 @@ pub fn require_half_lifetime_left(certificate: &str, ca: &str) -> Result<()> {
 }
 
 /// Whether one of the host's certificates is missing or not fresh.
-pub fn needs_renewal(file: FabricFileName, state_dir: &Path, name: Option<&str>) -> bool {
+pub fn certificate_needs_renewal(
+    file: FabricFileName,
+    state_dir: &Path,
+    name: Option<&str>,
+) -> bool {
     let read = |file: FabricFileName| pem_to_der(&file.read(state_dir).ok()?).ok();
     !read(file)
         .zip(read(FabricFileName::Ca))
@@ -350,7 +354,11 @@ mod tests {
         FabricFileName::Ca
             .write(state_dir, &ca.certificate)
             .unwrap();
-        assert!(needs_renewal(FabricFileName::Certificate, state_dir, None));
+        assert!(certificate_needs_renewal(
+            FabricFileName::Certificate,
+            state_dir,
+            None
+        ));
         for (left, due) in [
             (CERT_LIFETIME_SECS, false),
             (CERT_LIFETIME_SECS / 2 + SECONDS_PER_DAY, false),
@@ -363,7 +371,7 @@ mod tests {
                 .write(state_dir, certificate.pem())
                 .unwrap();
             assert_eq!(
-                needs_renewal(FabricFileName::Certificate, state_dir, None),
+                certificate_needs_renewal(FabricFileName::Certificate, state_dir, None),
                 due,
                 "{left}"
             );

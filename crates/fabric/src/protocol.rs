@@ -353,7 +353,7 @@ pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
             ca::read_current_and_past_ca_chain(state_dir)?,
         ]
         .concat(),
-        key: pki::read_key(FabricFileName::Key, state_dir)?,
+        key: pki::read_private_key_file(FabricFileName::Key, state_dir)?,
     })
 }
 

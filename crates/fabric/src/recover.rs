@@ -66,7 +66,7 @@ pub(super) fn recover_as_sole_voter(
                 .with_hint("to remove a host that no longer exists: netpipe host del HOST"),
         );
     }
-    if !own.votes || !member_process::has_data(state_dir) {
+    if !own.votes || !member_process::has_raft_member_data(state_dir) {
         let error = Error::failed(if own.votes {
             "this host has lost its copy of the store"
         } else {

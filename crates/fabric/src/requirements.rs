@@ -14,7 +14,7 @@ use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_host::firewall_check::{FirewallBlockerCollector, sample_external_address};
 use netpipe_registry::fabric::FabricRecord;
 use netpipe_spec::{FabricTransport, HexBytes32, join_with_commas};
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::signal::Interrupt;
 
 /// The attempts to connect to a manager.
@@ -67,7 +67,7 @@ impl FabricPreflightConfig {
             default_fabric_options(transport).build_fabric_record(HexBytes32([0; 32]), address)?;
         let planned = Self { fabric, etcd: None };
         planned.check_host_with_address(ctx, address)?;
-        let listener = listener::bind(address, planned.fabric.control_port)?;
+        let listener = listener::bind_control_port(address, planned.fabric.control_port)?;
         Ok((planned, listener))
     }
 
@@ -159,7 +159,7 @@ impl FabricPreflightConfig {
     /// Checks that this host reaches a manager.
     pub fn check_manager_reachable(&self) -> Result<()> {
         let accepts = |ip: &IpAddr| {
-            ping::probe_tcp_port(SocketAddr::new(*ip, self.fabric.control_port))
+            reachability::probe_tcp_port(SocketAddr::new(*ip, self.fabric.control_port))
                 == TcpProbeResult::Accepted
         };
         let is_reached = (0..CONNECT_ATTEMPTS).any(|_| self.fabric.managers.iter().any(accepts));

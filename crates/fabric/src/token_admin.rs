@@ -13,9 +13,9 @@ use netpipe_store::{Kv as _, Op, Txn};
 impl FabricAdminClient {
     /// Creates a token, and deletes the expired ones.
     pub fn create_token(&self, seconds: u64, uses: Option<u32>) -> Result<JoinToken> {
-        for (digest, token) in fabric::list_tokens(&self.kv)? {
+        for (digest, token) in fabric::list_join_tokens(&self.kv)? {
             if token.expires < unix_now_secs() {
-                self.kv.delete(&keys::token_key(digest))?;
+                self.kv.delete(&keys::join_token_key(digest))?;
             }
         }
         let fabric = self.read_fabric_record()?;
@@ -31,14 +31,14 @@ impl FabricAdminClient {
             expires: token.expires,
             uses,
         };
-        let key = keys::token_key(HexBytes32::sha256(&token.secret));
+        let key = keys::join_token_key(HexBytes32::sha256(&token.secret));
         self.kv.put(&key, &encode(&record)?)?;
         Ok(token)
     }
 
     /// The tokens that still admit a host, in the order in which they expire.
     pub fn list_valid_tokens(&self) -> Result<Vec<(TokenId, JoinTokenRecord)>> {
-        let mut all = fabric::list_tokens(&self.kv)?;
+        let mut all = fabric::list_join_tokens(&self.kv)?;
         all.retain(|(_, token)| token.expires >= unix_now_secs() && token.uses != Some(0));
         all.sort_by_key(|(_, token)| token.expires);
         let all = all.into_iter();
@@ -46,13 +46,15 @@ impl FabricAdminClient {
     }
 
     pub fn revoke_token(&self, id: TokenId) -> Result<()> {
-        let mut found = fabric::list_tokens(&self.kv)?;
+        let mut found = fabric::list_join_tokens(&self.kv)?;
         found.retain(|(digest, _)| TokenId::from(*digest) == id);
         if found.is_empty() {
             return Err(Error::not_found(format!("the fabric has no token {id}"))
                 .with_hint("see `netpipe fabric token list`"));
         }
-        let ops = found.iter().map(|it| Op::delete(keys::token_key(it.0)));
+        let ops = found
+            .iter()
+            .map(|it| Op::delete(keys::join_token_key(it.0)));
         Ok(self.kv.txn(&Txn::unconditional(ops)).map(drop)?)
     }
 
@@ -60,7 +62,7 @@ impl FabricAdminClient {
     pub fn revoke_all_tokens(&self) -> Result<Vec<TokenId>> {
         let all = self.list_valid_tokens()?;
         self.kv.txn(&Txn::unconditional([Op::delete_prefix(
-            keys::tokens_prefix(),
+            keys::join_tokens_prefix(),
         )]))?;
         Ok(all.into_iter().map(|(id, _)| id).collect())
     }

@@ -14,13 +14,13 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, VtepRecord};
 use netpipe_registry::keys;
 use netpipe_spec::{
-    FabricTransport, IfName, PortProtocol, escape_truncated, join_with_commas, subnets_overlap,
+    FabricTransport, IfName, PortProtocol, escape_and_truncate, join_with_commas, subnets_overlap,
 };
 use netpipe_store::KvCache;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::route_get;
-use netpipe_sys::{link, ping};
+use netpipe_sys::{link, reachability};
 use netpipe_tenants::mesh;
 
 /// The maximum number of subnets that a host publishes.
@@ -74,7 +74,7 @@ pub fn source_address_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<Ip
     let routes = others
         .iter()
         .chain([&far])
-        .filter_map(|to| route_get::find_route(&mut netlink, *to, None).ok());
+        .filter_map(|to| route_get::lookup_route_to_ip(&mut netlink, *to, None).ok());
     let mut sources = routes
         .filter(|way| !way.is_own)
         .filter_map(|way| way.source);
@@ -120,7 +120,7 @@ pub fn addresses_to_publish() -> Result<Vec<IpAddr>> {
 pub fn subnets_to_publish() -> Result<Vec<IpNetwork>> {
     let all = list_interface_addresses()?
         .into_iter()
-        .map(|ip| names::ip_with_prefix_len(ip.network(), ip.prefix()));
+        .map(|ip| names::build_ip_network(ip.network(), ip.prefix()));
     let all: BTreeSet<_> = all.collect();
     Ok(all.into_iter().take(MAX_PUBLISHED_SUBNETS).collect())
 }
@@ -189,7 +189,7 @@ pub fn choose_pinned_vpn_or_secondary_link(
     let is_shared =
         own_subnet.is_some_and(|own| others.any(|held| subnets_overlap(held.ip, own.ip)));
     let mut leaves_by = |to| {
-        route_get::find_route(&mut netlink, to, None)
+        route_get::lookup_route_to_ip(&mut netlink, to, None)
             .ok()
             .map(|way| way.link)
     };
@@ -247,12 +247,12 @@ pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, own: &FabricMembershi
     let Some(port) = own.fixed.port else {
         return;
     };
-    let hosts = mesh::read_hosts(ctx).unwrap_or_default();
+    let hosts = mesh::read_fabric_hosts(ctx).unwrap_or_default();
     let older = hosts
         .0
         .iter()
         .filter(|(name, (_, vtep))| **name != own.name && vtep.port.is_none());
-    let older = Vec::from_iter(older.map(|(name, _)| escape_truncated(name)));
+    let older = Vec::from_iter(older.map(|(name, _)| escape_and_truncate(name)));
     if !older.is_empty() {
         ctx.warn(format!(
             "an earlier netpipe does not know this host's UDP port {port}, and loses packets to it now and then; upgrade {}",
@@ -280,10 +280,11 @@ pub fn link_mtu_or_default(local: IpAddr) -> Result<u32> {
 pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     let own = link_mtu_or_default(local)?;
     let narrow = |&(to, theirs): &(IpAddr, u32)| {
-        let passes = |mtu: u32| ping::measure_unfragmented_rtt(to, mtu).is_some();
+        let passes = |mtu: u32| reachability::measure_unfragmented_rtt(to, mtu).is_some();
         let most = own.min(theirs);
         // Ignore a host that answers no ping at all.
-        (!passes(most) && passes(MIN_MTU)).then(|| ping::find_path_mtu(MIN_MTU..most, passes))
+        (!passes(most) && passes(MIN_MTU))
+            .then(|| reachability::find_path_mtu(MIN_MTU..most, passes))
     };
     let found = std::thread::scope(|scope| {
         let all: Vec<_> = peers

@@ -220,7 +220,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         }
         let (link, network) = (record.owner.ifname.as_str(), record.link_label());
         for own in &record.addresses {
-            let subnet = names::ip_with_prefix_len(own.network(), own.prefix());
+            let subnet = names::build_ip_network(own.network(), own.prefix());
             for service in services.iter().take(MAX_CHECKED_PORTS) {
                 let what = format!("connections from `{network}` that the host's list `in` allows");
                 let (from, to) = (sample_address_in_subnet(subnet), own.ip());
@@ -256,7 +256,7 @@ impl<'a> FirewallBlockerCollector<'a> {
     /// The interface and the own address by which the host reaches another.
     pub fn look_up_route(&self, to: IpAddr) -> Result<(String, Option<IpAddr>)> {
         let mut netlink = self.ctx.open_host_netlink()?;
-        let Ok(way) = route_get::find_route(&mut netlink, to, None) else {
+        let Ok(way) = route_get::lookup_route_to_ip(&mut netlink, to, None) else {
             return Ok((String::new(), None));
         };
         let mut all = links::list(&mut netlink)?.into_iter();

@@ -10,7 +10,9 @@ pub fn warn_if_tunnel_peers_may_reuse_ip(ctx: &Context, segment: &Segment, netwo
         return;
     }
     let carries = |port: PortVlans| segment.vlan.is_none_or(|id| port.contains(id));
-    let mut all = crate::tunnel::list_records(ctx).into_iter().flatten();
+    let mut all = crate::tunnel::list_recorded_and_unrecorded_ovs(ctx)
+        .into_iter()
+        .flatten();
     if let Some(tunnel) = all
         .find(|it| it.bridge.as_ref() == Some(&segment.link) && it.port_vlans().is_none_or(carries))
     {

@@ -43,7 +43,7 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// The steps that remove the parts present in the kernel.
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
-    /// Runs after the steps of [`install_resource`], which its failure undoes.
+    /// Runs after the steps of [`install_port_route_or_tunnel`], which its failure undoes.
     fn finish_install(
         &self,
         _ctx: &Context,
@@ -162,7 +162,7 @@ pub(crate) fn require_same_host_netns(
     }
 }
 
-fn activate_record<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
+fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
     let active = record.with_lifecycle(record.lifecycle().to_active());
     match T::REUSES_RECORD_AFTER_REBOOT {
         true => ctx
@@ -192,7 +192,7 @@ fn build_pre_reboot_record<T: RecordedPortRouteOrTunnel>(record: &T) -> Option<T
 
 /// Writes the record, replacing one from an earlier boot, then runs the steps and activates it.
 /// Rolls everything back on failure.
-pub fn install_resource<T: RecordedPortRouteOrTunnel>(
+pub fn install_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     earlier: Option<&T>,
@@ -206,7 +206,7 @@ pub fn install_resource<T: RecordedPortRouteOrTunnel>(
 /// locks of that link.
 pub type WriteFirewallGuardsFn = fn(&Context) -> Result<()>;
 
-/// [`install_resource`] for an object that firewall rules must guard.
+/// [`install_port_route_or_tunnel`] for an object that firewall rules must guard.
 pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -232,7 +232,7 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
         .and_then(|()| write_guards(ctx))
         .and_then(|()| executor.run_steps(steps))
         .and_then(|()| record.finish_install(ctx, &mut executor, earlier.is_none()))
-        .and_then(|()| activate_record(ctx, record))
+        .and_then(|()| mark_record_active(ctx, record))
         .and_then(|active| fault_injection::inject_if_due("the commit").map(|()| active));
     let error = match outcome {
         Ok(active) => {
@@ -257,7 +257,7 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
 ///
 /// # Errors
 /// The store or the kernel refused. The record stays for a later attempt.
-pub fn recover_after_crash<T: RecordedPortRouteOrTunnel>(
+pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -265,7 +265,7 @@ pub fn recover_after_crash<T: RecordedPortRouteOrTunnel>(
     reject_record_of_other_netns(ctx, record)?;
     let phase = record.lifecycle().phase();
     if phase == LifecyclePhase::Leaving {
-        return remove_resource(ctx, netlink, record)
+        return remove_port_route_or_tunnel(ctx, netlink, record)
             .map(|()| CrashRecoveryOutcome::Removed(T::REMOVED_MESSAGE));
     }
     Ok(match (phase, is_from_this_boot(ctx, record)?) {
@@ -274,14 +274,14 @@ pub fn recover_after_crash<T: RecordedPortRouteOrTunnel>(
         }
         (LifecyclePhase::Active, _) => CrashRecoveryOutcome::Outdated,
         (_, false) if T::REUSES_RECORD_AFTER_REBOOT => {
-            CrashRecoveryOutcome::Kept(activate_record(ctx, record)?)
+            CrashRecoveryOutcome::Kept(mark_record_active(ctx, record)?)
         }
         (_, false) => {
             restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
             CrashRecoveryOutcome::Forgotten
         }
         (_, true) if is_complete_in_kernel(ctx, netlink, record)? => {
-            CrashRecoveryOutcome::Completed(activate_record(ctx, record)?)
+            CrashRecoveryOutcome::Completed(mark_record_active(ctx, record)?)
         }
         (_, true) => {
             let _more = record.lock_for_removal(ctx)?;
@@ -314,7 +314,7 @@ fn is_complete_in_kernel(
 ///
 /// # Errors
 /// A step failed. The record stays, and a repeated call continues.
-pub fn remove_resource<T: RecordedPortRouteOrTunnel>(
+pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
@@ -365,7 +365,7 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
     let mut netlink = ctx.open_host_netlink()?;
     let recovered = match record.lifecycle().is_active() {
         true => CrashRecoveryOutcome::Unchanged(record),
-        false => recover_after_crash(ctx, &mut netlink, &record)?,
+        false => finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?,
     };
     let done = recovered.gc_message();
     let Some(record) = recovered.into_remaining_record() else {
@@ -373,13 +373,16 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
     };
     let abandoned = record.gc_reason(ctx, &mut netlink)?;
     if abandoned.is_some() {
-        remove_resource(ctx, &mut netlink, &record)?;
+        remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
     }
     Ok(abandoned.or(done))
 }
 
 /// Describes how the kernel differs from the record.
-pub fn find_drift(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> Result<Vec<String>> {
+pub fn describe_kernel_drift_from_record(
+    ctx: &Context,
+    record: &impl RecordedPortRouteOrTunnel,
+) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
     let known = match lifecycle.phase() {
         _ if ctx.is_other_host_netns(&lifecycle.boot_id, lifecycle.host_cookie)? => {
@@ -418,7 +421,10 @@ pub fn find_drift(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> Res
 }
 
 /// Recovers a record and creates its missing parts.
-pub fn repair_resource<T: RecordedPortRouteOrTunnel>(ctx: &Context, seen: &T) -> Result<()> {
+pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
+    ctx: &Context,
+    seen: &T,
+) -> Result<()> {
     let _lock = seen.lock(ctx)?;
     let mut netlink = ctx.open_host_netlink()?;
     let now = || ctx.registry()?.get_record::<T>(&seen.key());
@@ -429,7 +435,7 @@ pub fn repair_resource<T: RecordedPortRouteOrTunnel>(ctx: &Context, seen: &T) ->
     // A record from an earlier boot is only the template for a new one.
     let recovered =
         match is_leaving || T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, &record)? {
-            true => recover_after_crash(ctx, &mut netlink, &record)?,
+            true => finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?,
             false => CrashRecoveryOutcome::Outdated,
         };
     match (now()?, recovered) {

@@ -57,7 +57,7 @@ enum KvSubcommand {
 }
 
 /// Defines the subcommands; `serve` hides the options of clients, but for those that it has too.
-fn define_subcommands(command: clap::Command) -> clap::Command {
+fn add_kv_subcommands_to_clap(command: clap::Command) -> clap::Command {
     let command = KvArgs::augment_args(command);
     let globals: Vec<_> = command
         .get_arguments()
@@ -97,7 +97,7 @@ impl ServiceArgs {
 
 impl Args for LazyKvArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
-        command.about(ABOUT).defer(define_subcommands)
+        command.about(ABOUT).defer(add_kv_subcommands_to_clap)
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {

@@ -101,7 +101,7 @@ pub static RANGE_COUNT: AtomicCounter = AtomicCounter::new();
 pub static TXN_COUNT: AtomicCounter = AtomicCounter::new();
 
 /// Counts the operations of a request; one that has several is a transaction too.
-pub fn record_request_ops(done: &[OpResponse]) {
+pub fn count_txn_and_its_ops(done: &[OpResponse]) {
     TXN_COUNT.add(u64::from(increment_op_counters(done) > 1));
 }
 

@@ -100,7 +100,7 @@ const NIC_NAME_PREFIXES: [&str; 4] = ["en", "eth", "ib", "wl"];
 /// the parent of a child of it, any other link the parent of a macvlan, and a missing `br…` is a
 /// bridge to be made, as pipework has it; so is a missing `ovs…`, by Open vSwitch. `known` is the
 /// host's link of that name, if it was looked up already.
-pub fn resolve_link_spec(
+pub fn resolve_from_link_spec(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
     known: Option<Option<Link>>,
@@ -121,7 +121,7 @@ pub fn resolve_link_spec(
         None => link::find(netlink, name.as_str())
             .or_fail_with(|| format!("cannot look up the link `{name}`"))?,
     };
-    match ovs::resolve_bridge(netlink, spec, found, switch)? {
+    match ovs::resolve_link_spec_as_bridge(netlink, spec, found, switch)? {
         Ok(bridge) => Ok(AttachPoint::Ovs(Box::new(bridge))),
         Err(found) => resolve_non_ovs_link(spec, found),
     }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use netpipe_base::{Error, Result, ResultExt};
-use netpipe_spec::{escape_truncated, join_with_commas};
+use netpipe_spec::{escape_and_truncate, join_with_commas};
 use netpipe_sys::cgroup;
 use netpipe_sys::netns::{Netns, PinnedProcDir};
 
@@ -16,17 +16,17 @@ const LXC_MONITOR_PREFIX: &str = "lxc.monitor";
 
 /// The network namespace of the processes in the group of that name, and one of them. It is
 /// looked for in version 2's hierarchy and in that of version 1's `devices`.
-pub fn find_process_and_netns(name: &str) -> Result<(PinnedProcDir, Netns)> {
+pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netns)> {
     let roots = cgroup::v2_and_v1_devices_mount_points()
         .or_fail_with(|| "cannot read what is mounted".into())?;
     let mut groups: Vec<PathBuf> = Vec::new();
     for root in &roots {
         groups.extend(cgroup::list_topmost_matching(root, |path| {
-            path_matches_name(path, name)
+            is_cgroup_of_named_container(path, name)
         }));
     }
     if groups.is_empty() {
-        let name = escape_truncated(name);
+        let name = escape_and_truncate(name);
         let missing = Error::not_found(format!("there is no control group `{name}`"));
         return Err(match roots.is_empty() {
             true => missing.with_hint("no cgroup file system is mounted here: see cgroups(7)"),
@@ -59,7 +59,7 @@ pub fn find_process_and_netns(name: &str) -> Result<(PinnedProcDir, Netns)> {
     }
 }
 
-fn path_matches_name(path: &Path, name: &str) -> bool {
+fn is_cgroup_of_named_container(path: &Path, name: &str) -> bool {
     let parts = || path.iter().filter_map(std::ffi::OsStr::to_str);
     if parts().any(|part| part.starts_with(LXC_MONITOR_PREFIX)) {
         return false;
@@ -99,7 +99,7 @@ fn open_proc_and_netns_if_in_group(group: &Path, id: u32) -> Option<(PinnedProcD
 
 #[cfg(test)]
 mod tests {
-    use super::path_matches_name;
+    use super::is_cgroup_of_named_container;
     use std::path::Path;
 
     #[test]
@@ -113,7 +113,10 @@ mod tests {
             ("user.slice/lxc.payload.web", "web"),
             ("machine.slice/web.scope", "web.scope"),
         ] {
-            assert!(path_matches_name(Path::new(path), name), "{path} is {name}");
+            assert!(
+                is_cgroup_of_named_container(Path::new(path), name),
+                "{path} is {name}"
+            );
         }
         for (path, name) in [
             ("web2", "web"),
@@ -126,7 +129,7 @@ mod tests {
             ("lxc.payload.web2", "web"),
         ] {
             assert!(
-                !path_matches_name(Path::new(path), name),
+                !is_cgroup_of_named_container(Path::new(path), name),
                 "{path} is not {name}"
             );
         }

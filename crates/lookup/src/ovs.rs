@@ -77,7 +77,7 @@ fn may_be_ovs_bridge(
 /// Finds the Open vSwitch bridge of `spec`, where the host has the link `found`. The inner error is
 /// that link, if it does not belong to the switch. A switch is queried only for names that may
 /// belong to it, because it may hang.
-pub fn resolve_bridge(
+pub fn resolve_link_spec_as_bridge(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
     found: Option<Link>,
@@ -140,9 +140,9 @@ fn find_min_tunnel_mtu(
 /// The largest packet that fits through a tunnel, in bytes; none if it is no tunnel, or there
 /// is no way to its other end.
 pub fn compute_tunnel_mtu(netlink: &mut NetlinkSocket, interface: &OvsInterfaceRow) -> Option<u32> {
-    let kind = parse_tunnel_kind(&interface.kind)?;
+    let kind = interface_type_to_tunnel_kind(&interface.kind)?;
     let remote: IpAddr = interface.options.get("remote_ip")?.parse().ok()?;
-    let way = route_get::find_route(netlink, remote, None).ok()?;
+    let way = route_get::lookup_route_to_ip(netlink, remote, None).ok()?;
     let below = link::get_by_index(netlink, way.link).ok()??;
     let keys = ["key", "in_key", "out_key"];
     let keyed = kind.is_gre() && keys.iter().any(|key| interface.options.contains_key(*key));
@@ -151,7 +151,7 @@ pub fn compute_tunnel_mtu(netlink: &mut NetlinkSocket, interface: &OvsInterfaceR
     Some(mtu.saturating_sub(cost))
 }
 
-pub fn parse_tunnel_kind(kind: &str) -> Option<TunnelKind> {
+pub fn interface_type_to_tunnel_kind(kind: &str) -> Option<TunnelKind> {
     match kind {
         "gre" | "ip6gre" => Some(TunnelKind::Gretap),
         "vxlan" => Some(TunnelKind::Vxlan),

@@ -56,7 +56,7 @@ impl RouterNetlinkDump {
 ///
 /// An engine may call netpipe in a mount namespace that later mounts do not reach, so the first process's
 /// is asked too.
-pub fn find_netns(name: &str) -> Result<Option<Netns>> {
+pub fn open_named_netns_if_exists(name: &str) -> Result<Option<Netns>> {
     let path = Path::new(NETNS_DIR).join(name);
     match Netns::open(&path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
@@ -68,7 +68,7 @@ pub fn find_netns(name: &str) -> Result<Option<Netns>> {
 
 impl RouterNetnsHandle {
     pub fn open(name: &str) -> Result<Option<Self>> {
-        let Some(netns) = find_netns(name)? else {
+        let Some(netns) = open_named_netns_if_exists(name)? else {
             return Ok(None);
         };
         let netlink = netns.run_inside(NetlinkSocket::open)?;

@@ -120,7 +120,7 @@ impl ResolvedTarget {
                 (process.open_netns()?, Some(process))
             }
             Target::Cgroup(name) => {
-                let (process, netns) = cgroup::find_process_and_netns(name)?;
+                let (process, netns) = cgroup::find_process_and_netns_by_name(name)?;
                 (netns, Some(process))
             }
             Target::Netns(name) => (Netns::open(&Path::new(NETNS_DIR).join(name))?, None),

@@ -65,7 +65,7 @@ pub fn resolve_for_tunnel_spec(
     let way = match (spec.remote, spec.group) {
         (Some(remote), _) => Some(find_route_to_remote(netlink, remote, dev.as_ref())?),
         // A group is reached by the device; the way tells the address it is sent from.
-        (None, Some(group)) => route_get::find_route(netlink, group, dev_index).ok(),
+        (None, Some(group)) => route_get::lookup_route_to_ip(netlink, group, dev_index).ok(),
         (None, None) => None,
     };
     let by_local = spec
@@ -127,7 +127,7 @@ fn find_route_to_remote(
 ) -> Result<route_get::RouteLookupResult> {
     let by = dev.map(|dev| format!(" dev {}", dev.name));
     let by = by.unwrap_or_default();
-    let found = route_get::find_route(netlink, remote, dev.map(|dev| dev.index))
+    let found = route_get::lookup_route_to_ip(netlink, remote, dev.map(|dev| dev.index))
         .or_fail_with(|| format!("there is no route to {remote}{by}"))
         .map_err(|error| error.with_hint(format!("see `ip route get {remote}{by}`")))?;
     match found.is_own {
@@ -168,12 +168,12 @@ pub fn read_kernel_state_per_tunnel_link(
     record
         .per_link_records()
         .iter()
-        .map(|link| read_tunnel_state(netlink, link))
+        .map(|link| read_first_tunnel_link_state(netlink, link))
         .collect()
 }
 
 /// The state of a tunnel's first link.
-pub fn read_tunnel_state(
+pub fn read_first_tunnel_link_state(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<TunnelKernelState> {
@@ -271,7 +271,7 @@ pub fn detect_moved_or_lost_source_ip(
     let way = record
         .encap
         .remote
-        .and_then(|to| route_get::find_route(netlink, to, dev).ok());
+        .and_then(|to| route_get::lookup_route_to_ip(netlink, to, dev).ok());
     let way = way.filter(|way| !way.is_own && Some(way.link) != own);
     let routed = way.and_then(|way| way.source);
     Ok(decide_source_address_change(

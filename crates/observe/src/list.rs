@@ -82,7 +82,7 @@ pub fn local_attachments(ctx: &Context, target: Option<&Target>) -> Result<Vec<L
             .map(|()| Vec::new());
     }
     renamed::warn_of_renamed_containers(ctx, &records);
-    read_kernel_states(ctx, records)
+    read_attachment_link_states(ctx, records)
 }
 
 /// The chosen attachments of the other hosts, or those with an end in one target. Their kernels are not asked.
@@ -108,7 +108,7 @@ pub fn remote_attachments(
 }
 
 /// Adds the kernel state to each record.
-pub fn read_kernel_states(
+pub fn read_attachment_link_states(
     ctx: &Context,
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<ListedAttachment>> {

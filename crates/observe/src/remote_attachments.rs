@@ -6,7 +6,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::host;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{TenantName, escape_truncated};
+use netpipe_spec::{TenantName, escape_and_truncate};
 
 #[derive(Debug)]
 pub struct RemoteHostAttachments {
@@ -66,7 +66,7 @@ pub fn warn_of_missing_agents(ctx: &Context, hosts: &[RemoteHostAttachments]) {
     for host in hosts.iter().filter(|host| !host.has_agent) {
         ctx.warn(format!(
             "no agent runs on host `{}`, so its containers may have stopped",
-            escape_truncated(&host.name)
+            escape_and_truncate(&host.name)
         ));
     }
 }

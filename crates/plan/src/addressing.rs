@@ -158,7 +158,7 @@ fn sysctl_key_for_link_or_default(key: &str, dev: &IfName, link_is_there: bool) 
 /// setting that the kernel does not have.
 pub fn ip_config_steps(wanted: &DesiredIpConfig<'_>, inside: &NetnsSnapshot) -> Result<Vec<Step>> {
     let link_is_there = inside.link(wanted.dev).is_some();
-    let mut steps = prerequisite_sysctl_steps(wanted, inside, link_is_there);
+    let mut steps = ipv6_and_rp_filter_sysctl_steps(wanted, inside, link_is_there);
     steps.extend(requested_sysctl_steps(wanted, inside, link_is_there)?);
     let dev = || wanted.dev.clone();
     let addresses = wanted.addresses.iter();
@@ -221,7 +221,7 @@ fn requested_sysctl_steps(
 }
 
 /// Settings that the kernel needs before a link can have its addresses.
-fn prerequisite_sysctl_steps(
+fn ipv6_and_rp_filter_sysctl_steps(
     wanted: &DesiredIpConfig<'_>,
     inside: &NetnsSnapshot,
     link_is_there: bool,

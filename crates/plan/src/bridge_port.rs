@@ -90,7 +90,7 @@ pub fn add_nic_to_bridge_steps(
     let (bridge, nic) = (&record.bridge, &record.nic);
     let mut steps = Vec::new();
     let left = record.moved.as_ref().filter(|_| facts.is_bridge_managed);
-    let left = left.map(|moved| config_still_on_nic(moved, facts));
+    let left = left.map(|moved| addresses_and_routes_still_on_nic(moved, facts));
     let moved = left.as_ref().or(record.moved.as_ref());
     if let Some(moved) = moved {
         steps.extend(copy_mac_ips_sysctls_to_bridge_steps(record, moved, facts));
@@ -285,7 +285,7 @@ fn push_move_route_steps(
 }
 
 /// The steps that move the addresses and routes back to the NIC. With `leave`, the NIC also leaves the bridge.
-pub fn restore_nic_steps(
+pub fn move_ip_config_back_to_nic_steps(
     record: &NicPortRecord,
     facts: &BridgeAndNicSnapshot,
     leave: bool,
@@ -515,7 +515,10 @@ pub fn has_lost_ipv4_lease(record: &NicPortRecord, facts: &BridgeAndNicSnapshot)
 
 /// The part of `moved` that is netpipe's to keep on a bridge that a manager configures: only what
 /// is still on the NIC. Restoring the rest would undo the manager's changes.
-fn config_still_on_nic(moved: &MovedNicConfig, facts: &BridgeAndNicSnapshot) -> MovedNicConfig {
+fn addresses_and_routes_still_on_nic(
+    moved: &MovedNicConfig,
+    facts: &BridgeAndNicSnapshot,
+) -> MovedNicConfig {
     let (mut left, nic) = (moved.clone(), facts.nic.as_ref());
     left.addresses
         .retain(|it| facts.find_address(nic, it).is_some());

@@ -70,7 +70,7 @@ pub fn accepts_offered_default_routes(
     (takes(true), takes(false))
 }
 
-pub fn request_steps(
+pub fn dhcp_or_slaac_request_steps(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
     inside: &NetnsSnapshot,
@@ -84,7 +84,7 @@ pub fn request_steps(
     }
     steps.extend(kinds.iter().map(|kind| {
         let before = record.leasing.leases_of_kind(*kind).next().cloned();
-        Step::Dhcp(DhcpStep::Ask(Box::new(build_request(
+        Step::Dhcp(DhcpStep::Ask(Box::new(build_dhcp_or_slaac_request(
             record, *kind, before,
         ))))
     }));
@@ -92,7 +92,7 @@ pub fn request_steps(
 }
 
 /// A question for a lease, the one of `before` first.
-pub fn build_request(
+pub fn build_dhcp_or_slaac_request(
     record: &AttachmentRecord,
     kind: LeaseKind,
     before: Option<AddressLease>,
@@ -224,13 +224,23 @@ impl OldAndNewLeases<'_> {
     /// The steps that add the routes of the new leases, including routes that already exist.
     fn add_new_route_steps(&self) -> Result<Vec<Step>> {
         let (record, inside) = (self.record, self.inside);
-        let mut wanted = route_steps(record, &classless_routes_from_leases(self.new), &[], inside)?;
+        let mut wanted = add_or_replace_route_steps(
+            record,
+            &classless_routes_from_leases(self.new),
+            &[],
+            inside,
+        )?;
         let (own_routes, mut own_defaults) =
             lease_dependent_routes::user_routes_enabled_by_new_leases(
                 record, self.old, self.new, inside,
             );
         own_defaults.extend(ipv4_default_routes_from_leases(self.new));
-        wanted.extend(route_steps(record, &own_routes, &own_defaults, inside)?);
+        wanted.extend(add_or_replace_route_steps(
+            record,
+            &own_routes,
+            &own_defaults,
+            inside,
+        )?);
         Ok(wanted)
     }
 
@@ -240,7 +250,7 @@ impl OldAndNewLeases<'_> {
             classless_routes_from_leases(self.old),
             ipv4_default_routes_from_leases(self.old),
         );
-        let given = route_steps(self.record, &routes, &defaults, self.inside)?;
+        let given = add_or_replace_route_steps(self.record, &routes, &defaults, self.inside)?;
         let stale = given.into_iter().filter_map(|step| match step {
             Step::AddRoute(route) if self.link_has_route(&route.route) => {
                 Some(Step::DelRoute(route))
@@ -296,7 +306,9 @@ pub fn dry_run_user_route_steps(
     let mut steps = Vec::new();
     for v4 in [true, false] {
         let (routes, defaults) = lease_dependent_routes::list_for_family(record, v4);
-        steps.extend(route_steps(record, &routes, &defaults, inside)?);
+        steps.extend(add_or_replace_route_steps(
+            record, &routes, &defaults, inside,
+        )?);
     }
     Ok(steps)
 }
@@ -317,7 +329,7 @@ fn set_address_step(dev: &IfName, lease: &AddressLease, had: bool, at: u64) -> D
 }
 
 /// The steps that add and replace routes, of those that configure a link.
-fn route_steps(
+fn add_or_replace_route_steps(
     record: &AttachmentRecord,
     routes: &[RouteSpec],
     defaults: &[DefaultRouteNextHop],
@@ -382,7 +394,10 @@ fn remove_lease_from_link_steps(
 
 /// The steps that release the leases of these kinds. Each release precedes the deletion of its address, which may also
 /// delete the route to the server.
-pub fn release_steps(record: &AttachmentRecord, kinds: &[LeaseKind]) -> Vec<Step> {
+pub fn release_and_delete_address_steps(
+    record: &AttachmentRecord,
+    kinds: &[LeaseKind],
+) -> Vec<Step> {
     let leases = record.leasing.leases.iter();
     let given =
         leases.filter(|lease| kinds.contains(&lease.kind) && lease.kind != LeaseKind::Slaac);
@@ -399,7 +414,7 @@ pub fn release_steps(record: &AttachmentRecord, kinds: &[LeaseKind]) -> Vec<Step
 /// The steps that roll back a request for further leases that a crash interrupted.
 pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
     let adding = &record.leasing.adding;
-    let mut steps = release_steps(record, adding);
+    let mut steps = release_and_delete_address_steps(record, adding);
     let stays_v6 = |kind: &LeaseKind| !kind.is_v4() && !adding.contains(kind);
     if adding.iter().any(|kind| !kind.is_v4()) && !record.leasing.asks.iter().any(stays_v6) {
         steps.push(Step::Dhcp(DhcpStep::Ignore(build_accept_ra_config(

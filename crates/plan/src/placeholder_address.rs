@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::router::names::ip_with_prefix_len;
+use crate::router::names::build_ip_network;
 use crate::{RouteWithIfName, Step};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::LO_DISABLE_IPV6_SYSCTL;
@@ -39,7 +39,7 @@ impl PlaceholderAddressesAndRoutes {
             self.addresses.push(address.ip());
         }
         let mut route = Route::new(
-            ip_with_prefix_len(address.network(), address.prefix()),
+            build_ip_network(address.network(), address.prefix()),
             None,
             0,
             None,

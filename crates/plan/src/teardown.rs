@@ -49,7 +49,7 @@ pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
 /// follow the deletion of the link. Objects that were changed since stay as they are: a route whose
 /// link is gone, one that somebody put there since, a changed setting, and the settings in
 /// `shared`, which other attachments rely on.
-pub fn restore_displaced_config_steps(
+pub fn restore_routes_and_sysctls_steps(
     record: &AttachmentRecord,
     shared: &[String],
     inside: &NetnsSnapshot,

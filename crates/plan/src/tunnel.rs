@@ -43,7 +43,7 @@ struct DesiredBridgePort {
 
 /// The steps between what each link has and what the record says; none if that is the same. A port loses
 /// only the VLANs and the isolation that the `earlier` record gave it, also if its link is created anew.
-pub fn converge_steps(
+pub fn converge_all_links_steps(
     earlier: &TunnelRecord,
     record: &TunnelRecord,
     links: &[TunnelKernelState],
@@ -69,7 +69,7 @@ pub fn converge_steps(
                     || !earlier.is_mesh() && is_port_currently_isolated(have),
                 vlans: record.vlan.map_or(edited, PortVlans::for_access_port),
             };
-            converge_link_steps(&link, have, &port)
+            converge_one_link_steps(&link, have, &port)
         });
     each.collect()
 }
@@ -86,7 +86,7 @@ fn is_port_currently_isolated(have: &TunnelKernelState) -> bool {
         .any(|found| found.link.flags.contains(&BridgeOrPortFlag::Isolated))
 }
 
-fn converge_link_steps(
+fn converge_one_link_steps(
     record: &TunnelRecord,
     have: &TunnelKernelState,
     port: &DesiredBridgePort,
@@ -268,7 +268,7 @@ pub fn delete_link_step(record: &TunnelRecord) -> Step {
 
 /// The steps that take a tunnel away. Its addresses, routes and peers go with it, and so
 /// does a bridge that was made for it and that nothing else uses.
-pub fn teardown_steps(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
+pub fn delete_links_and_bridge_steps(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
     let mut steps = Vec::from_iter(record.per_link_records().iter().map(delete_link_step));
     let Some(name) = &record.bridge else {
         return steps;

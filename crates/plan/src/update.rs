@@ -129,7 +129,7 @@ fn main_table_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
 ///
 /// This includes the routes that the kernel would drop silently, so that an undo restores them. It also includes
 /// those whose gateway's subnet goes, so that the kernel checks them when they are added again.
-pub fn find_stale_routes(
+pub fn find_routes_to_delete_first(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     inside: &NetnsSnapshot,
@@ -216,7 +216,7 @@ pub fn address_update_steps(
         stand_ins.include_route(&it.dev, it.route.clone());
     }
     for address in &resized {
-        plan_prefix_change_placeholder(&mut stand_ins, *address, before, after);
+        plan_ipv6_prefix_change_placeholder(&mut stand_ins, *address, before, after);
     }
     for address in find_addresses_losing_primary(dev, &old, &demoted, inside) {
         // With a second prefix length, the address is its own stand-in.
@@ -258,7 +258,7 @@ pub fn address_update_steps(
 }
 
 /// Covers the part of an IPv6 subnet that both records have, with the routes that lead it through a router.
-fn plan_prefix_change_placeholder(
+fn plan_ipv6_prefix_change_placeholder(
     stand_ins: &mut PlaceholderAddressesAndRoutes,
     old: IpNetwork,
     before: &AttachmentRecord,
@@ -335,7 +335,7 @@ fn find_addresses_to_reorder(
 }
 
 /// The part of what `before` has displaced in the target that `after` displaces too.
-pub fn config_still_displaced(
+pub fn routes_and_sysctls_still_displaced(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {
@@ -451,7 +451,7 @@ mod tests {
 
         for (new, count) in [("10.0.0.5/23", 0), ("10.0.0.7/24", 1), ("10.1.0.5/24", 2)] {
             assert_eq!(
-                find_stale_routes(&before, &build_record(new), &inside).len(),
+                find_routes_to_delete_first(&before, &build_record(new), &inside).len(),
                 count,
                 "{new}"
             );
@@ -467,9 +467,12 @@ mod tests {
             route: Route::new("0.0.0.0/0".parse().unwrap(), None, 3, None),
         });
 
-        assert_eq!(config_still_displaced(&before, &before), before.saved);
         assert_eq!(
-            config_still_displaced(&before, &build_record("10.0.0.5/24")),
+            routes_and_sysctls_still_displaced(&before, &before),
+            before.saved
+        );
+        assert_eq!(
+            routes_and_sysctls_still_displaced(&before, &build_record("10.0.0.5/24")),
             SavedRoutesAndSysctls::default()
         );
     }

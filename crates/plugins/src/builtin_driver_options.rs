@@ -10,7 +10,8 @@ use serde_json::Value;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_spec::{
-    IfName, LinkKind, NetworkName, NicSubinterfaceMode, VlanId, escape_truncated, subnets_overlap,
+    IfName, LinkKind, NetworkName, NicSubinterfaceMode, VlanId, escape_and_truncate,
+    subnets_overlap,
 };
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
@@ -50,11 +51,11 @@ fn rewrite_mode_options(all: &mut DriverOptionMap) -> Result<()> {
         !VALUES_MEANING_UNSET.contains(&(key.as_str(), json_to_string(value).as_str()))
     });
     for kind in [LinkKind::Macvlan, LinkKind::Ipvlan] {
-        rename_mode_option(all, kind)?;
+        rename_macvlan_or_ipvlan_mode_key(all, kind)?;
     }
     let has_flag = all.contains_key("ipvlan_flag");
     let hint = "netpipe's ipvlans reach each other; a macvlan has the modes `private` and `vepa`";
-    take_single_supported_value(all, "ipvlan_flag", "bridge", hint)?;
+    take_option_with_one_allowed_value(all, "ipvlan_flag", "bridge", hint)?;
     if has_flag {
         all.entry("mode".into()).or_insert_with(|| "l2".into());
     }
@@ -62,7 +63,7 @@ fn rewrite_mode_options(all: &mut DriverOptionMap) -> Result<()> {
 }
 
 /// Turns `macvlan_mode` or `ipvlan_mode` into `mode`.
-fn rename_mode_option(all: &mut DriverOptionMap, kind: LinkKind) -> Result<()> {
+fn rename_macvlan_or_ipvlan_mode_key(all: &mut DriverOptionMap, kind: LinkKind) -> Result<()> {
     let key = format!("{kind}_mode");
     let Some(given) = take_text_option(all, &key) else {
         return Ok(());
@@ -78,7 +79,7 @@ fn rename_mode_option(all: &mut DriverOptionMap, kind: LinkKind) -> Result<()> {
         Some(other) if json_to_string(&other) != given => {
             let why = format!(
                 "`{key}` names a second mode beside `{}`",
-                escape_truncated(&json_to_string(&other))
+                escape_and_truncate(&json_to_string(&other))
             );
             Err(Error::usage(why).with_hint("leave one of the two out"))
         }
@@ -114,7 +115,7 @@ pub(super) fn take_bool_option(all: &mut DriverOptionMap, key: &str) -> Result<O
 }
 
 /// Takes an option of which netpipe does one value alone, and refuses any other.
-pub(super) fn take_single_supported_value(
+pub(super) fn take_option_with_one_allowed_value(
     all: &mut DriverOptionMap,
     key: &str,
     done: &str,
@@ -133,7 +134,7 @@ pub(super) fn take_single_supported_value(
 pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Error {
     Error::usage(format!(
         "netpipe cannot do `{key}={}`",
-        escape_truncated(value)
+        escape_and_truncate(value)
     ))
     .with_hint(hint)
 }
@@ -198,7 +199,7 @@ pub(super) fn find_host_subnet_overlap(
 
 /// The refusal of a new bridge whose address would take a subnet of the host away from its link.
 pub(super) fn subnet_used_by_host_link_error(subnet: IpNetwork, link: &Link) -> Error {
-    let name = escape_truncated(&link.name);
+    let name = escape_and_truncate(&link.name);
     Error::conflict(format!(
         "{subnet} is in use on `{name}` of this host, so a new bridge cannot have it"
     ))

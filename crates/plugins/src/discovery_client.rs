@@ -26,7 +26,7 @@ pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &Attachm
         .then(|| register_and_await_port(ctx, id, record))
     {
         // The link is there, so the start goes on. Engines show the output of a hook or a plugin only if it fails.
-        syslog::warn(&format!("{} has no discovery yet: {error}", record.owner));
+        syslog::send_warning(&format!("{} has no discovery yet: {error}", record.owner));
     }
 }
 
@@ -39,7 +39,9 @@ fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -
         asks: true,
         sidecars: Vec::new(),
     };
-    record_update::write_without_applying(ctx, &record.owner, |it| it.listing = Some(listing))?;
+    record_update::update_attachment_record_only(ctx, &record.owner, |it| {
+        it.listing = Some(listing);
+    })?;
     if !agent_watches_engine(ctx, record.engine.as_deref()) {
         let remedy = "start netpipe-agent.service, and for Podman also podman.socket";
         return Err(Error::failed(remedy));

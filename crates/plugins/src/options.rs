@@ -9,7 +9,7 @@ use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
     AddressSpec, AttachLinkArgs, AttachLinkOptions, DnsAlias, LinkArg, NicSubinterfaceMode,
-    TunnelEncapOptions, escape_truncated,
+    TunnelEncapOptions, escape_and_truncate,
 };
 
 /// The keys that name the link, each with the prefix that it stands for in a LINK.
@@ -66,7 +66,7 @@ impl PluginNetworkOptions {
     }
 }
 
-pub(super) fn has_link_option(all: &BTreeMap<String, Value>) -> bool {
+pub(super) fn has_attach_point_option(all: &BTreeMap<String, Value>) -> bool {
     LINK_KEY_PREFIXES
         .iter()
         .any(|(key, _)| all.contains_key(*key))
@@ -93,7 +93,7 @@ pub(super) fn take_link_option(given: &mut DriverOptions) -> Result<Option<Strin
         if let Some(other) = link.replace(named) {
             let why = format!(
                 "`{key}` names a second link beside `{}`",
-                escape_truncated(&other)
+                escape_and_truncate(&other)
             );
             return Err(Error::usage(why).with_hint("leave one of the two out"));
         }
@@ -141,7 +141,7 @@ pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<DnsAlias>, nam
             Ok(alias) => aliases.push(alias),
             Err(_) => ctx.warn(format!(
                 "the alias `{}` is no DNS name",
-                escape_truncated(name)
+                escape_and_truncate(name)
             )),
         }
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject, ReconciledObjects, UnreadableRecord,
-    WatchKey, box_objects,
+    WatchKey, box_as_reconciled_objects,
 };
 use crate::port_security::PortSecurityAttachments;
 use netpipe_attach::change::{recover, remove};
@@ -24,14 +24,15 @@ use netpipe_registry::attachment_list::{AttachmentList, UnreadableAttachment};
 use netpipe_registry::keys;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, LinkKind, Target, escape_truncated};
+use netpipe_spec::{IfName, LinkKind, Target, escape_and_truncate};
 use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 
 pub struct AttachmentObject(pub AttachmentRecord);
 
-pub(super) fn records_to_objects(found: AttachmentList) -> ReconciledObjects {
-    let mut all = box_objects(found.records.into_iter().map(AttachmentObject).map(Ok));
+pub(super) fn attachments_to_reconciled_objects(found: AttachmentList) -> ReconciledObjects {
+    let mut all =
+        box_as_reconciled_objects(found.records.into_iter().map(AttachmentObject).map(Ok));
     for UnreadableAttachment { key, owner, error } in found.broken {
         let owner = owner.as_ref();
         let fields = json!({
@@ -40,7 +41,7 @@ pub(super) fn records_to_objects(found: AttachmentList) -> ReconciledObjects {
             "ifname": owner.map(|owner| owner.ifname.as_str()),
             "key": key,
         });
-        let label = escape_truncated(&key);
+        let label = escape_and_truncate(&key);
         all.push(Box::new(UnreadableRecord {
             label,
             fields,
@@ -66,7 +67,7 @@ fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> boo
         && drift.iter().all(|one| is_given_back(one) || follows(one))
 }
 
-fn drift_to_diff(record: &AttachmentRecord, drift: &[Drift]) -> ObjectDiff {
+fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> ObjectDiff {
     let at_either_end = drift.iter().map(|one| match one {
         Drift::Far(far) => &**far,
         near => near,
@@ -106,7 +107,10 @@ impl ReconciledObject for AttachmentObject {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        Ok(drift_to_diff(&self.0, &checker.find_drift(&self.0)?))
+        Ok(drift_to_diff_with_remedy(
+            &self.0,
+            &checker.find_drift(&self.0)?,
+        ))
     }
 
     fn repair(&self, ctx: &Context, diff: &ObjectDiff) -> Result<()> {
@@ -118,7 +122,7 @@ impl ReconciledObject for AttachmentObject {
     }
 
     fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
-        let Some(locked) = target_state::query_and_lock(ctx, &self.0)? else {
+        let Some(locked) = target_state::query_and_lock_attachment(ctx, &self.0)? else {
             return Ok(None);
         };
         let record = &locked.record;
@@ -211,15 +215,16 @@ impl ReconciledObject for AttachmentObject {
 /// alike, so it costs one comparison and not one for each.
 struct BridgeFirewallRules(IfName);
 
-pub(super) fn list_firewall_objects(ctx: &Context) -> Result<ReconciledObjects> {
+pub(super) fn list_port_security_and_bridge_rules(ctx: &Context) -> Result<ReconciledObjects> {
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|one| !one.is_unfinished());
     let secured = Vec::from_iter(records.iter().filter(|it| it.has_port_security()).cloned());
-    let mut all =
-        box_objects((!secured.is_empty()).then_some(Ok(PortSecurityAttachments(secured))));
+    let mut all = box_as_reconciled_objects(
+        (!secured.is_empty()).then_some(Ok(PortSecurityAttachments(secured))),
+    );
     records.retain(|one| one.kind == LinkKind::Bridge && one.firewall);
     let bridges: BTreeSet<_> = records.into_iter().map(|record| record.link).collect();
-    all.extend(box_objects(
+    all.extend(box_as_reconciled_objects(
         bridges.into_iter().map(BridgeFirewallRules).map(Ok),
     ));
     Ok(all)

@@ -52,7 +52,8 @@ impl ReconciledObject for SnoopingAndConntrackObject {
                 lines.push(format!("`{}` has multicast snooping on", link.name));
             }
         }
-        if (self.repairs || tracking.table.is_some()) && vlan_notrack::is_table_outdated(&tracking)
+        if (self.repairs || tracking.table.is_some())
+            && vlan_notrack::is_nft_table_outdated(&tracking)
         {
             lines.push(format!("the table `{NOTRACK_TABLE}`, which exempts VLANs from connection tracking, is missing or outdated"));
         }
@@ -67,7 +68,7 @@ impl ReconciledObject for SnoopingAndConntrackObject {
         {
             run_step_without_rollback(ctx, &mut host, step)?;
         }
-        vlan_notrack::update_table(&mut host)
+        vlan_notrack::sync_nft_table_with_bridges(&mut host)
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {

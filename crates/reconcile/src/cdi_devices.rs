@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::object::{ObjectDiff, ReconciledObject, ReconciledObjects, WatchKey, box_objects};
+use crate::object::{
+    ObjectDiff, ReconciledObject, ReconciledObjects, WatchKey, box_as_reconciled_objects,
+};
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -12,8 +14,8 @@ use netpipe_host::setup::cdi_devices;
 
 struct CdiSpecFile(PathBuf);
 
-pub(super) fn list_objects(ctx: &Context) -> ReconciledObjects {
-    box_objects(
+pub(super) fn list_spec_file_object(ctx: &Context) -> ReconciledObjects {
+    box_as_reconciled_objects(
         cdi_devices::spec_path_under_saved_setup_root(ctx).map(|path| Ok(CdiSpecFile(path))),
     )
 }

@@ -8,7 +8,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plugins::compose::ClapOptionParserAndNetworkUpdater;
 use netpipe_registry::compose::ComposeServiceRecord;
-use netpipe_tenants::compose;
+use netpipe_tenants::compose_provider;
 
 impl ReconciledObject for ComposeServiceRecord {
     fn label(&self) -> String {
@@ -26,20 +26,26 @@ impl ReconciledObject for ComposeServiceRecord {
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         if self.edit.is_some() {
-            compose::undo_interrupted_edit(ctx, &ClapOptionParserAndNetworkUpdater, self)?;
+            compose_provider::undo_interrupted_edit(ctx, &ClapOptionParserAndNetworkUpdater, self)?;
         }
-        compose::delete_stopped_service_leftovers(ctx, self).map(drop)
+        compose_provider::delete_stopped_service_leftovers(ctx, self).map(drop)
     }
 
     fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
         if self.edit.is_some()
-            && compose::undo_interrupted_edit(ctx, &ClapOptionParserAndNetworkUpdater, &self)?
+            && compose_provider::undo_interrupted_edit(
+                ctx,
+                &ClapOptionParserAndNetworkUpdater,
+                &self,
+            )?
         {
             return Ok(Some(PruneOutcome::Other(
                 "rolled back, its edit did not finish".into(),
             )));
         }
-        Ok(compose::delete_stopped_service_leftovers(ctx, &self)?
-            .then(|| PruneOutcome::Other("removed, it is down".into())))
+        Ok(
+            compose_provider::delete_stopped_service_leftovers(ctx, &self)?
+                .then(|| PruneOutcome::Other("removed, it is down".into())),
+        )
     }
 }

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{DriftRemedy, ObjectDiff, ReconciledObject, ReconciledObjects, box_objects};
+use crate::object::{
+    DriftRemedy, ObjectDiff, ReconciledObject, ReconciledObjects, box_as_reconciled_objects,
+};
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -10,7 +12,7 @@ use netpipe_host::address::duplicates::{self, DuplicateAddress};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 
 /// The conflicts of these attachments and, if `all`, of the host's own links.
-pub(super) fn list_objects(
+pub(super) fn list_ip_conflict_objects(
     ctx: &Context,
     records: &[&AttachmentRecord],
     all: bool,
@@ -21,7 +23,7 @@ pub(super) fn list_objects(
         owners.any(|owner| held.owner.as_ref() == Some(owner))
     };
     found.retain(|twice| all || twice.holders.iter().any(is_meant));
-    Ok(box_objects(found.into_iter().map(Ok)))
+    Ok(box_as_reconciled_objects(found.into_iter().map(Ok)))
 }
 
 impl ReconciledObject for DuplicateAddress {

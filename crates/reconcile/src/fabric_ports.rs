@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::object::{
     DriftRemedy, ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey,
-    box_objects,
+    box_as_reconciled_objects,
 };
 use netpipe_attach::check::DriftChecker;
 use netpipe_attach::fabric_port;
@@ -15,8 +15,8 @@ use netpipe_tenants::ports::fabric_ports;
 
 struct FabricPortsObject;
 
-pub(super) fn list_objects(ctx: &Context) -> Result<ReconciledObjects> {
-    Ok(box_objects(
+pub(super) fn list_object_if_ports_exist(ctx: &Context) -> Result<ReconciledObjects> {
+    Ok(box_as_reconciled_objects(
         fabric_ports::has_fabric_ports(ctx)?.then_some(Ok(FabricPortsObject)),
     ))
 }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject, ReconciledObjects, UnreadableRecord,
-    WatchKey, box_objects,
+    WatchKey, box_as_reconciled_objects,
 };
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, ErrorKind, Result};
@@ -17,15 +17,15 @@ use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, escape_truncated};
+use netpipe_spec::{IfName, escape_and_truncate};
 
 /// The bridges that were asked for, or have recorded VLANs. The other records only name a topology.
 pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut all = ctx
         .registry()?
-        .list_records(&keys::bridges_prefix(&ctx.host))?;
+        .list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
     all.retain(|one| !matches!(one, Ok(BridgeRecord { made: None, port_vlans, .. }) if port_vlans.is_empty()));
-    Ok(box_objects(all))
+    Ok(box_as_reconciled_objects(all))
 }
 
 /// The topics of something that has addresses or routes on these links.
@@ -76,7 +76,7 @@ pub(super) fn list_tunnel_objects(ctx: &Context) -> Result<ReconciledObjects> {
         match one {
             Ok(record) => Box::<TunnelRecord>::new(record),
             Err((name, error)) => Box::new(UnreadableRecord {
-                label: format!("tunnel {}", escape_truncated(&name)),
+                label: format!("tunnel {}", escape_and_truncate(&name)),
                 fields: json!({ "tunnel": name, "kind": null, "state": null }),
                 error,
             }),
@@ -131,12 +131,12 @@ impl ReconciledObject for TunnelRecord {
             // Otherwise the tunnel would make a plain bridge in the place of the recorded one.
             bridge::repair::recreate_if_missing(ctx, name)?;
         }
-        netpipe_tenants::tunnel::finish_killed_change_and_add_rules(ctx, self)?;
+        netpipe_tenants::guarded_host_tunnel::finish_killed_change_and_add_rules(ctx, self)?;
         if self.ovs {
             let _lock = self.lock(ctx)?;
             ovs_tunnel::adopt_if_unrecorded(ctx, &self.name)?;
         }
-        lifecycle::repair_resource(ctx, self)
+        lifecycle::repair_port_route_or_tunnel(ctx, self)
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
@@ -158,11 +158,11 @@ impl ReconciledObject for NicPortRecord {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        lifecycle::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
+        lifecycle::describe_kernel_drift_from_record(checker.ctx, self).map(ObjectDiff::from_lines)
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        lifecycle::repair_resource(ctx, self)
+        lifecycle::repair_port_route_or_tunnel(ctx, self)
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
@@ -178,11 +178,11 @@ impl ReconciledObject for DirectRouteRecord {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        lifecycle::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
+        lifecycle::describe_kernel_drift_from_record(checker.ctx, self).map(ObjectDiff::from_lines)
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        lifecycle::repair_resource(ctx, self)
+        lifecycle::repair_port_route_or_tunnel(ctx, self)
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
@@ -200,7 +200,7 @@ impl ReconciledObject for DirectRouteRecord {
 
 pub(super) fn list_unrecorded_ovs_tunnels(ctx: &Context) -> Result<ReconciledObjects> {
     match ovs_tunnel::list_unrecorded(ctx) {
-        Ok(all) => Ok(box_objects(all.into_iter().map(Ok))),
+        Ok(all) => Ok(box_as_reconciled_objects(all.into_iter().map(Ok))),
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         Err(error) => Ok(vec![Box::new(UnreachableOvsdb {
             database: ctx.ovsdb_address().to_string(),

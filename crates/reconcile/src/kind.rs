@@ -1,7 +1,7 @@
 //! The kinds of recorded things, in their order.
 
 use crate::bridge_defaults::SnoopingAndConntrackObject;
-use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_objects};
+use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_as_reconciled_objects};
 use crate::{attachment, cdi_devices, host_network, orphans, ovs_orphans, record_problems, router};
 use netpipe_attach::stray_links;
 use netpipe_base::Result;
@@ -90,8 +90,8 @@ impl ObjectKind {
         Some(match self {
             Self::Claim => keys::one_host_compose_prefix(host),
             Self::Devices => keys::networks_prefix(),
-            Self::Bridge => keys::bridges_prefix(host),
-            Self::Tunnel => keys::tunnels_prefix(host),
+            Self::Bridge => keys::one_host_bridges_prefix(host),
+            Self::Tunnel => keys::one_host_tunnels_prefix(host),
             Self::Attachment => keys::one_host_attachments_prefix(host),
             Self::Port => keys::host_nic_ports_prefix(host),
             Self::Route => keys::direct_routes_prefix(host),
@@ -111,25 +111,31 @@ impl ObjectKind {
         let registry = ctx.registry()?;
         let prefix = self.store_key_prefix(&ctx.host).unwrap_or_default();
         Ok(match self {
-            Self::Claim => box_objects(registry.list_compose_records()?),
-            Self::Devices => cdi_devices::list_objects(ctx),
+            Self::Claim => box_as_reconciled_objects(registry.list_compose_records()?),
+            Self::Devices => cdi_devices::list_spec_file_object(ctx),
             Self::Bridge => host_network::list_bridge_objects(ctx)?,
             Self::Tunnel => host_network::list_tunnel_objects(ctx)?,
             Self::SwitchTunnel => host_network::list_unrecorded_ovs_tunnels(ctx)?,
-            Self::Attachment => attachment::records_to_objects(registry.attachments()?),
-            Self::Nat => router::list_nat_objects(ctx)?,
+            Self::Attachment => {
+                attachment::attachments_to_reconciled_objects(registry.attachments()?)
+            }
+            Self::Nat => router::list_nat_and_host_member_objects(ctx)?,
             Self::Hub => router::list_fabric_hub_objects(ctx)?,
             Self::Router => router::list_router_objects(ctx)?,
-            Self::Records => record_problems::list_objects(ctx)?,
+            Self::Records => record_problems::list_store_inconsistencies(ctx)?,
             Self::Rules => {
-                let mut all = attachment::list_firewall_objects(ctx)?;
-                all.extend(box_objects(
+                let mut all = attachment::list_port_security_and_bridge_rules(ctx)?;
+                all.extend(box_as_reconciled_objects(
                     SnoopingAndConntrackObject::new_if_needed(ctx)?.map(Ok),
                 ));
                 all
             }
-            Self::Port => box_objects(registry.list_records::<NicPortRecord>(&prefix)?),
-            Self::Route => box_objects(registry.list_records::<DirectRouteRecord>(&prefix)?),
+            Self::Port => {
+                box_as_reconciled_objects(registry.list_records::<NicPortRecord>(&prefix)?)
+            }
+            Self::Route => {
+                box_as_reconciled_objects(registry.list_records::<DirectRouteRecord>(&prefix)?)
+            }
         })
     }
 
@@ -160,9 +166,9 @@ impl ObjectKind {
                 ovs_orphans::remove_orphans_in_all_ovsdbs(ctx, force, pruned)?;
                 orphans::remove_orphan_firewall_rules(ctx, pruned)?;
                 crate::port_security::remove_unused_tables(ctx, pruned)?;
-                pruned
-                    .errors
-                    .extend(vlan_notrack::update_table(&mut ctx.open_host_netlink()?).err());
+                pruned.errors.extend(
+                    vlan_notrack::sync_nft_table_with_bridges(&mut ctx.open_host_netlink()?).err(),
+                );
                 orphans::free_orphan_addresses(ctx, pruned)
             }
             _ => Ok(()),
@@ -194,12 +200,12 @@ impl ObjectId {
 
     /// The object as it is recorded now. Of attachments and links without a record, only its own target's are read.
     pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
-        let all = match keys::parse_attachment(&self.key) {
-            Some(owner) => attachment::records_to_objects(
+        let all = match keys::parse_attachment_id(&self.key) {
+            Some(owner) => attachment::attachments_to_reconciled_objects(
                 ctx.registry()?.attachment_list_of_target(&owner.target)?,
             ),
             None => match serde_json::from_slice::<(_, String)>(&self.key) {
-                Ok((cookie, _)) => box_objects(
+                Ok((cookie, _)) => box_as_reconciled_objects(
                     stray_links::find_in_host_and_netns(ctx, cookie)?
                         .into_iter()
                         .map(Ok),

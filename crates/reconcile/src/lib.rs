@@ -28,5 +28,6 @@ pub use object::{
     list_names_referring_to_object,
 };
 pub use pass::{
-    ObjectReconcileOutcome, ReconcileScope, check_or_repair, compare_object, gc, reconcile_object,
+    ObjectReconcileOutcome, ReconcileScope, check_or_repair_object, check_or_repair_scope,
+    compare_object_with_host, prune_objects_and_remove_orphans,
 };

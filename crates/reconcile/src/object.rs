@@ -271,7 +271,7 @@ impl ReconciledObject for UnreadableRecord {
 pub(super) type ReconciledObjects = Vec<Box<dyn ReconciledObject>>;
 
 /// The objects of these records, with an [`UnreadableRecord`] for each error.
-pub(super) fn box_objects<T: ReconciledObject + 'static>(
+pub(super) fn box_as_reconciled_objects<T: ReconciledObject + 'static>(
     all: impl IntoIterator<Item = Result<T>>,
 ) -> ReconciledObjects {
     let object = |one: Result<T>| -> Box<dyn ReconciledObject> {

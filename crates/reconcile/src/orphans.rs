@@ -24,7 +24,7 @@ use netpipe_registry::record::{
     mark_may_be_truncated,
 };
 use netpipe_registry::tunnel::parse_name_from_mark;
-use netpipe_spec::{IfName, LinkKind, StoreId, Target, escape_truncated};
+use netpipe_spec::{IfName, LinkKind, StoreId, Target, escape_and_truncate};
 use netpipe_sys::firewall;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::lock::FileLock;
@@ -129,7 +129,7 @@ fn parse_target_from_mark(name: &IfName, mark: &str, owner: &str) -> Result<Targ
     target.ok_or_else(|| {
         Error::failed(format!(
             "link `{name}` has no record, and its mark `{}` does not name its owner",
-            escape_truncated(mark)
+            escape_and_truncate(mark)
         ))
         .with_hint(format!("if nothing needs it: ip link del {name}"))
     })
@@ -352,12 +352,12 @@ pub fn remove_orphan_tunnels(ctx: &Context, force: bool, pruned: &mut PruneRepor
     for name in tunnel::list_unrecorded(ctx)? {
         ctx.interrupt.fail_if_interrupted()?;
         if !force && is_link_used_by_containers(ctx, &name)? {
-            warn_orphan_kept_while_in_use(ctx, &format!("tunnel {}", escape_truncated(&name)));
+            warn_orphan_kept_while_in_use(ctx, &format!("tunnel {}", escape_and_truncate(&name)));
             continue;
         }
         let removed = name
             .parse()
-            .and_then(|name| tunnel::remove_unrecorded(ctx, &name));
+            .and_then(|name| tunnel::delete_own_unrecorded_tunnel(ctx, &name));
         pruned.add_outcome(format!("link {name}: removed, it has no record"), removed);
     }
     Ok(())
@@ -370,7 +370,7 @@ pub fn remove_orphan_firewall_rules(ctx: &Context, pruned: &mut PruneReport) -> 
     let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
     for bridge in bridges {
         ctx.interrupt.fail_if_interrupted()?;
-        let removed = remove_unused_bridge_rules(ctx, &mut netlink, bridge.as_str());
+        let removed = remove_accept_rules_of_unused_bridge(ctx, &mut netlink, bridge.as_str());
         for _ in 0..*removed.as_ref().unwrap_or(&0) {
             pruned.done.push(format!("rule for {bridge}: removed"));
         }
@@ -380,7 +380,7 @@ pub fn remove_orphan_firewall_rules(ctx: &Context, pruned: &mut PruneReport) -> 
 }
 
 /// Removes the rules of a bridge that no attachment uses, and returns their number.
-fn remove_unused_bridge_rules(
+fn remove_accept_rules_of_unused_bridge(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     bridge: &str,

@@ -12,7 +12,7 @@ use netpipe_host::bridge::ovs_bridge::list_all_kernel_link_names;
 use netpipe_host::bridge::ovs_port_owner::OvsPortOwner;
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::record::{auto_bridge_owner_mark, format_owner_mark};
-use netpipe_spec::{IfName, OvsdbRemote, escape_truncated};
+use netpipe_spec::{IfName, OvsdbRemote, escape_and_truncate};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsPortRow, OvsdbClient};
 
@@ -63,8 +63,8 @@ fn remove_orphans_in_ovsdb(
                 continue;
             }
             let port = OrphanCandidate::new(ctx, &name, alias);
-            let removed = remove_port(&port, owner, &mut netlink, db, bridge);
-            let of = escape_truncated(&bridge.name);
+            let removed = remove_port_if_unrecorded(&port, owner, &mut netlink, db, bridge);
+            let of = escape_and_truncate(&bridge.name);
             let what = format!("port {name} of {of}: removed, it has no record");
             pruned.add_outcome(what, removed);
         }
@@ -92,7 +92,10 @@ fn warn_of_stale_foreign_port(
 ) {
     let owner = OvsPortOwner::from_port(port);
     if owner.foreign_tool_name().is_some() && port.is_system_port() && !is_there {
-        let (name, bridge) = (escape_truncated(&port.name), escape_truncated(&bridge.name));
+        let (name, bridge) = (
+            escape_and_truncate(&port.name),
+            escape_and_truncate(&bridge.name),
+        );
         ctx.warn(format!(
             "port `{name}` of `{bridge}` is left over ({owner}): remove it with \
              `ovs-vsctl del-port {name}`"
@@ -101,7 +104,7 @@ fn warn_of_stale_foreign_port(
 }
 
 /// Deletes the port of an attachment that has no record. Returns whether it did.
-fn remove_port(
+fn remove_port_if_unrecorded(
     port: &OrphanCandidate<'_>,
     owner: &str,
     netlink: &mut NetlinkSocket,

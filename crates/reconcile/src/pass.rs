@@ -56,7 +56,7 @@ fn propagate_interrupt<T>(result: Result<T>) -> Result<Result<T>> {
 }
 
 /// Compares one object. A failure counts as a difference, so that it hides no other object.
-pub fn compare_object(
+pub fn compare_object_with_host(
     checker: &mut DriftChecker<'_>,
     object: &dyn ReconciledObject,
 ) -> Result<ObjectDiff> {
@@ -65,7 +65,7 @@ pub fn compare_object(
 }
 
 /// Compares one object, and repairs it if it differs and `repair` is set.
-pub fn reconcile_object(
+pub fn check_or_repair_object(
     ctx: &Context,
     checker: &mut DriftChecker<'_>,
     kind: ObjectKind,
@@ -73,7 +73,7 @@ pub fn reconcile_object(
     repair: bool,
 ) -> Result<ObjectReconcileOutcome> {
     ctx.interrupt.fail_if_interrupted()?;
-    let diff = compare_object(checker, &*object)?;
+    let diff = compare_object_with_host(checker, &*object)?;
     let repair = match &diff.remedy {
         Some(remedy) if repair && *remedy != DriftRemedy::Unreadable => {
             checker.clear_cache();
@@ -110,7 +110,7 @@ fn list_objects_in_scope(
         .map(of_kind(ObjectKind::Records))
         .collect();
     if let ReconcileScope::Target(target) = scope {
-        let found = check::load_records(ctx, Some(target))?;
+        let found = check::load_attachments_to_check(ctx, Some(target))?;
         let used = WatchKey::for_links(found.records.iter().map(|record| &record.link));
         let mut bridges = ObjectKind::Bridge.list_objects(ctx)?;
         bridges.retain(|one| {
@@ -140,7 +140,7 @@ fn list_objects_in_scope(
         let mut routers = ObjectKind::Router.list_objects(ctx)?;
         routers.retain(|one| one.name().is_some_and(|name| tenants.contains(&name)));
         all.extend(routers.into_iter().map(of_kind(ObjectKind::Router)));
-        let attachments = attachment::records_to_objects(found).into_iter();
+        let attachments = attachment::attachments_to_reconciled_objects(found).into_iter();
         all.extend(attachments.map(of_kind(ObjectKind::Attachment)));
         return Ok(all);
     }
@@ -148,12 +148,14 @@ fn list_objects_in_scope(
         let objects = match (kind, scope) {
             // Claims are only pruned, and each attachment reports the rules that it lacks.
             (ObjectKind::Claim | ObjectKind::Rules | ObjectKind::Records, _) => continue,
-            (ObjectKind::Attachment, ReconcileScope::Host) => attachment::records_to_objects(
-                ctx.registry()?.attachment_list_of_target(&Target::Host)?,
-            ),
-            (ObjectKind::Attachment, _) => {
-                attachment::records_to_objects(check::load_records(ctx, None)?)
+            (ObjectKind::Attachment, ReconcileScope::Host) => {
+                attachment::attachments_to_reconciled_objects(
+                    ctx.registry()?.attachment_list_of_target(&Target::Host)?,
+                )
             }
+            (ObjectKind::Attachment, _) => attachment::attachments_to_reconciled_objects(
+                check::load_attachments_to_check(ctx, None)?,
+            ),
             _ => kind.list_objects(ctx)?,
         };
         all.extend(objects.into_iter().map(of_kind(kind)));
@@ -163,7 +165,7 @@ fn list_objects_in_scope(
 
 /// Compares the objects of a scope, and repairs them if asked. `progress` gets how many of how many
 /// are done.
-pub fn check_or_repair(
+pub fn check_or_repair_scope(
     ctx: &Context,
     scope: ReconcileScope<'_>,
     repair: bool,
@@ -178,7 +180,7 @@ pub fn check_or_repair(
             .iter()
             .filter_map(|(_, one)| one.attachment_record())
             .collect();
-        let found = duplicate_addresses::list_objects(
+        let found = duplicate_addresses::list_ip_conflict_objects(
             ctx,
             &records,
             !matches!(scope, ReconcileScope::Target(_)),
@@ -192,7 +194,13 @@ pub fn check_or_repair(
     let mut findings = Vec::with_capacity(total);
     for (nth, (kind, object)) in all.into_iter().enumerate() {
         progress(nth, total);
-        findings.push(reconcile_object(ctx, &mut checker, kind, object, repair)?);
+        findings.push(check_or_repair_object(
+            ctx,
+            &mut checker,
+            kind,
+            object,
+            repair,
+        )?);
     }
     // A port's bridge may be one that a tunnel or an attachment has made since.
     let mut repaired = findings.iter();
@@ -218,7 +226,8 @@ pub fn check_or_repair(
     // It follows from what the other repairs have left. It has no record, so it is listed only if it differs.
     if !matches!(scope, ReconcileScope::Target(_)) {
         let bridging = Box::new(SnoopingAndConntrackObject { repairs: repair });
-        let compared = reconcile_object(ctx, &mut checker, ObjectKind::Rules, bridging, repair)?;
+        let compared =
+            check_or_repair_object(ctx, &mut checker, ObjectKind::Rules, bridging, repair)?;
         findings.extend(compared.diff.remedy.is_some().then_some(compared));
     }
     Ok(findings)
@@ -227,7 +236,7 @@ pub fn check_or_repair(
 /// Prunes all objects of this host, and removes orphans. Objects that cannot be judged stay, and
 /// without `force` so do the orphans that containers use. `free_kept` frees the addresses that engines'
 /// drivers keep, and adds a line for each.
-pub fn gc(
+pub fn prune_objects_and_remove_orphans(
     ctx: &Context,
     force: bool,
     free_kept: impl Fn(&Context, &mut Vec<String>) -> Result<()>,

@@ -17,7 +17,10 @@ use netpipe_sys::firewall::PortIngressTable;
 /// engine or entering a container.
 pub(super) struct PortSecurityAttachments(pub Vec<AttachmentRecord>);
 
-fn find_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
+fn describe_outdated_port_rules(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<String>> {
     let (name, mac) = record.host_end()?;
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
     let link =
@@ -36,7 +39,7 @@ impl ReconciledObject for PortSecurityAttachments {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let line = |record| find_drift(checker.ctx, record).transpose();
+        let line = |record| describe_outdated_port_rules(checker.ctx, record).transpose();
         let lines: Result<_> = self.0.iter().filter_map(line).collect();
         lines.map(ObjectDiff::from_lines)
     }
@@ -46,7 +49,7 @@ impl ReconciledObject for PortSecurityAttachments {
             let _lock = ctx.lock_target(&seen.owner.target)?;
             if let Some(record) = ctx.registry()?.attachment(&seen.owner)?
                 && let Some(step) = port_security::write_nft_table_step(&record, None)
-                && find_drift(ctx, &record)?.is_some()
+                && describe_outdated_port_rules(ctx, &record)?.is_some()
             {
                 run_step_without_rollback(ctx, &mut ctx.open_host_netlink()?, step)?;
             }

@@ -4,7 +4,8 @@
 use serde_json::{Value, json};
 
 use crate::object::{
-    DriftRemedy, ObjectDiff, ReconciledObject, ReconciledObjects, WatchKey, box_objects,
+    DriftRemedy, ObjectDiff, ReconciledObject, ReconciledObjects, WatchKey,
+    box_as_reconciled_objects,
 };
 use netpipe_attach::check::DriftChecker;
 use netpipe_attach::evict;
@@ -18,16 +19,18 @@ use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentId};
 use netpipe_spec::IfName;
 
-pub(super) fn list_objects(ctx: &Context) -> Result<ReconciledObjects> {
+pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObjects> {
     if ctx.records.is_store_behind()? {
-        return Ok(box_objects([Ok(StoreMissingChanges)]));
+        return Ok(box_as_reconciled_objects([Ok(StoreMissingChanges)]));
     }
     let tunnels = tunnel::list_unrecorded(ctx)?.into_iter();
-    let mut all = box_objects(tunnels.map(|name| name.parse().map(UnrecordedTunnel)));
-    all.extend(box_objects(stray_links::find_all(ctx)?.into_iter().map(Ok)));
+    let mut all = box_as_reconciled_objects(tunnels.map(|name| name.parse().map(UnrecordedTunnel)));
+    all.extend(box_as_reconciled_objects(
+        stray_links::find_all(ctx)?.into_iter().map(Ok),
+    ));
     // The copy has no addresses of other hosts.
     if !ctx.records.is_offline() {
-        all.extend(box_objects(
+        all.extend(box_as_reconciled_objects(
             find_disputed_addresses(ctx)?.into_iter().map(Ok),
         ));
         all.extend(crate::services::list_backend_services_not_in_store(ctx)?);

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::fabric_ports;
 use crate::object::{
-    ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey, box_objects,
+    ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey,
+    box_as_reconciled_objects,
 };
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
@@ -19,26 +20,28 @@ use netpipe_sys::netns::Netns;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
 
 /// NAT is an object while a network needs it, or something is left of it. So is the host's part as a member.
-pub(super) fn list_nat_objects(ctx: &Context) -> Result<ReconciledObjects> {
+pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let is_needed = lookup::read_managed_networks(ctx)?.nat_config().is_needed();
-    let is_there =
-        is_needed || !netpipe_tenants::plan_convergence(ctx, &ConvergeComponentId::Nat)?.is_empty();
+    let is_there = is_needed
+        || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Nat)?.is_empty();
     let is_member = !host_member::compare::list_host_attachments(ctx)?.is_empty()
-        || !netpipe_tenants::plan_convergence(ctx, &ConvergeComponentId::Member)?.is_empty();
+        || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Member)?
+            .is_empty();
     let all = [
         (is_there, ConvergeComponentId::Nat),
         (is_member, ConvergeComponentId::Member),
     ]
     .into_iter();
-    let mut all = box_objects(all.filter_map(|(is_there, part)| is_there.then_some(Ok(part))));
+    let mut all =
+        box_as_reconciled_objects(all.filter_map(|(is_there, part)| is_there.then_some(Ok(part))));
     if is_needed {
-        all.extend(fabric_ports::list_objects(ctx)?);
+        all.extend(fabric_ports::list_object_if_ports_exist(ctx)?);
     }
     Ok(all)
 }
 
 pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects> {
-    Ok(box_objects(
+    Ok(box_as_reconciled_objects(
         lookup::is_in_fabric_or_has_leftover_hub(ctx)?.then_some(Ok(ConvergeComponentId::Hub)),
     ))
 }
@@ -46,7 +49,7 @@ pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects
 /// The routers that networks need, and those that are left without a network.
 pub(super) fn list_router_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let tenants = lookup::tenant_names_with_network_or_router(ctx)?.into_iter();
-    Ok(box_objects(
+    Ok(box_as_reconciled_objects(
         tenants.map(ConvergeComponentId::Router).map(Ok),
     ))
 }
@@ -82,7 +85,7 @@ impl ReconciledObject for ConvergeComponentId {
     }
 
     fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(netpipe_tenants::plan_convergence(ctx, self)?.into_shell_commands())
+        Ok(netpipe_tenants::plan_component_convergence(ctx, self)?.into_shell_commands())
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
@@ -154,7 +157,7 @@ fn router_watch_keys(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) ->
         return all;
     };
     // `lan` and `host` follow the host's addresses.
-    if access::has_table(ctx, tenant).unwrap_or(true) {
+    if access::router_has_access_table(ctx, tenant).unwrap_or(true) {
         all.push(WatchKey::Routes);
     }
     all.extend(WatchKey::for_links(

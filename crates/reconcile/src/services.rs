@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::object::{
-    ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey, box_objects,
+    ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey,
+    box_as_reconciled_objects,
 };
 use netpipe_attach::check::DriftChecker;
 use netpipe_attach::services::backend;
@@ -42,7 +43,7 @@ pub(super) fn list_backend_services_not_in_store(ctx: &Context) -> Result<Reconc
             }
         }
     }
-    Ok(box_objects(all))
+    Ok(box_as_reconciled_objects(all))
 }
 
 impl ReconciledObject for MissingService {

@@ -13,7 +13,7 @@ use crate::record::{
 use crate::reservation_note::ReservationNote;
 use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys, veth_index};
 use netpipe_base::Result;
-use netpipe_spec::{IfName, LinkKind, NetworkName, OWNER_MARK_PREFIX, escape_truncated};
+use netpipe_spec::{IfName, LinkKind, NetworkName, OWNER_MARK_PREFIX, escape_and_truncate};
 use netpipe_store::{Compare, Op, RangeRequest, Txn};
 use netpipe_sys::link::Link;
 
@@ -92,21 +92,21 @@ impl AddressRecord {
                 "`{}` on `{}` of host `{}`",
                 owner.ifname,
                 owner.target,
-                escape_truncated(&owner.host)
+                escape_and_truncate(&owner.host)
             ),
             (None, ReservationNote::Docker(host, holder)) => format!(
                 "the container `{}` of Docker on host `{}`",
-                escape_truncated(&holder.name),
-                escape_truncated(host)
+                escape_and_truncate(&holder.name),
+                escape_and_truncate(host)
             ),
             (None, ReservationNote::Service(name)) => {
-                format!("the service `{}`", escape_truncated(name))
+                format!("the service `{}`", escape_and_truncate(name))
             }
             (None, _) => match note.strip_prefix(OWNER_MARK_PREFIX) {
                 Some(holder) if self.is_engine_reservation() => {
-                    format!("`{}` of CNI", escape_truncated(holder))
+                    format!("`{}` of CNI", escape_and_truncate(holder))
                 }
-                Some(holder) => format!("`{}`", escape_truncated(holder)),
+                Some(holder) => format!("`{}`", escape_and_truncate(holder)),
                 None => "a reservation of `netpipe ip reserve`".into(),
             },
         }

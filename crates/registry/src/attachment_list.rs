@@ -51,7 +51,7 @@ impl AttachmentList {
                 Ok(record) => found.records.push(record),
                 Err(error) => found.broken.push(UnreadableAttachment {
                     key: String::from_utf8_lossy(&pair.key).into_owned(),
-                    owner: keys::parse_attachment(&pair.key),
+                    owner: keys::parse_attachment_id(&pair.key),
                     error,
                 }),
             }
@@ -74,7 +74,7 @@ pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
         // Later changes of a record use its own key.
         false => Err(Error::failed(format!(
             "the record `{}` is of another attachment, `{}`",
-            netpipe_spec::escape_truncated(&String::from_utf8_lossy(key)),
+            netpipe_spec::escape_and_truncate(&String::from_utf8_lossy(key)),
             record.owner
         ))
         .with_hint("something else wrote it; delete it if nothing needs it")),
@@ -120,7 +120,7 @@ pub struct AllHostsAttachmentsTunnelsPorts {
     pub broken: Vec<String>,
 }
 
-fn keep_readable_records<T>(all: Vec<Result<T>>, broken: &mut Vec<String>) -> Vec<T> {
+fn keep_readable_and_collect_errors<T>(all: Vec<Result<T>>, broken: &mut Vec<String>) -> Vec<T> {
     let noted = |one: Result<T>| one.map_err(|error| broken.push(error.to_string())).ok();
     all.into_iter().filter_map(noted).collect()
 }
@@ -132,11 +132,11 @@ impl Registry<'_> {
             attachments: AttachmentList::from_key_values(
                 &self.kv.get_prefix(&keys::all_attachments_prefix())?,
             ),
-            tunnels: keep_readable_records(
+            tunnels: keep_readable_and_collect_errors(
                 self.list_records(&keys::every_host_tunnels_prefix())?,
                 &mut broken,
             ),
-            ports: keep_readable_records(
+            ports: keep_readable_and_collect_errors(
                 self.list_records(&keys::all_nic_ports_prefix())?,
                 &mut broken,
             ),

@@ -216,7 +216,7 @@ impl Registry<'_> {
             let seen = self.read_compose_reservation(after, &key)?;
             ops.push(Op::put(
                 key.clone(),
-                encode(&build_reservation_record(note, seen.as_ref()))?,
+                encode(&build_ip_reservation_record(note, seen.as_ref()))?,
             ));
             compares.push(match seen {
                 Some(seen) => seen.unchanged_guard(),
@@ -269,7 +269,7 @@ impl Registry<'_> {
 }
 
 /// The record of a reserved address. An existing reservation gets the new note and keeps its owner.
-fn build_reservation_record(note: &str, seen: Option<&VersionedAddressRecord>) -> AddressRecord {
+fn build_ip_reservation_record(note: &str, seen: Option<&VersionedAddressRecord>) -> AddressRecord {
     let held = AddressRecord::new_reservation(Some(note.to_owned()));
     match seen.and_then(|seen| seen.held.owner.as_ref()) {
         Some(owner) => held.with_borrower(owner),

@@ -11,7 +11,7 @@ use crate::record::decode;
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
-    FabricTransport, HexBytes32, NetworkName, ServiceName, escape_truncated, join_with_commas,
+    FabricTransport, HexBytes32, NetworkName, ServiceName, escape_and_truncate, join_with_commas,
 };
 use netpipe_store::Kv;
 
@@ -141,8 +141,9 @@ pub fn get_and_decode_by_key<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Re
 }
 
 /// The readable tokens, by the digests of their secrets.
-pub fn list_tokens(kv: &dyn Kv) -> Result<Vec<(HexBytes32, JoinTokenRecord)>> {
-    Registry::new(kv, "").list_readable_records(&keys::tokens_prefix(), keys::parse_token)
+pub fn list_join_tokens(kv: &dyn Kv) -> Result<Vec<(HexBytes32, JoinTokenRecord)>> {
+    Registry::new(kv, "")
+        .list_readable_records(&keys::join_tokens_prefix(), keys::parse_join_token_digest)
 }
 
 /// The hosts of a fabric by their names. A record that cannot be read is left out.
@@ -200,7 +201,7 @@ impl FabricHosts {
         let hosts = join_with_commas(
             older
                 .iter()
-                .map(|host| format!("`{}`", escape_truncated(host))),
+                .map(|host| format!("`{}`", escape_and_truncate(host))),
         );
         Err(Error::conflict(format!(
             "network `{network}` can have neither default access lists nor an exit: an earlier release \
@@ -219,7 +220,7 @@ impl FabricHosts {
         let hosts = join_with_commas(
             older
                 .iter()
-                .map(|host| format!("`{}`", escape_truncated(host))),
+                .map(|host| format!("`{}`", escape_and_truncate(host))),
         );
         Err(Error::conflict(format!(
             "service `{service}` cannot work on all hosts: an earlier release of netpipe runs on {hosts}"

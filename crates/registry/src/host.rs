@@ -60,20 +60,20 @@ impl AgentRecord {
 }
 
 /// The key and the value by which others know of an agent that starts now.
-pub fn build_agent_key_value(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+pub fn build_running_agent_key_value(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     let record = AgentRecord {
         boot: Some(boot.to_owned()),
         confirms: true,
         ..AgentRecord::new(unix_now_secs(), env!("CARGO_PKG_VERSION").into())
     };
-    Ok((keys::agent_key(host), encode(&record)?))
+    Ok((keys::running_agent_key(host), encode(&record)?))
 }
 
 /// The agents that run, by the names of their hosts.
 pub fn list_running_agents(kv: &dyn Kv) -> Result<BTreeMap<String, AgentRecord>> {
-    let found = kv.get_prefix(&keys::agents_prefix())?.into_iter();
+    let found = kv.get_prefix(&keys::running_agents_prefix())?.into_iter();
     let agents = found.filter_map(|pair| {
-        let host = keys::parse_agent(&pair.key)?;
+        let host = keys::parse_agent_key_host(&pair.key)?;
         // It runs, whatever else a later release says of it.
         let agent = decode(&pair.key, &pair.value).unwrap_or_default();
         Some((host, agent))
@@ -88,7 +88,7 @@ pub fn list_host_names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
         let mut request = RangeRequest::for_prefix(prefix.clone()).with_limit(1);
         // From the first key of one host to the first of the next.
         while let Some(pair) = kv.range(&request)?.kvs.into_iter().next() {
-            let Some((host, own)) = keys::parse_host(&prefix, &pair.key) else {
+            let Some((host, own)) = keys::parse_host_name_and_prefix(&prefix, &pair.key) else {
                 break;
             };
             names.insert(host);
@@ -134,7 +134,7 @@ impl Registry<'_> {
         };
         let prefix = keys::host_machine_ids_prefix();
         let hosts = self.kv.get_prefix(&prefix)?.into_iter().filter_map(|pair| {
-            let (host, _) = keys::parse_host(&prefix, &pair.key)?;
+            let (host, _) = keys::parse_host_name_and_prefix(&prefix, &pair.key)?;
             let record: HostMachineIdRecord = decode(&pair.key, &pair.value).ok()?;
             Some((
                 keys::host_link_users_prefix(&host),

@@ -19,7 +19,7 @@ use crate::segment::Segment;
 use crate::tunnel::TunnelRecord;
 use crate::{Registry, keys};
 use netpipe_base::Result;
-use netpipe_spec::{IfName, NetworkName, escape_truncated};
+use netpipe_spec::{IfName, NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Txn};
 
 /// The kind of record that lists an address.
@@ -112,7 +112,7 @@ impl fmt::Display for HostLinkId {
             f,
             "{kind} `{}` of host `{}`",
             self.name,
-            escape_truncated(&self.host)
+            escape_and_truncate(&self.host)
         )
     }
 }
@@ -180,9 +180,9 @@ fn are_tunnel_peers(one: &TunnelRecord, other: &TunnelRecord) -> bool {
 impl Registry<'_> {
     fn read_host_link_records(&self) -> Result<Vec<KeyValue>> {
         let kinds = [
-            keys::bridges_prefix,
+            keys::one_host_bridges_prefix,
             keys::host_nic_ports_prefix,
-            keys::tunnels_prefix,
+            keys::one_host_tunnels_prefix,
         ];
         self.read_ranges(kinds.map(|prefix| RangeRequest::for_prefix(prefix(self.host))))
     }
@@ -245,7 +245,8 @@ impl Registry<'_> {
     /// Whether recorded tunnels connect the links of two hosts.
     pub fn are_connected_by_tunnel(&self, one: &HostLinkId, other: &HostLinkId) -> Result<bool> {
         let tunnels = |of: &HostLinkId| -> Result<Vec<TunnelRecord>> {
-            let all = self.list_records::<TunnelRecord>(&keys::tunnels_prefix(&of.host))?;
+            let all =
+                self.list_records::<TunnelRecord>(&keys::one_host_tunnels_prefix(&of.host))?;
             let leads_there = |tunnel: &TunnelRecord| {
                 let link = tunnel.bridge.as_ref().unwrap_or(&tunnel.name);
                 self.canonical_segment(&Segment::new(link, tunnel.vlan))

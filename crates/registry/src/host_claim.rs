@@ -41,7 +41,7 @@ impl StoredHostRegistration {
     pub fn read(kv: &dyn Kv, host: &str) -> Result<Self> {
         let keys = [
             keys::host_machine_id_key(host),
-            keys::agent_key(host),
+            keys::running_agent_key(host),
             keys::host_last_write_key(host),
             keys::last_restore_key(),
         ];

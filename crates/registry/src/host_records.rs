@@ -69,7 +69,7 @@ pub fn get_given_keys_in_batches(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<Ke
 
 /// The records of a host with its addresses, all networks and services, and the revision that they are of. No
 /// record leads to the addresses that its engines have reserved: they are looked for among `others`.
-pub fn read_host_records(
+pub fn read_records_for_local_copy(
     kv: &dyn Kv,
     host: &str,
     others: &BTreeSet<Vec<u8>>,
@@ -128,7 +128,7 @@ pub fn is_reserved_by_host(host: &str, held: &AddressRecord) -> bool {
         .is_some_and(|note| note.starts_with(&reservation_comment_prefix_for_host(host)))
 }
 
-/// What [`read_host_records`] would give differently from a copy, as far as that can be found cheaply.
+/// What [`read_records_for_local_copy`] would give differently from a copy, as far as that can be found cheaply.
 pub struct LocalCopyDelta {
     pub revision: Revision,
     /// The new value of each key; `None` if it goes.
@@ -140,7 +140,7 @@ pub struct LocalCopyDelta {
 impl LocalCopyDelta {
     /// Reads what was written after the revision `since` of a copy. A revision shows no deletion, and
     /// a host's addresses lie among those of all others: `touched` are the keys to look at for these.
-    /// `None` if only [`read_host_records`] can bring the copy up to date.
+    /// `None` if only [`read_records_for_local_copy`] can bring the copy up to date.
     pub fn read(
         shared: &dyn Kv,
         copy: &dyn Kv,
@@ -235,7 +235,7 @@ pub fn find_unsynced_keys(
 fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
     let attachments = pairs
         .iter()
-        .filter(|pair| keys::parse_attachment(&pair.key).is_some());
+        .filter(|pair| keys::parse_attachment_id(&pair.key).is_some());
     let records = attachments.map(|pair| decode::<AttachmentRecord>(&pair.key, &pair.value));
     let of_links = pairs
         .iter()
@@ -249,14 +249,14 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
 
 /// The key of the record that a key belongs to: an attachment changes together with its addresses
 /// and with its entries in the indices.
-pub fn owning_record_key(key: &[u8], value: &[u8]) -> Vec<u8> {
+pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
     if let Ok(AddressRecord {
         holder: Some(link), ..
     }) = decode(key, value)
     {
         return link.record_key();
     }
-    let owner = keys::parse_attachment(key).or_else(|| keys::parse_link_user(key));
+    let owner = keys::parse_attachment_id(key).or_else(|| keys::parse_link_user(key));
     let owner = owner.or_else(|| decode::<AddressRecord>(key, value).ok()?.owner);
     owner.map_or_else(|| key.to_vec(), |owner| keys::attachment_key(&owner))
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crate::record::{AddressRecord, decode};
 use crate::{Registry, host, keys};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{NetworkName, escape_truncated};
+use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, Op, Txn};
 
 /// What the store has of a host.
@@ -28,7 +28,7 @@ impl HostRecordsToRemove {
 }
 
 fn host_running_error(host: &str) -> Error {
-    let host = escape_truncated(host);
+    let host = escape_and_truncate(host);
     Error::conflict(format!("host `{host}` is running: its agent holds a lease"))
         .with_hint("shut it down first; a lease ends 10 seconds after its agent")
         .with_hint(format!(
@@ -38,7 +38,7 @@ fn host_running_error(host: &str) -> Error {
 
 /// The hint for what another host holds.
 pub fn host_del_hint(host: &str) -> String {
-    let host = escape_truncated(host);
+    let host = escape_and_truncate(host);
     format!(
         "if host `{host}` was removed permanently, free all that it had: netpipe host del {host}"
     )
@@ -50,7 +50,7 @@ impl Registry<'_> {
     /// # Errors
     /// A usage error for this host, a conflict for one whose agent runs.
     pub fn records_of_stopped_host(&self, host: &str) -> Result<HostRecordsToRemove> {
-        if host != self.host && self.kv.get(&keys::agent_key(host))?.is_some() {
+        if host != self.host && self.kv.get(&keys::running_agent_key(host))?.is_some() {
             return Err(host_running_error(host));
         }
         self.records_of_other_host(host)
@@ -59,7 +59,7 @@ impl Registry<'_> {
     /// The same, whether or not the host's agent runs.
     pub fn records_of_other_host(&self, host: &str) -> Result<HostRecordsToRemove> {
         if host == self.host {
-            return Err(Error::usage(format!("`{}` is this host", escape_truncated(host)))
+            return Err(Error::usage(format!("`{}` is this host", escape_and_truncate(host)))
                 .with_hint("run this on another host once this one is off; `netpipe detach` frees one link"));
         }
         let mut estate = HostRecordsToRemove {
@@ -69,7 +69,7 @@ impl Registry<'_> {
         for prefix in keys::host_record_prefixes(host) {
             let pairs = self.kv.get_prefix(&prefix)?.into_iter();
             let records = pairs.filter(|pair| !keys::is_index_key(&pair.key));
-            let named = records.filter_map(|pair| keys::parse_kind_and_name(&pair.key));
+            let named = records.filter_map(|pair| keys::parse_record_kind_and_name(&pair.key));
             estate.records.extend(named);
         }
         for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
@@ -99,7 +99,7 @@ impl Registry<'_> {
             keys::drained_host_key,
         ]
         .map(|key| Op::delete(key(host)));
-        let is_off = Txn::when([Compare::key_missing(keys::agent_key(host))]);
+        let is_off = Txn::when([Compare::key_missing(keys::running_agent_key(host))]);
         let txn = is_off.then(records.into_iter().chain(own));
         if !self.kv.txn(&txn)?.succeeded {
             return Err(host_running_error(host));

@@ -68,7 +68,7 @@ pub fn republish_host_records(kv: &dyn Kv, known: &LocalRecordSnapshot<'_>) -> R
 
 /// Adds the entries of the addresses that bridges, ports and tunnels list. An earlier release wrote none,
 /// and another host may have added them.
-pub fn add_host_address_entries(pairs: &mut KeyValueMap) -> Result<()> {
+pub fn insert_host_link_ips_into_map(pairs: &mut KeyValueMap) -> Result<()> {
     let listed = pairs.iter().flat_map(|(key, value)| {
         host_address::ips_in_bridge_port_or_tunnel_record(&KeyValue {
             key: key.clone(),
@@ -89,7 +89,7 @@ pub fn read_records_to_republish(
     host: &str,
     addresses: Option<Vec<Vec<u8>>>,
 ) -> Result<KeyValueMap> {
-    let (_, mut pairs) = host_records::read_host_records(kv, host, &BTreeSet::new())?;
+    let (_, mut pairs) = host_records::read_records_for_local_copy(kv, host, &BTreeSet::new())?;
     let more = match addresses {
         Some(keys) => host_records::get_given_keys_in_batches(kv, &keys)?,
         None => kv.get_prefix(&keys::all_addresses_prefix())?,

@@ -8,7 +8,7 @@ use crate::host_address::HostAddress;
 use crate::record::{decode, encode};
 use crate::{Registry, concurrent_change_error};
 use netpipe_base::{Error, Result};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_store::{Compare, KeyValue, Op, Txn};
 
 pub trait KeyedRecord: Serialize + DeserializeOwned {
@@ -41,7 +41,7 @@ pub(super) fn decode_and_verify_key<T: KeyedRecord>(pair: &KeyValue) -> Result<T
         true => Ok(record),
         false => Err(Error::failed(format!(
             "the record `{}` is of another place",
-            escape_truncated(&String::from_utf8_lossy(&pair.key))
+            escape_and_truncate(&String::from_utf8_lossy(&pair.key))
         ))
         .with_hint("something else wrote it; delete it if nothing needs it")),
     }

@@ -98,7 +98,7 @@ pub fn parse_applied_key_host(key: &[u8]) -> Option<String> {
 }
 
 /// The kind of a host's record, and the parts of its key after the host.
-pub fn parse_kind_and_name(key: &[u8]) -> Option<(String, String)> {
+pub fn parse_record_kind_and_name(key: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(key)
         .ok()?
         .strip_prefix(ROOT_PREFIX)?
@@ -148,7 +148,7 @@ pub fn host_moved_to_other_store_key(host: &str) -> Vec<u8> {
 pub fn agent_memory_cache_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
     let shared = [
         all_addresses_prefix(),
-        agents_prefix(),
+        running_agents_prefix(),
         networks_prefix(),
         fabric_prefix(),
         all_hosts_marks_and_queries_prefix(),
@@ -167,7 +167,7 @@ pub fn is_index_key(found: &[u8]) -> bool {
 }
 
 /// The host in a key that begins so, and what all keys of that host begin with.
-pub fn parse_host(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
+pub fn parse_host_name_and_prefix(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
     let rest = key.strip_prefix(prefix)?;
     let part = rest.split(|byte| *byte == b'/').next()?;
     let host = std::str::from_utf8(part).ok()?;
@@ -184,15 +184,15 @@ pub fn host_machine_id_key(host: &str) -> Vec<u8> {
 }
 
 /// The agents that run, of all hosts of a shared store.
-pub fn agents_prefix() -> Vec<u8> {
+pub fn running_agents_prefix() -> Vec<u8> {
     build_key(["agents", ""])
 }
 
-pub fn agent_key(host: &str) -> Vec<u8> {
+pub fn running_agent_key(host: &str) -> Vec<u8> {
     build_key(["agents", host])
 }
 
-pub fn parse_agent(key: &[u8]) -> Option<String> {
+pub fn parse_agent_key_host(key: &[u8]) -> Option<String> {
     let [host] = split_key(key, "agents")?;
     Some(host)
 }
@@ -259,16 +259,16 @@ pub fn parse_removed_host_digest(key: &[u8]) -> Option<HexBytes32> {
     digest.parse().ok().filter(|_| kind == "removed")
 }
 
-pub fn parse_token(key: &[u8]) -> Option<HexBytes32> {
+pub fn parse_join_token_digest(key: &[u8]) -> Option<HexBytes32> {
     let [digest] = split_key(key, "tokens")?;
     digest.parse().ok()
 }
 
-pub fn tokens_prefix() -> Vec<u8> {
+pub fn join_tokens_prefix() -> Vec<u8> {
     build_key(["tokens", ""])
 }
 
-pub fn token_key(digest: HexBytes32) -> Vec<u8> {
+pub fn join_token_key(digest: HexBytes32) -> Vec<u8> {
     build_key(["tokens", &digest.to_string()])
 }
 
@@ -280,7 +280,7 @@ pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
     (
         [
             host_machine_id_key,
-            agent_key,
+            running_agent_key,
             host_last_write_key,
             vtep_key,
         ]
@@ -404,7 +404,7 @@ pub fn tenant_services_prefix(tenant: &TenantName) -> Vec<u8> {
     build_service_port_or_drain_key("services", [tenant.as_str(), ""])
 }
 
-pub fn parse_service(key: &[u8]) -> Option<(TenantName, ServiceName)> {
+pub fn parse_tenant_and_service_name(key: &[u8]) -> Option<(TenantName, ServiceName)> {
     let [kind, tenant, name] = split_key(key, "addresses")?;
     let both = tenant.parse().ok().zip(name.parse().ok());
     both.filter(|_| kind == ":services")
@@ -446,7 +446,7 @@ pub fn attachment_key(of: &AttachmentId) -> Vec<u8> {
     build_key(["attachments", &of.host, &target, of.ifname.as_str()])
 }
 
-pub fn parse_attachment(key: &[u8]) -> Option<AttachmentId> {
+pub fn parse_attachment_id(key: &[u8]) -> Option<AttachmentId> {
     parts_to_attachment_id(split_key(key, "attachments")?)
 }
 
@@ -515,7 +515,7 @@ pub fn all_bridges_prefix() -> Vec<u8> {
 }
 
 /// The bridges of a host that topologies made.
-pub fn bridges_prefix(host: &str) -> Vec<u8> {
+pub fn one_host_bridges_prefix(host: &str) -> Vec<u8> {
     build_key(["bridges", host, ""])
 }
 
@@ -527,7 +527,7 @@ pub fn every_host_tunnels_prefix() -> Vec<u8> {
     build_key(["tunnels", ""])
 }
 
-pub fn tunnels_prefix(host: &str) -> Vec<u8> {
+pub fn one_host_tunnels_prefix(host: &str) -> Vec<u8> {
     build_key(["tunnels", host, ""])
 }
 
@@ -596,9 +596,9 @@ pub fn veth_peer_key(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::{
-        address_key, attachment_key, link_user_key, one_host_attachments_prefix, parse_attachment,
-        parse_host, parse_link_user, parse_network_and_ip, per_host_kind_prefixes,
-        target_attachments_prefix,
+        address_key, attachment_key, link_user_key, one_host_attachments_prefix,
+        parse_attachment_id, parse_host_name_and_prefix, parse_link_user, parse_network_and_ip,
+        per_host_kind_prefixes, target_attachments_prefix,
     };
     use crate::record::AttachmentId;
 
@@ -614,20 +614,23 @@ mod tests {
             key,
             "/netpipe/v1/attachments/a%2Fb/%2Fproc%2F1%2Fns%2Fnet/eth1"
         );
-        assert_eq!(parse_attachment(key.as_bytes()).as_ref(), Some(&owner));
+        assert_eq!(parse_attachment_id(key.as_bytes()).as_ref(), Some(&owner));
         let user = link_user_key(&owner, &"nic0.10".parse().unwrap());
         assert_eq!(parse_link_user(&user), Some(owner));
-        assert_eq!(parse_attachment(format!("{key}/x").as_bytes()), None);
+        assert_eq!(parse_attachment_id(format!("{key}/x").as_bytes()), None);
     }
 
     #[test]
     fn a_host_is_read_from_any_of_its_keys() {
         let [attachments, ..] = per_host_kind_prefixes();
         let key = target_attachments_prefix("a/b", &"web".parse().unwrap());
-        let (host, own) = parse_host(&attachments, &key).unwrap();
+        let (host, own) = parse_host_name_and_prefix(&attachments, &key).unwrap();
         assert_eq!(host, "a/b");
         assert_eq!(own, one_host_attachments_prefix(&host));
-        assert_eq!(parse_host(&attachments, b"/other/key"), None);
+        assert_eq!(
+            parse_host_name_and_prefix(&attachments, b"/other/key"),
+            None
+        );
     }
 
     #[test]

@@ -153,7 +153,7 @@ impl From<AddressConflict> for Error {
 
 /// A link that waits for its engine needs no sync: a power cut removes the link, and its record is written again
 /// once the engine has moved it.
-fn disk_sync_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
+fn disk_sync_mode_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
     match records.iter().all(|record| record.awaits_engine_move()) {
         true => DiskSyncMode::Later,
         false => DiskSyncMode::Now,
@@ -401,7 +401,11 @@ impl<'a> Registry<'a> {
         if all.txn.success.len() + alone.ops.len() < MAX_TXN_OPS {
             all.txn.success.extend(alone.ops);
         }
-        if self.commit_if_unchanged(&all.read, all.txn, disk_sync_for_attachments(&[record]))? {
+        if self.commit_if_unchanged(
+            &all.read,
+            all.txn,
+            disk_sync_mode_for_attachments(&[record]),
+        )? {
             return Ok(Ok(()));
         }
         let Some(network) = &record.network else {
@@ -439,7 +443,7 @@ impl<'a> Registry<'a> {
         if all.txn.success.len() > MAX_TXN_OPS {
             return Ok(false);
         }
-        self.commit_if_unchanged(&all.read, all.txn, disk_sync_for_attachments(records))
+        self.commit_if_unchanged(&all.read, all.txn, disk_sync_mode_for_attachments(records))
     }
 
     pub fn activate_attachments(

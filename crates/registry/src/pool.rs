@@ -256,10 +256,10 @@ fn allocatable_addresses(
         last: subnet.broadcast(),
     };
     let ranges = if mine.is_empty() { vec![whole] } else { mine };
-    ranges.into_iter().flat_map(iter_range)
+    ranges.into_iter().flat_map(iter_ips_in_range)
 }
 
-fn iter_range(range: AddressRange) -> Box<dyn DoubleEndedIterator<Item = IpAddr>> {
+fn iter_ips_in_range(range: AddressRange) -> Box<dyn DoubleEndedIterator<Item = IpAddr>> {
     match (range.first, range.last) {
         (IpAddr::V4(first), IpAddr::V4(last)) => Box::new(
             (first.to_bits()..=last.to_bits()).map(|bits| Ipv4Addr::from_bits(bits).into()),

@@ -112,7 +112,7 @@ impl AttachmentFilter<'_> {
 
     /// The attachment in a key and its value, if it is readable and has this property.
     pub fn decode_if_matches(self, key: &[u8], value: &[u8]) -> Option<AttachmentRecord> {
-        let record = contains_text(value, &self.json_search_text())
+        let record = raw_json_contains(value, &self.json_search_text())
             .then(|| decode_attachment(key, value))?;
         record.ok().filter(|record| self.matches(record))
     }
@@ -124,25 +124,29 @@ fn escape_json(text: &str) -> String {
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-fn contains_text(value: &[u8], word: &str) -> bool {
+fn raw_json_contains(value: &[u8], word: &str) -> bool {
     std::str::from_utf8(value).is_ok_and(|text| text.contains(word))
 }
 
 /// Tells without decoding that most attachments are no backends.
 pub fn may_be_service_backend(value: &[u8]) -> bool {
-    contains_text(value, &AttachmentFilter::Services.json_search_text())
+    raw_json_contains(value, &AttachmentFilter::Services.json_search_text())
 }
 
 /// The same for listings.
 pub fn may_have_discovery_listing(value: &[u8]) -> bool {
-    contains_text(value, &AttachmentFilter::Listing.json_search_text())
+    raw_json_contains(value, &AttachmentFilter::Listing.json_search_text())
 }
 
 impl Registry<'_> {
     /// This host's readable attachments that have any of these properties.
     pub fn find_attachments(&self, any: &[AttachmentFilter<'_>]) -> Result<Vec<AttachmentRecord>> {
         let words = Vec::from_iter(any.iter().map(|one| one.json_search_text()));
-        let may_match = |pair: &KeyValue| words.iter().any(|word| contains_text(&pair.value, word));
+        let may_match = |pair: &KeyValue| {
+            words
+                .iter()
+                .any(|word| raw_json_contains(&pair.value, word))
+        };
         let accepts = |record: &AttachmentRecord| any.iter().any(|one| one.matches(record));
         self.search_attachments(&may_match, &accepts, usize::MAX)
     }
@@ -150,7 +154,7 @@ impl Registry<'_> {
     /// Whether [`Registry::find_attachments`] would find an attachment. The search ends at the first.
     pub fn has_matching_attachment(&self, having: AttachmentFilter<'_>) -> Result<bool> {
         let word = having.json_search_text();
-        let may_match = |pair: &KeyValue| contains_text(&pair.value, &word);
+        let may_match = |pair: &KeyValue| raw_json_contains(&pair.value, &word);
         let first = self.search_attachments(&may_match, &|record| having.matches(record), 1)?;
         Ok(!first.is_empty())
     }
@@ -165,7 +169,7 @@ impl Registry<'_> {
     pub fn port_publishers_on_all_hosts(&self) -> Result<AttachmentList> {
         let having = AttachmentFilter::PublishedPorts;
         let mut pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
-        pairs.retain(|pair| contains_text(&pair.value, &having.json_search_text()));
+        pairs.retain(|pair| raw_json_contains(&pair.value, &having.json_search_text()));
         let mut all = AttachmentList::from_key_values(&pairs);
         all.records.retain(|it| having.matches(it) && !it.detaching);
         Ok(all)
@@ -210,7 +214,7 @@ impl Registry<'_> {
         let word = having.json_search_text();
         let mut members = Vec::new();
         for pair in self.kv.get_prefix(&keys::all_attachments_prefix())? {
-            if contains_text(&pair.value, &word) {
+            if raw_json_contains(&pair.value, &word) {
                 members.push(decode_attachment(&pair.key, &pair.value)?);
             }
         }
@@ -295,7 +299,7 @@ impl Registry<'_> {
                 .get_prefix(&keys::network_addresses_prefix(network))?,
         };
         let word = escape_json(name);
-        pairs.retain(|pair| asked.is_some() || contains_text(&pair.value, &word));
+        pairs.retain(|pair| asked.is_some() || raw_json_contains(&pair.value, &word));
         Ok(pairs.into_iter().filter_map(move |pair| {
             let (_, ip) = keys::parse_network_and_ip(&pair.key)?;
             let note = decode::<AddressRecord>(&pair.key, &pair.value).ok()?.note?;

@@ -16,7 +16,7 @@ use crate::sharing::SharedObjectOwnership;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_spec::{
     IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX, StoreId, Target, TopologyName,
-    escape_truncated,
+    escape_and_truncate,
 };
 
 /// In which network namespace a link is, or a step happens.
@@ -140,7 +140,7 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
     struct VersionField {
         version: u32,
     }
-    let name = || escape_truncated(&String::from_utf8_lossy(key));
+    let name = || escape_and_truncate(&String::from_utf8_lossy(key));
     let unreadable = |error| {
         Error::failed(format!("the record `{}` is not netpipe's", name()))
             .with_cause(error)

@@ -66,11 +66,11 @@ impl<'a> RecordChange<'a> {
             Self::Address(network, ip, plain.with_record_type())
         } else if let Some(name) = keys::parse_network_name(key) {
             Self::Network(name, plain.with_record_type())
-        } else if let Some(id) = keys::parse_service(key) {
+        } else if let Some(id) = keys::parse_tenant_and_service_name(key) {
             Self::Service(id, plain.with_record_type())
         } else if let Some(host) = keys::parse_drained_host(key) {
             Self::Drain(host, plain)
-        } else if let Some(host) = keys::parse_agent(key) {
+        } else if let Some(host) = keys::parse_agent_key_host(key) {
             Self::Agent(host, plain.with_record_type())
         } else if key == keys::fabric_ports_key() {
             Self::FabricPorts

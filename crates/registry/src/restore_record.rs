@@ -72,7 +72,7 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
     // The client may add a mark of its own, which must not be in a transaction that deletes it.
     for prefix in [
         keys::all_hosts_marks_and_queries_prefix(),
-        keys::agents_prefix(),
+        keys::running_agents_prefix(),
     ] {
         for pair in kv.get_prefix(&prefix)? {
             if !pair.key.starts_with(&keys::host_last_write_key("@")) {

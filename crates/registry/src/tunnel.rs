@@ -220,7 +220,7 @@ pub fn is_tunnel_mark(mark: &str) -> bool {
 impl Registry<'_> {
     /// The tunnels of this host, each that cannot be read with its name for itself.
     pub fn tunnel_record_results(&self) -> Result<Vec<Result<TunnelRecord, (String, Error)>>> {
-        let prefix = keys::tunnels_prefix(self.host);
+        let prefix = keys::one_host_tunnels_prefix(self.host);
         let named = |pair: &KeyValue| {
             let name = pair.key.get(prefix.len()..).unwrap_or_default();
             String::from_utf8_lossy(name).into_owned()

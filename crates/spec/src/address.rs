@@ -7,7 +7,7 @@ use std::str::FromStr;
 use ipnetwork::IpNetwork;
 
 use crate::ip::{is_ipv6_link_local, max_prefix_length, parse_prefix_length};
-use crate::{escape_truncated, find_similar_name, invalid_value_error, serde_as_text};
+use crate::{escape_and_truncate, find_similar_name, invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The next hop of a default route.
@@ -82,7 +82,7 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
         let longest = max_prefix_length(ip);
         Error::usage(format!(
             "`/{}` is not a prefix length",
-            escape_truncated(length)
+            escape_and_truncate(length)
         ))
         .with_hint(format!(
             "for this family it is a number from 1 to {longest}{masks}"

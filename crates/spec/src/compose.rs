@@ -10,7 +10,7 @@ use ipnetwork::IpNetwork;
 
 use crate::{
     BridgeOptions, IfName, LinkSpec, NetworkName, NetworkSpec, TunnelSpec, VlanId,
-    escape_truncated, invalid_value_error, is_valid_name, validated_string_type,
+    escape_and_truncate, invalid_value_error, is_valid_name, validated_string_type,
 };
 use netpipe_base::{Error, Result};
 
@@ -51,7 +51,7 @@ impl FromStr for IpReservationSpec {
         if let Some(label) = label.filter(|label| !is_label(label)) {
             return Err(Error::usage(format!(
                 "`{}` cannot label an address",
-                escape_truncated(label)
+                escape_and_truncate(label)
             ))
             .with_hint("use 1 to 32 letters, digits, '_' or '-', starting with a letter"));
         }

@@ -113,7 +113,7 @@ serde_as_text!(DhcpClientId);
 bounded_number_type! {
     /// How many seconds a server is waited for: 1 to 3600.
     DhcpTimeout(u32), 1..=3600, "a time to wait for a server",
-    "it is a number of seconds from 1 to 3600", crate::parse_seconds
+    "it is a number of seconds from 1 to 3600", crate::parse_duration_as_seconds
 }
 
 impl Default for DhcpTimeout {

@@ -3,16 +3,16 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use crate::escape_truncated;
+use crate::escape_and_truncate;
 use netpipe_base::Error;
 
 /// The error for a text that is not what it should be: `what`, with an article.
 pub fn invalid_value_error(text: &str, what: impl Display, hint: impl Into<String>) -> Error {
-    Error::usage(format!("`{}` is not {what}", escape_truncated(text))).with_hint(hint)
+    Error::usage(format!("`{}` is not {what}", escape_and_truncate(text))).with_hint(hint)
 }
 
 /// A number in digits alone: neither a sign nor a blank.
-pub fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
+pub fn parse_digits_only_number<T: FromStr>(text: &str) -> Option<T> {
     let good = text.bytes().all(|byte| byte.is_ascii_digit());
     good.then(|| text.parse().ok()).flatten()
 }
@@ -100,13 +100,13 @@ macro_rules! serde_as_text {
 }
 
 /// A time in whole seconds: a bare number, or with units as `90s`, `5m` or `1h30m`.
-pub fn parse_seconds(text: &str) -> Option<u32> {
+pub fn parse_duration_as_seconds(text: &str) -> Option<u32> {
     let with_units = || {
         let time = netpipe_base::duration::parse(text)?;
         let whole = time.subsec_nanos() == 0;
         whole.then(|| time.as_secs().try_into().ok()).flatten()
     };
-    parse_digits(text).or_else(with_units)
+    parse_digits_only_number(text).or_else(with_units)
 }
 
 /// A number type with its bounds, what it is called, and what to write; and what reads it, if
@@ -114,7 +114,7 @@ pub fn parse_seconds(text: &str) -> Option<u32> {
 macro_rules! bounded_number_type {
     ($(#[$doc:meta])* $name:ident($of:ty), $bounds:expr, $what:expr, $hint:expr) => {
         bounded_number_type! {
-            $(#[$doc])* $name($of), $bounds, $what, $hint, $crate::grammar::parse_digits
+            $(#[$doc])* $name($of), $bounds, $what, $hint, $crate::grammar::parse_digits_only_number
         }
     };
     (

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::{IpNetwork, ip_mask_to_prefix};
 
-use crate::{invalid_value_error, parse_digits};
+use crate::{invalid_value_error, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
 /// An address without a prefix length.
@@ -15,7 +15,7 @@ use netpipe_base::{Error, Result};
 pub fn parse_ip(text: &str) -> Result<IpAddr> {
     text.parse().map_err(|_| {
         let bare = text.split_once('/').and_then(|(ip, _)| ip.parse().ok());
-        let hint = match bare.filter(|ip: &IpAddr| *ip != guess_subnet(*ip).network()) {
+        let hint = match bare.filter(|ip: &IpAddr| *ip != guess_subnet_of_bare_ip(*ip).network()) {
             Some(ip) => format!("it takes no prefix length here: write {ip}"),
             None => "write it as 10.0.0.1 or fd00::1".to_owned(),
         };
@@ -29,7 +29,7 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
 /// A usage error that shows how it is written.
 pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
     if let Ok(ip) = text.parse::<IpAddr>() {
-        let likely = guess_subnet(ip);
+        let likely = guess_subnet_of_bare_ip(ip);
         let (network, length) = (likely.network(), likely.prefix());
         return Err(Error::usage(format!(
             "`{ip}` has no prefix length, so it is not a subnet"
@@ -51,7 +51,7 @@ pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
 /// A usage error that shows how it is written.
 pub fn parse_subnet_or_host_destination(text: &str) -> Result<IpNetwork> {
     match text.parse::<IpAddr>() {
-        Ok(ip) if ip != guess_subnet(ip).network() => Ok(ip.into()),
+        Ok(ip) if ip != guess_subnet_of_bare_ip(ip).network() => Ok(ip.into()),
         _ => parse_subnet(text),
     }
 }
@@ -69,9 +69,8 @@ pub fn default_route_prefix(family: IpAddr) -> IpNetwork {
 pub(super) fn parse_prefix_length(ip: IpAddr, text: &str) -> Option<u8> {
     match text.parse::<Ipv4Addr>() {
         Ok(mask) if ip.is_ipv4() => ip_mask_to_prefix(mask.into()).ok(),
-        _ => {
-            parse_digits(text).filter(|number| text.len() <= 3 && *number <= max_prefix_length(ip))
-        }
+        _ => parse_digits_only_number(text)
+            .filter(|number| text.len() <= 3 && *number <= max_prefix_length(ip)),
     }
 }
 
@@ -87,7 +86,7 @@ pub(super) fn is_ipv6_link_local(ip: IpAddr) -> bool {
 }
 
 /// The subnet that somebody means who writes an address alone: zeros at its end stand for hosts.
-fn guess_subnet(ip: IpAddr) -> IpNetwork {
+fn guess_subnet_of_bare_ip(ip: IpAddr) -> IpNetwork {
     let length = match ip {
         IpAddr::V4(v4) => match v4.octets() {
             [_, 0, 0, 0] => 8,

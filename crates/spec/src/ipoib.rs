@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{invalid_value_error, keyword_enum, parse_digits, serde_as_text};
+use crate::{invalid_value_error, keyword_enum, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The bit of a partition key that says full membership; the kernel's IPoIB joins its
@@ -34,7 +34,7 @@ impl FromStr for Pkey {
                 u16::from_str_radix(hex, 16).ok()
             }
             Some(_) => None,
-            None => parse_digits(text),
+            None => parse_digits_only_number(text),
         };
         let number = number.filter(|number| number & !PKEY_FULL_MEMBER_BIT != 0);
         number.map(|number| Self(number | PKEY_FULL_MEMBER_BIT)).ok_or_else(|| {

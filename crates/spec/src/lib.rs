@@ -64,7 +64,7 @@ pub use link_config::{AttachLinkArgs, AttachLinkOptions, AttachmentDiff, option_
 pub use listed_name::{AttachmentSearchTerm, TargetOrSearchTerm};
 pub use mac::{LiteralOrHashedMac, Mac};
 pub use managed_network::{DnsAlias, NetworkRequest, TenantName, VlanIdOrAuto};
-pub use netpipe_base::escape_truncated;
+pub use netpipe_base::escape_and_truncate;
 pub use network::{AddressRange, NetworkName, NetworkSpec, subnets_overlap};
 pub use network_options::NetworkAddOptions;
 pub use nic::{LinkMode, NicSubinterfaceMode};
@@ -91,7 +91,7 @@ pub use vlan_edits::VlanEdits;
 use grammar::{bounded_number_type, keyword_enum, serde_as_text, validated_string_type};
 pub use grammar::{
     comma_list_or_dash, find_similar_name, first_duplicate, invalid_value_error, is_valid_name,
-    join_with_commas, parse_digits, parse_seconds,
+    join_with_commas, parse_digits_only_number, parse_duration_as_seconds,
 };
 
 #[cfg(test)]

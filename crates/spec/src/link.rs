@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::{
-    IfName, Mac, NetworkName, Target, escape_truncated, join_with_commas, keyword_enum,
+    IfName, Mac, NetworkName, Target, escape_and_truncate, join_with_commas, keyword_enum,
     serde_as_text,
 };
 use netpipe_base::{Error, Result};
@@ -89,7 +89,7 @@ impl FromStr for LinkArg {
         }
         // Before the colon of a target there is no kind of link either.
         if text.starts_with('/') || text.contains(':') && text.parse::<Target>().is_ok() {
-            let target = escape_truncated(text);
+            let target = escape_and_truncate(text);
             return Err(
                 Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(
                     "the target comes before the link, as in: netpipe attach {target} br0 …"

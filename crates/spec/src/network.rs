@@ -183,7 +183,7 @@ impl NetworkSpec {
             return Err(Error::usage("a VLAN needs a bridge").with_hint("pass --bridge as well"));
         }
         for (nth, subnet) in self.subnets.iter().enumerate() {
-            check_subnet(*subnet)?;
+            check_subnet_is_valid_for_hosts(*subnet)?;
             let mut before = self.subnets[..nth].iter();
             if let Some(other) = before.find(|other| subnets_overlap(**other, *subnet)) {
                 return Err(
@@ -283,7 +283,7 @@ fn two_gateways_in_subnet_error(subnet: IpNetwork) -> Error {
 }
 
 /// Refuses a subnet with host bits set, or one that no host fits into.
-fn check_subnet(subnet: IpNetwork) -> Result<()> {
+fn check_subnet_is_valid_for_hosts(subnet: IpNetwork) -> Result<()> {
     if subnet.ip() != subnet.network() {
         let (network, length) = (subnet.network(), subnet.prefix());
         return Err(Error::usage(format!("subnet `{subnet}` has host bits set"))

@@ -14,8 +14,8 @@ keyword_enum! {
     NicSubinterfaceMode, "a mode",
     format!(
         "those of macvlan are {}; those of ipvlan {}",
-        format_modes_for_kind(LinkKind::Macvlan),
-        format_modes_for_kind(LinkKind::Ipvlan)
+        format_modes_for_link_kind(LinkKind::Macvlan),
+        format_modes_for_link_kind(LinkKind::Ipvlan)
     ),
     {
         /// macvlan: those of one NIC reach each other.
@@ -72,7 +72,7 @@ impl NicSubinterfaceMode {
 }
 
 /// The modes of a kind of link, for messages.
-fn format_modes_for_kind(kind: LinkKind) -> String {
+fn format_modes_for_link_kind(kind: LinkKind) -> String {
     let own = NicSubinterfaceMode::ALL
         .into_iter()
         .filter(|mode| mode.link_kind() == kind);
@@ -138,7 +138,7 @@ impl AttachLinkOptions {
             ))
             .with_hint(format!(
                 "the modes of {kind} are {}; for that one write LINK as `{}:…`",
-                format_modes_for_kind(kind),
+                format_modes_for_link_kind(kind),
                 mode.link_kind()
             )));
         }

@@ -12,7 +12,7 @@ use clap::builder::ValueParserFactory;
 use clap::{Arg, Args, Command};
 use serde_json::Value;
 
-use crate::{escape_truncated, find_similar_name};
+use crate::{escape_and_truncate, find_similar_name};
 use netpipe_base::{Error, Result};
 
 /// The longest value, in bytes.
@@ -306,7 +306,7 @@ impl DriverOptions {
         let Some(key) = self.values.keys().next() else {
             return Ok(());
         };
-        let error = Error::usage(format!("there is no option `{}`", escape_truncated(key)));
+        let error = Error::usage(format!("there is no option `{}`", escape_and_truncate(key)));
         Err(
             match find_similar_name(key, self.known.iter().map(String::as_str)) {
                 Some(near) => error.with_hint(format!("did you mean `{near}`?")),

@@ -253,7 +253,8 @@ fn pipework_lines_give_valid_requests() {
     ];
     netpipe_fuzz::fuzz_text(1000, &samples, &|line| {
         let words = line.split('|').map(Into::into).collect();
-        let Ok(parsed) = pipework::parse(words).inspect_err(assert_error_printable) else {
+        let Ok(parsed) = pipework::parse_command_line(words).inspect_err(assert_error_printable)
+        else {
             return;
         };
         parsed

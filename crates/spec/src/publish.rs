@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use crate::ip::is_ipv6_link_local;
-use crate::{invalid_value_error, keyword_enum, parse_digits, serde_as_text};
+use crate::{invalid_value_error, keyword_enum, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The most ports of one attachment. Each is an element in the kernel's maps.
@@ -174,7 +174,10 @@ impl PortMapping {
 /// The first port and the number of ports.
 fn parse_port_range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last): (u16, u16) = (parse_digits(first)?, parse_digits(last)?);
+    let (first, last): (u16, u16) = (
+        parse_digits_only_number(first)?,
+        parse_digits_only_number(last)?,
+    );
     (0 < first && first <= last).then(|| (first, last - first + 1))
 }
 

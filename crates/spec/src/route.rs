@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
-use crate::{escape_truncated, invalid_value_error, parse_digits, serde_as_text};
+use crate::{escape_and_truncate, invalid_value_error, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The tables that the kernel's own rules use: none, `default`, `main` and `local`
@@ -58,7 +58,8 @@ impl RouteSpec {
             let hint = "write DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]";
             invalid_value_error(part, format_args!("{what} of a route"), hint)
         };
-        let bytes = |number: &str| parse_digits::<u16>(number).filter(|bytes| *bytes > 0);
+        let bytes =
+            |number: &str| parse_digits_only_number::<u16>(number).filter(|bytes| *bytes > 0);
         match part.split_once('=') {
             Some(("via", ip)) if self.via.is_none() => {
                 self.via = Some(ip.parse().map_err(|_| bad("a gateway"))?);
@@ -67,8 +68,8 @@ impl RouteSpec {
                 self.metric = Some(number.parse().map_err(|_| bad("a metric"))?);
             }
             Some(("table", number)) if self.table.is_none() => {
-                let table =
-                    parse_digits(number).filter(|table| !RESERVED_ROUTE_TABLES.contains(table));
+                let table = parse_digits_only_number(number)
+                    .filter(|table| !RESERVED_ROUTE_TABLES.contains(table));
                 self.table = Some(table.ok_or_else(|| {
                     bad("the number of a table").replace_hints(
                         "a table has a number from 1 to 252, or above 255: the kernel reserves the \
@@ -149,12 +150,12 @@ impl FromStr for RouteSpec {
         if via.is_ipv4() != route.destination.is_ipv4() {
             return Err(Error::usage(format!(
                 "`{}` mixes address families",
-                escape_truncated(text)
+                escape_and_truncate(text)
             ))
             .with_hint("specify a gateway of the destination's family"));
         }
         if via.is_unspecified() || via.is_multicast() {
-            let text = escape_truncated(text);
+            let text = escape_and_truncate(text);
             return Err(Error::usage(format!(
                 "the gateway of `{text}` is not a host"
             )));

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    HOST_KEYWORD, escape_truncated, first_duplicate, invalid_value_error, is_valid_name,
+    HOST_KEYWORD, escape_and_truncate, first_duplicate, invalid_value_error, is_valid_name,
     join_with_commas, validated_string_type,
 };
 use netpipe_base::{Error, Result};
@@ -103,7 +103,7 @@ impl FromStr for AnnouncedPort {
             Self::is_valid_name(&name).then_some(Self { name, port })
         });
         parsed.ok_or_else(|| {
-            Error::usage(format!("`{}` is no service and its port", escape_truncated(text)))
+            Error::usage(format!("`{}` is no service and its port", escape_and_truncate(text)))
                 .with_hint("write NAME for a service address, or NAME:PORT to announce a port, such as shop:8080")
         })
     }

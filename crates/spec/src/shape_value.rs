@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::RangeBounds;
 use std::str::FromStr;
 
-use crate::{escape_truncated, invalid_value_error, serde_as_text};
+use crate::{escape_and_truncate, invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// Bytes in a second. It is written in bits, of which a byte that is begun is not sent.
@@ -62,7 +62,7 @@ const HUNDRED_PERCENT: u64 = 100_000_000;
 
 /// A decimal number with a unit, in the least unit: digits behind the point that are less than
 /// that are cut.
-fn parse_quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+fn parse_decimal_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit) = text.split_at(end.unwrap_or(text.len()));
     let is_unit = |words: &str| words.split('|').any(|word| word.eq_ignore_ascii_case(unit));
@@ -95,7 +95,7 @@ fn parse_bounded_quantity<T: TryFrom<u64>>(
     what: &str,
     hint: &str,
 ) -> Result<T> {
-    let number = parse_quantity(text, units).filter(|number| bounds.contains(number));
+    let number = parse_decimal_with_unit(text, units).filter(|number| bounds.contains(number));
     let number = number.and_then(|number| number.try_into().ok());
     number.ok_or_else(|| invalid_value_error(text, what, hint))
 }
@@ -105,7 +105,7 @@ fn parse_rate_as_bits_and_bytes(text: &str) -> Option<(BytesPerSecond, BytesPerS
     let text = text.to_ascii_lowercase();
     let mut endings = ["bps", "b/s", "b"].into_iter();
     let number = endings.find_map(|ending| text.strip_suffix(ending))?;
-    let bits = parse_quantity(&format!("{number}bit"), &RATE_UNITS)?;
+    let bits = parse_decimal_with_unit(&format!("{number}bit"), &RATE_UNITS)?;
     Some((BytesPerSecond(bits / 8), BytesPerSecond(bits)))
 }
 
@@ -114,7 +114,7 @@ impl FromStr for BytesPerSecond {
 
     fn from_str(text: &str) -> Result<Self> {
         if let Some((bits, bytes)) = parse_rate_as_bits_and_bytes(text) {
-            let text = escape_truncated(text);
+            let text = escape_and_truncate(text);
             return Err(
                 Error::usage(format!("`{text}` is ambiguous: bits or bytes a second"))
                     .with_hint(format!("write {bits} for bits, or {bytes} for bytes")),
@@ -125,7 +125,7 @@ impl FromStr for BytesPerSecond {
             let rate = rate.to_ascii_lowercase();
             rate.ends_with("bit") || rate.ends_with("bits")
         });
-        let number = parse_quantity(a_second.unwrap_or(text), &RATE_UNITS);
+        let number = parse_decimal_with_unit(a_second.unwrap_or(text), &RATE_UNITS);
         let number = number.filter(|bits| {
             (8 * MIN_RATE_BYTES_PER_SEC..8 * (MAX_RATE_BYTES_PER_SEC + 1)).contains(bits)
         });

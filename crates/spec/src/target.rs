@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use crate::{invalid_value_error, is_valid_name, parse_digits};
+use crate::{invalid_value_error, is_valid_name, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
 /// Where iproute2 keeps named namespaces (ip-netns(8)).
@@ -122,7 +122,7 @@ fn parse_container_target(text: &str) -> Result<Target> {
 }
 
 fn parse_pid_target(text: &str) -> Result<Target> {
-    let pid = parse_digits(text).filter(|pid| (1..=4_194_304).contains(pid));
+    let pid = parse_digits_only_number(text).filter(|pid| (1..=4_194_304).contains(pid));
     let hint = "write it as in `pid:4242`, from 1 to 4194304";
     pid.map(Target::Pid)
         .ok_or_else(|| invalid_value_error(text, "a process id", hint))

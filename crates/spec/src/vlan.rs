@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{invalid_value_error, keyword_enum, parse_digits, serde_as_text};
+use crate::{invalid_value_error, keyword_enum, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The number of a VLAN, 1 to 4094.
@@ -48,11 +48,11 @@ impl FromStr for VlanId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some(id) = parse_digits(text).and_then(Self::new) {
+        if let Some(id) = parse_digits_only_number(text).and_then(Self::new) {
             return Ok(id);
         }
         // IEEE 802.1Q-2018, table 9-2.
-        let why = match parse_digits::<u64>(text) {
+        let why = match parse_digits_only_number::<u64>(text) {
             _ if text.is_empty() => "it is empty",
             Some(0) => "0 means no VLAN",
             Some(4095) => "4095 is reserved",

@@ -39,7 +39,7 @@ impl CertNamesAndExpiry {
 
 /// The certificates of a PEM file, without those that are damaged.
 #[cfg(feature = "etcd")]
-pub fn parse_certificates(pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
+pub fn parse_pem_names_and_expiry(pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
     use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
     CertificateDer::pem_slice_iter(&netpipe_base::strip_bom(pem))
@@ -50,7 +50,7 @@ pub fn parse_certificates(pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
 
 /// A build without the client uses no certificates.
 #[cfg(not(feature = "etcd"))]
-pub fn parse_certificates(_pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
+pub fn parse_pem_names_and_expiry(_pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
     Vec::new()
 }
 

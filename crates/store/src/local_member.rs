@@ -49,7 +49,7 @@ pub fn save_member_urls_and_tls_paths(
 
 /// The way to the store of the member at this socket: the socket first, then the other members.
 /// None if the path cannot be written as a URL.
-pub fn load_client_config(socket: &Path) -> Option<KvClientConfig> {
+pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> {
     let own = KvClientConfig::new([MemberEndpointUrl::from_socket_path(
         &absolute(socket).ok()?,
     )?]);
@@ -85,7 +85,8 @@ pub fn revoked_key_marker_role_name(digest: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::{
-        ClientTlsFiles, host_store_socket_path, load_client_config, save_member_urls_and_tls_paths,
+        ClientTlsFiles, client_config_for_member_socket, host_store_socket_path,
+        save_member_urls_and_tls_paths,
     };
 
     #[test]
@@ -95,7 +96,12 @@ mod tests {
             host_store_socket_path(dir.path()),
             dir.path().join("the ca"),
         );
-        let members = || load_client_config(&socket).unwrap().endpoints.len();
+        let members = || {
+            client_config_for_member_socket(&socket)
+                .unwrap()
+                .endpoints
+                .len()
+        };
         assert_eq!(members(), 1);
         let tls = ClientTlsFiles {
             ca: Some(ca.clone()),
@@ -105,7 +111,10 @@ mod tests {
         assert_eq!(members(), 1);
         std::fs::write(ca, "").unwrap();
         assert_eq!(
-            (members(), load_client_config(&socket).unwrap().tls),
+            (
+                members(),
+                client_config_for_member_socket(&socket).unwrap().tls
+            ),
             (2, tls)
         );
     }

@@ -44,7 +44,7 @@ impl LazyStoreHandle {
             StoreLocation::Host { state_dir, .. }
                 if takeover::is_taken_over_by_member(state_dir) =>
             {
-                let access = local_member::load_client_config(
+                let access = local_member::client_config_for_member_socket(
                     &local_member::host_store_socket_path(state_dir),
                 );
                 Some(access.unwrap_or_else(|| KvClientConfig::new([])))

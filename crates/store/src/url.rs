@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use netpipe_base::{Error, Result, escape_truncated};
+use netpipe_base::{Error, Result, escape_and_truncate};
 
 /// The port of etcd's clients (IANA: etcd-client).
 const DEFAULT_CLIENT_PORT: u16 = 2379;
@@ -125,7 +125,7 @@ impl FromStr for MemberEndpointUrl {
 fn invalid_url_error(text: &str, why: &str) -> Error {
     // A password in it is not repeated.
     let start = text.split_once('@').map_or(text, |_| "…@…");
-    let text = escape_truncated(start);
+    let text = escape_and_truncate(start);
     Error::usage(format!("`{text}` is not a store's URL: {why}")).with_hint(URL_SYNTAX_HINT)
 }
 

@@ -73,7 +73,7 @@ impl ProbeSourceInterface {
 
 /// Asks until all have answered or the time has come.
 /// Nothing of the system is changed.
-pub fn query_neighbours(
+pub fn probe_neighbours_by_arp_or_ndp(
     by: ProbeSourceInterface,
     questions: &[NeighbourQuery],
     end: Instant,

@@ -18,7 +18,7 @@ pub fn v2_and_v1_devices_mount_points() -> io::Result<Vec<PathBuf>> {
         "cgroup" => mount.options.split(',').any(|option| option == "devices"),
         _ => false,
     };
-    let found = list_mounts()?.iter().filter(of_containers);
+    let found = cached_cgroup_mounts()?.iter().filter(of_containers);
     let mut roots: Vec<PathBuf> = found.map(|mount| mount.point.clone()).collect();
     roots.sort_unstable();
     roots.dedup();
@@ -26,7 +26,7 @@ pub fn v2_and_v1_devices_mount_points() -> io::Result<Vec<PathBuf>> {
 }
 
 /// The mounts of all hierarchies. They stay while a program runs, and a host may have thousands of others.
-pub fn list_mounts() -> io::Result<&'static [mounts::MountInfo]> {
+pub fn cached_cgroup_mounts() -> io::Result<&'static [mounts::MountInfo]> {
     static CACHED_MOUNTS: OnceLock<Vec<mounts::MountInfo>> = OnceLock::new();
     if let Some(found) = CACHED_MOUNTS.get() {
         return Ok(found);

@@ -65,7 +65,7 @@ pub enum CgroupControllerMounts {
 
 impl CgroupControllerMounts {
     pub fn find() -> io::Result<Self> {
-        let mounted = cgroup::list_mounts()?;
+        let mounted = cgroup::cached_cgroup_mounts()?;
         let v1 = |name: &str| {
             let mut all = mounted.iter().filter(|mount| mount.kind == "cgroup");
             let found = all.find(|mount| mount.options.split(',').any(|option| option == name));

@@ -82,7 +82,7 @@ pub fn read_table_usage() -> Option<ConntrackUsage> {
 
 /// The size of the table, if it has a limit. The kernel chooses it when it loads the module, which any request
 /// has it do.
-pub fn read_max_entries() -> Option<u32> {
+pub fn load_module_and_read_max_entries() -> Option<u32> {
     let loaded = || {
         let mut socket = NetlinkSocket::open_protocol(NETLINK_NETFILTER).ok()?;
         let _ = socket.send_request(
@@ -142,7 +142,7 @@ fn build_flow_key(body: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The source (0) or the destination (1) of a tuple. IPv4's two attributes come before IPv6's.
-fn tuple_ip(tuple: AttributeReader<'_>, nth: u16) -> Option<IpAddr> {
+fn parse_tuple_src_or_dst_ip(tuple: AttributeReader<'_>, nth: u16) -> Option<IpAddr> {
     let addresses = tuple.find_nested(CTA_TUPLE_IP)?;
     attribute::parse_ip(
         addresses
@@ -157,7 +157,7 @@ fn tuple_socket_addr(tuple: AttributeReader<'_>, nth: u16) -> Option<SocketAddr>
         .find_nested(CTA_TUPLE_PROTO)?
         .find(CTA_PROTO_SRC_PORT + nth)?;
     Some(SocketAddr::new(
-        tuple_ip(tuple, nth)?,
+        parse_tuple_src_or_dst_ip(tuple, nth)?,
         u16::from_be_bytes(*port.first_chunk()?),
     ))
 }
@@ -240,7 +240,8 @@ pub fn delete_flows_by_address(all: &BTreeSet<IpAddr>) -> KernelResult<usize> {
     let read = |body: &[u8]| {
         let entry = AttributeReader(body.get(4..)?);
         let tuples = [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY].into_iter();
-        let mut ends = tuples.filter_map(|kind| tuple_ip(entry.find_nested(kind)?, 0));
+        let mut ends =
+            tuples.filter_map(|kind| parse_tuple_src_or_dst_ip(entry.find_nested(kind)?, 0));
         ends.any(|ip| all.contains(&ip))
             .then(|| build_flow_key(body))?
     };
@@ -258,8 +259,9 @@ pub fn delete_flows_with_stale_snat(
             entry.find_nested(CTA_TUPLE_ORIG)?,
             entry.find_nested(CTA_TUPLE_REPLY)?,
         );
-        let kept = *sources.get(&tuple_ip(first, 0)?)?;
-        let is_stale = tuple_ip(first, 1) == tuple_ip(reply, 0) && tuple_ip(reply, 1) != kept;
+        let kept = *sources.get(&parse_tuple_src_or_dst_ip(first, 0)?)?;
+        let is_stale = parse_tuple_src_or_dst_ip(first, 1) == parse_tuple_src_or_dst_ip(reply, 0)
+            && parse_tuple_src_or_dst_ip(reply, 1) != kept;
         is_stale.then(|| build_flow_key(body))?
     };
     delete_matching_flows(&DUMP_ALL_FILTER, read, Some)

@@ -273,7 +273,7 @@ pub fn send_release(asking: &Dhcp4ClientConfig, held: &Dhcp4Binding, next: Ipv4A
     // Also while what a signal stopped is taken back.
     let uninterrupted = Interrupt::default();
     let end = Instant::now().into_std() + NEXT_HOP_ARP_TIMEOUT;
-    let answers = arp_probe::query_neighbours(
+    let answers = arp_probe::probe_neighbours_by_arp_or_ndp(
         asking.probe_source_interface(),
         &[question],
         end,
@@ -283,7 +283,7 @@ pub fn send_release(asking: &Dhcp4ClientConfig, held: &Dhcp4Binding, next: Ipv4A
     let next = answers.macs.first().copied().unwrap_or(BROADCAST_MAC);
     let options = [(OPTION_SERVER_ID, held.server)];
     let message = build_client_message(asking, DHCPRELEASE, random_xid(), held.address, &options);
-    send_raw_message(asking, next, held.address, held.server, &message)
+    send_message_as_raw_frame(asking, next, held.address, held.server, &message)
 }
 
 /// Tells a server that somebody else has the address that it gave (RFC 2131 section 4.4.4), so
@@ -295,7 +295,7 @@ pub fn send_decline(asking: &Dhcp4ClientConfig, given: &Dhcp4Lease) -> Result<()
         (OPTION_SERVER_ID, given.server),
     ];
     let message = build_client_message(asking, DHCPDECLINE, random_xid(), nobody, &options);
-    send_raw_message(asking, BROADCAST_MAC, nobody, Ipv4Addr::BROADCAST, &message)
+    send_message_as_raw_frame(asking, BROADCAST_MAC, nobody, Ipv4Addr::BROADCAST, &message)
 }
 
 const BROADCAST_MAC: Mac = Mac([0xff; 6]);
@@ -305,7 +305,7 @@ pub(super) fn random_xid() -> u32 {
     RandomState::new().hash_one(()) as u32
 }
 
-fn send_raw_message(
+fn send_message_as_raw_frame(
     asking: &Dhcp4ClientConfig,
     next: Mac,
     from: Ipv4Addr,

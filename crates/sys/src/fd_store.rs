@@ -88,7 +88,7 @@ fn send_fdstore_notification(action: &str, name: &str, fds: &[RawFd]) -> Option<
 }
 
 /// Leaves a descriptor to the successor. All names together must stay below 128 KiB, and none has a colon.
-pub fn store_fd(name: &str, fd: BorrowedFd<'_>) -> StoredFdGuard {
+pub fn store_fd_for_next_process(name: &str, fd: BorrowedFd<'_>) -> StoredFdGuard {
     send_fdstore_notification("FDSTORE", name, &[fd.as_raw_fd()]);
     if let Ok(fd) = fd.try_clone_to_owned() {
         lock_ignoring_poison(&STORED_FDS).insert(
@@ -125,7 +125,7 @@ pub fn claim_or_create_fd<E>(
         return Ok(found);
     }
     let fd = make()?;
-    let kept = store_fd(name, fd.as_fd());
+    let kept = store_fd_for_next_process(name, fd.as_fd());
     Ok((fd, kept))
 }
 

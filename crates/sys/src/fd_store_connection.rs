@@ -30,7 +30,10 @@ impl ConnectionKeptAcrossRestart {
     pub fn register_in_fd_store(prefix: &str, socket: impl Into<OwnedFd>) -> io::Result<Self> {
         let socket = socket.into();
         let name = format!("{prefix}{:x}", nix::sys::stat::fstat(&socket)?.st_ino);
-        Self::from_stored_fd(fd_store::store_fd(&name, socket.as_fd()), socket)
+        Self::from_stored_fd(
+            fd_store::store_fd_for_next_process(&name, socket.as_fd()),
+            socket,
+        )
     }
 
     /// The connections that the former process has left with this prefix.

@@ -44,7 +44,7 @@ fn build_fdb_message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessag
 }
 
 pub fn add_flood_entry(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
-    set_vxlan_entry(netlink, link, Mac(FLOOD_MAC), host)
+    set_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), host)
 }
 
 pub fn delete_flood_entry(
@@ -52,7 +52,7 @@ pub fn delete_flood_entry(
     link: u32,
     host: IpAddr,
 ) -> KernelResult<bool> {
-    delete_vxlan_entry(netlink, link, Mac(FLOOD_MAC), host)
+    delete_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), host)
 }
 
 /// A second flood entry for a host. The kernel tells entries apart by their UDP port, and takes port 0 for the link's
@@ -85,7 +85,7 @@ pub fn delete_duplicate_flood_entry(
 }
 
 /// Has a VXLAN link send the frames for a MAC to that host, and those for everybody to it too.
-pub fn set_vxlan_entry(
+pub fn set_vxlan_remote_for_mac(
     netlink: &mut NetlinkSocket,
     link: u32,
     mac: Mac,
@@ -100,7 +100,7 @@ pub fn set_vxlan_entry(
     netlink.send_change(&message, NLM_F_CREATE | how)
 }
 
-pub fn delete_vxlan_entry(
+pub fn delete_vxlan_remote_for_mac(
     netlink: &mut NetlinkSocket,
     link: u32,
     mac: Mac,
@@ -129,11 +129,11 @@ pub fn delete_learned_from_remote(
     })?;
     learnt
         .into_iter()
-        .try_for_each(|mac| delete_vxlan_entry(netlink, link, mac, host).map(drop))
+        .try_for_each(|mac| delete_vxlan_remote_for_mac(netlink, link, mac, host).map(drop))
 }
 
 /// Makes a bridge forget the MACs that it has learnt on a port.
-pub fn flush_port(netlink: &mut NetlinkSocket, port: u32) -> KernelResult<()> {
+pub fn flush_macs_learned_on_port(netlink: &mut NetlinkSocket, port: u32) -> KernelResult<()> {
     let mut message = LinkMessage::default();
     message.header.index = port;
     message.attributes.push(LinkAttribute::LinkInfo(vec![

@@ -156,7 +156,7 @@ pub struct ScratchNetns {
 }
 
 impl ScratchNetns {
-    /// Enters a namespace from [`crate::netns::create`].
+    /// Enters a namespace from [`crate::netns::create_unnamed`].
     pub fn open(namespace: OwnedFd) -> Result<Self> {
         let namespace = Netns::from_fd(namespace, "the scratch namespace")?;
         let netlink = namespace.run_inside(NetlinkSocket::open)?;
@@ -167,7 +167,8 @@ impl ScratchNetns {
             &mut netlink,
             LinkVeth::new(PARENT_LINK_NAME, "parent1").build(),
         );
-        let parent = made.and_then(|()| link::require_index(&mut netlink, PARENT_LINK_NAME));
+        let parent =
+            made.and_then(|()| link::require_index_by_name(&mut netlink, PARENT_LINK_NAME));
         let parent = parent.unwrap_or_default();
         Ok(Self { netlink, parent })
     }

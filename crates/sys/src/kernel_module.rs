@@ -7,14 +7,14 @@ use std::fs;
 /// tells which that is). None where it is loaded or built in, or there is none.
 pub fn find_unloaded_for_link_kind(kind: &str) -> Option<String> {
     let module = find_module_for_link_kind(&read_depmod_index("alias")?, kind)?.to_owned();
-    (!is_loaded(&read_proc_modules(), &module)).then_some(module)
+    (!is_in_proc_modules(&read_proc_modules(), &module)).then_some(module)
 }
 
 /// The same by the module's own name, which is how the kernel asks for a queueing discipline
 /// (`sch_KIND`, and since 6.8 by the alias `net-sch-KIND`, which that has).
 pub fn is_installed_but_unloaded(module: &str) -> bool {
     read_depmod_index("dep").is_some_and(|all| is_in_modules_dep(&all, module))
-        && !is_loaded(&read_proc_modules(), module)
+        && !is_in_proc_modules(&read_proc_modules(), module)
 }
 
 /// A module, and those that it needs and that are not loaded yet.
@@ -27,7 +27,9 @@ pub fn list_unloaded_with_deps(module: &str) -> Vec<String> {
     let paths = line.unwrap_or(module).split_ascii_whitespace();
     let names = paths.filter_map(|path| path.rsplit('/').next()?.split('.').next());
     let names = names.map(|name| name.replace('-', "_"));
-    names.filter(|name| !is_loaded(&loaded, name)).collect()
+    names
+        .filter(|name| !is_in_proc_modules(&loaded, name))
+        .collect()
 }
 
 /// One of the lists that depmod(8) made for this kernel.
@@ -56,14 +58,14 @@ fn find_module_for_link_kind<'a>(aliases: &'a str, kind: &str) -> Option<&'a str
     })
 }
 
-fn is_loaded(modules: &str, module: &str) -> bool {
+fn is_in_proc_modules(modules: &str, module: &str) -> bool {
     let mut names = modules.lines().map(|line| line.split(' ').next());
     names.any(|name| name == Some(module))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{find_module_for_link_kind, is_in_modules_dep, is_loaded};
+    use super::{find_module_for_link_kind, is_in_modules_dep, is_in_proc_modules};
 
     #[test]
     fn a_kind_is_found_by_its_whole_alias() {
@@ -90,8 +92,8 @@ mod tests {
     #[test]
     fn a_module_is_loaded_by_its_whole_name() {
         let modules = "ip6_gre 1 0 - Live 0x0\nveth 2 0 - Live 0x0\n";
-        assert!(is_loaded(modules, "veth"));
-        assert!(!is_loaded(modules, "gre"));
-        assert!(!is_loaded("", "veth"));
+        assert!(is_in_proc_modules(modules, "veth"));
+        assert!(!is_in_proc_modules(modules, "gre"));
+        assert!(!is_in_proc_modules("", "veth"));
     }
 }

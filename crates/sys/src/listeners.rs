@@ -33,11 +33,11 @@ const TCP_LISTEN: u32 = 10;
 const TCP_BOUND_INACTIVE: u32 = 13;
 
 /// The index of no link. A socket that is bound to it gets no packets, and is in the way of all sockets that are bound
-/// to no link (`inet_bind_conflict`). It marks the sockets of [`reserve_port`], which are no holders.
+/// to no link (`inet_bind_conflict`). It marks the sockets of [`reserve_port_by_binding`], which are no holders.
 const NONEXISTENT_IFINDEX: i32 = i32::MAX;
 
 /// Keeps other programs from binding a port while the socket is open. None if the port is in use.
-pub fn reserve_port(transport: L4Protocol, at: SocketAddr) -> Option<OwnedFd> {
+pub fn reserve_port_by_binding(transport: L4Protocol, at: SocketAddr) -> Option<OwnedFd> {
     match open_bound_socket(transport, at, NONEXISTENT_IFINDEX, false) {
         // A former server's connections may be in TIME_WAIT.
         Err(Errno::EADDRINUSE) if transport == L4Protocol::Tcp => {
@@ -253,7 +253,7 @@ fn describe_socket_process(inode: u32) -> Option<String> {
 mod tests {
     use std::net::UdpSocket;
 
-    use super::{L4Protocol, ListeningSocket, fs, open_bound_socket, reserve_port};
+    use super::{L4Protocol, ListeningSocket, fs, open_bound_socket, reserve_port_by_binding};
 
     #[test]
     #[ignore = "needs root; scripts/test runs it"]
@@ -263,7 +263,10 @@ mod tests {
             for (socket, is_holder) in [
                 (UdpSocket::bind(at).unwrap(), true),
                 (on_loopback.into(), true),
-                (reserve_port(L4Protocol::Udp, at).unwrap().into(), false),
+                (
+                    reserve_port_by_binding(L4Protocol::Udp, at).unwrap().into(),
+                    false,
+                ),
             ] {
                 let own = socket.local_addr().unwrap();
                 let text = fs::read_to_string("/proc/thread-self/net/udp").unwrap();

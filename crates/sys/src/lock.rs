@@ -212,7 +212,7 @@ fn acquire_with_timeout(
         }
     });
     if !interrupt.wait_readable(&done, wait_notice::NOTICE_DELAY)? {
-        report_holder_and_wait(&done, inode, name, interrupt)?;
+        print_holder_and_wait_for_lock(&done, inode, name, interrupt)?;
     }
     match thread.join() {
         Ok(held) => held.map_err(|errno| lock_failed_error(path, errno)),
@@ -224,7 +224,7 @@ fn acquire_with_timeout(
 static TIMED_OUT_HOLDER_PIDS: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
 /// Says who has a lock, and waits until it is free.
-fn report_holder_and_wait(
+fn print_holder_and_wait_for_lock(
     done: &UnixStream,
     inode: u64,
     name: &str,

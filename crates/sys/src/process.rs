@@ -26,7 +26,7 @@ pub fn spawn_self_detached(
     arguments: &[OsString],
     variable: Option<(&str, &str)>,
 ) -> std::io::Result<Child> {
-    let mut command = build_own_binary_command(ParentDeathPolicy::None)?;
+    let mut command = set_cloexec_and_build_self_command(ParentDeathPolicy::None)?;
     command.args(arguments).envs(variable);
     command
         .stdout(Stdio::piped())
@@ -43,7 +43,7 @@ pub enum ParentDeathPolicy {
 
 /// A command for this very program in a session of its own, with nothing of the caller's: no directory, no
 /// descriptor, and no word to systemd.
-pub fn build_own_binary_command(tie: ParentDeathPolicy) -> std::io::Result<Command> {
+pub fn set_cloexec_and_build_self_command(tie: ParentDeathPolicy) -> std::io::Result<Command> {
     set_cloexec_on_open_fds()?;
     // By its name, as `ps` and `pgrep` show it, unless another program has that place by now.
     let path = std::env::current_exe()
@@ -171,7 +171,7 @@ static IS_LONG_RUNNING: AtomicBool = AtomicBool::new(false);
 
 /// Says that this process runs for long. A thread closes its spent sockets then, because a child would
 /// stay as a zombie.
-pub fn mark_long_running() {
+pub fn mark_process_long_running() {
     IS_LONG_RUNNING.store(true, Ordering::Relaxed);
 }
 

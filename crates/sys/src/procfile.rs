@@ -73,7 +73,7 @@ struct FileCacheEntries {
     told: FilesByDirectory<(Instant, String)>,
 }
 
-fn find_cache_entry<'d, T>(
+fn find_cached_file<'d, T>(
     all: &'d FilesByDirectory<T>,
     directory: &Path,
     name: &str,
@@ -134,7 +134,7 @@ impl OpenFileCache {
         }
         let kept = self.lock_for_read();
         // One that cannot be read is of a group that has ended; there may be another by that name.
-        let open = find_cache_entry(&kept.open, directory, name);
+        let open = find_cached_file(&kept.open, directory, name);
         if let Some(Ok(text)) = open.map(|file| read_opened_file(OffsetReader(file, 0))) {
             return text;
         }
@@ -161,7 +161,7 @@ impl OpenFileCache {
         if self.most == 0 {
             return self.read(directory, name);
         }
-        if let Some((at, text)) = find_cache_entry(&self.lock_for_read().told, directory, name)
+        if let Some((at, text)) = find_cached_file(&self.lock_for_read().told, directory, name)
             && at.elapsed() < SETTING_CACHE_TTL
         {
             return text.clone();

@@ -125,7 +125,7 @@ impl fmt::Display for RootQdiscOwnership {
                 write!(
                     f,
                     "{} {:x}:",
-                    netpipe_spec::escape_truncated(kind),
+                    netpipe_spec::escape_and_truncate(kind),
                     handle >> 16
                 )
             }

@@ -52,7 +52,7 @@ impl ProbeLinkAndVlanTag<'_> {
 
 /// Sends a broadcast by each outlet, and returns the position of the first whose link sees the same frame twice more.
 /// Once is no loop: two VLANs may be joined somewhere. `expects_storm` allows a long wait on a busy segment.
-pub fn probe_for_loop(
+pub fn probe_for_broadcast_loop(
     outlets: &[ProbeLinkAndVlanTag<'_>],
     expects_storm: bool,
     interrupt: &Interrupt,

@@ -187,7 +187,7 @@ impl Interrupt {
             self.drain_wakeup_socket();
             if RECEIVED_SIGNAL.load(Ordering::SeqCst) != 0 {
                 // It came in between, and its wake-up may be gone.
-                wake_waiters();
+                send_wakeup_byte();
             }
         }
     }
@@ -217,13 +217,13 @@ fn deadline_to_poll_timeout(end: Option<Instant>, now: Instant) -> PollTimeout {
 extern "C" fn record_signal_and_wake(signal: c_int) {
     let errno = Errno::last_raw();
     RECEIVED_SIGNAL.store(signal, Ordering::SeqCst);
-    wake_waiters();
+    send_wakeup_byte();
     // The code that was interrupted may be about to read its own.
     Errno::set_raw(errno);
 }
 
 /// Wakes who sleeps on the socket; async-signal-safe (signal-safety(7) has send).
-fn wake_waiters() {
+fn send_wakeup_byte() {
     let waker = WAKEUP_FD.load(Ordering::SeqCst);
     // SAFETY: one byte of a static is read. A full socket takes no more, and wakes anyway.
     #[allow(unsafe_code)]

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixDatagram;
 const DAEMON_WARNING_PRIORITY: &str = "<28>";
 
 /// Notes a warning, if there is a log that takes it at once.
-pub fn warn(text: &str) {
+pub fn send_warning(text: &str) {
     let line = format!(
         "{DAEMON_WARNING_PRIORITY}netpipe[{}]: {text}",
         std::process::id()

@@ -116,7 +116,7 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelR
 }
 
 /// Points a tunnel at another host, and keeps its other settings. GRE gets those of `tunnel`.
-pub fn set_remote(
+pub fn set_remote_ip(
     netlink: &mut NetlinkSocket,
     tunnel: &KernelTunnel,
     remote: IpAddr,
@@ -302,7 +302,7 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
 }
 
 /// The encapsulation of a tunnel of which only the kind is known.
-pub const fn empty_encap(kind: TunnelKind) -> TunnelEncapParams {
+pub const fn empty_encap_params(kind: TunnelKind) -> TunnelEncapParams {
     TunnelEncapParams {
         kind,
         local: None,
@@ -316,7 +316,7 @@ pub const fn empty_encap(kind: TunnelKind) -> TunnelEncapParams {
 }
 
 fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
-    let mut encap = empty_encap(kind);
+    let mut encap = empty_encap_params(kind);
     let (mut dev, mut keyed, mut class, mut flags) = (None, false, None, 0);
     for (kind, value) in AttributeReader(data) {
         match kind {
@@ -343,7 +343,7 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
 }
 
 fn parse_vxlan_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
-    let mut encap = empty_encap(TunnelKind::Vxlan);
+    let mut encap = empty_encap_params(TunnelKind::Vxlan);
     let mut dev = None;
     for (kind, value) in AttributeReader(data) {
         match kind {
@@ -362,7 +362,7 @@ fn parse_vxlan_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
 }
 
 fn parse_geneve_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
-    let mut encap = empty_encap(TunnelKind::Geneve);
+    let mut encap = empty_encap_params(TunnelKind::Geneve);
     for (kind, value) in AttributeReader(data) {
         match kind {
             ifla_geneve::ID => encap.id = parse_u32(value),

@@ -12,7 +12,7 @@ const MAX_CMDLINE_ARGS_SHOWN: usize = 4;
 static NOTICE_PRINTER: OnceLock<fn(&str)> = OnceLock::new();
 
 /// Says how people are told.
-pub fn set_printer(tell: fn(&str)) {
+pub fn set_print_callback(tell: fn(&str)) {
     let _ = NOTICE_PRINTER.set(tell);
 }
 
@@ -39,7 +39,7 @@ pub fn describe_process(pid: u32) -> String {
         true => format!("process {pid}"),
         false => format!(
             "`{}` (process {pid})",
-            netpipe_spec::escape_truncated(&words.join(" "))
+            netpipe_spec::escape_and_truncate(&words.join(" "))
         ),
     }
 }

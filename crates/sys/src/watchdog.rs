@@ -93,7 +93,7 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, pause: impl Fn() -> bool
         };
         if missed + ticks >= HANG_LIMIT_CENTISECS + used {
             // Not to the process's own log, whose lock the hung thread may hold.
-            crate::syslog::warn(&format!("process {pid} hangs, and is killed"));
+            crate::syslog::send_warning(&format!("process {pid} hangs, and is killed"));
             (_, last) = (kill(pid, Signal::SIGKILL), None);
         }
     }

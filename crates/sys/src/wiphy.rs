@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 
 use crate::netlink::attribute::{AttributeWriter, find_attribute, parse_u32};
-use crate::netlink::generic::{GENLMSGHDR_BYTES, open_family};
+use crate::netlink::generic::{GENLMSGHDR_BYTES, open_socket_and_resolve_family};
 use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
 
 // From linux/nl80211.h.
@@ -32,7 +32,8 @@ pub struct Nl80211Socket {
 impl Nl80211Socket {
     /// Opens it; none if the kernel has nothing wireless.
     pub fn open() -> KernelResult<Option<Self>> {
-        Ok(open_family("nl80211")?.map(|(netlink, family)| Self { netlink, family }))
+        Ok(open_socket_and_resolve_family("nl80211")?
+            .map(|(netlink, family)| Self { netlink, family }))
     }
 
     pub fn list_interfaces(&mut self) -> KernelResult<Vec<WirelessInterface>> {

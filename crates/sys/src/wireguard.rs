@@ -15,7 +15,7 @@ use netlink_packet_wireguard::{
 use nix::errno::Errno;
 use rtnetlink::LinkWireguard;
 
-use crate::netlink::generic::{GENLMSGHDR_BYTES, open_family};
+use crate::netlink::generic::{GENLMSGHDR_BYTES, open_socket_and_resolve_family};
 use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
 use netpipe_spec::{HexBytes32, IfName};
 
@@ -59,7 +59,7 @@ pub fn add_link_in_other_netns(
     netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }
 
-fn build_request(
+fn build_genl_request(
     family: u16,
     flags: u16,
     command: WireguardCmd,
@@ -73,9 +73,10 @@ fn build_request(
 
 /// Reads a link of the calling thread's namespace.
 pub fn get_device(name: &IfName) -> KernelResult<WireguardDevice> {
-    let (mut netlink, family) = open_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
+    let (mut netlink, family) =
+        open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
     let name = [Attribute::IfName(name.to_string())];
-    let asked = build_request(family, NLM_F_DUMP, WireguardCmd::GetDevice, &name);
+    let asked = build_genl_request(family, NLM_F_DUMP, WireguardCmd::GetDevice, &name);
     let parts = netlink.send_request(asked, |answer| {
         let all = NlasIterator::new(answer.get(GENLMSGHDR_BYTES..)?).flatten();
         Some(Vec::from_iter(all.flat_map(|one| Attribute::parse(&one))))
@@ -164,7 +165,8 @@ pub fn configure_device(
     gone: &[HexBytes32],
     new: &[KernelWireguardPeer],
 ) -> KernelResult<()> {
-    let (mut netlink, family) = open_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
+    let (mut netlink, family) =
+        open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
     let removed = |key: &HexBytes32| {
         let flags = PeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
         WireguardPeer(vec![PeerAttribute::PublicKey(key.0), flags])
@@ -189,7 +191,7 @@ pub fn configure_device(
     let peers = peers.map(|some| vec![Attribute::Peers(some.to_vec())]);
     for mut attributes in [own].into_iter().chain(peers) {
         attributes.push(Attribute::IfName(name.to_string()));
-        let asked = build_request(family, NLM_F_ACK, WireguardCmd::SetDevice, &attributes);
+        let asked = build_genl_request(family, NLM_F_ACK, WireguardCmd::SetDevice, &attributes);
         netlink.send_batch(vec![asked])?;
     }
     Ok(())

@@ -21,14 +21,14 @@ use netpipe_registry::freed_address::FreedIpPreviousOwners;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord, decode};
 use netpipe_registry::{attachment_list, keys};
-use netpipe_spec::{TenantName, escape_truncated};
+use netpipe_spec::{TenantName, escape_and_truncate};
 use netpipe_store::Revision;
 
 /// The revision that each host has applied which has reported at all. A restore deletes the reports.
 const FIRST_REVISION: Revision = 1;
 
 /// The previous holder of an address, and the revision at which a host has forgotten it.
-fn find_previous_owner(
+fn find_previous_owner_of_ip(
     ctx: &Context,
     record: &AttachmentRecord,
     tenant: &TenantName,
@@ -68,7 +68,7 @@ fn hosts_behind_revision(
     progress: &AppliedRevisionsByHost,
     revision: Revision,
 ) -> Result<BTreeMap<u16, String>> {
-    let hosts = mesh::read_hosts(ctx)?.0.into_iter();
+    let hosts = mesh::read_fabric_hosts(ctx)?.0.into_iter();
     let behind = hosts.filter(|(name, _)| {
         *name != ctx.host && progress.revisions_of_host(name).members < revision
     });
@@ -80,7 +80,7 @@ fn hosts_behind_revision(
 fn format_ip_cut_off_from_host(ip: IpAddr, host: &str) -> String {
     format!(
         "{ip} is cut off from host `{}` until that host learns that the address has a new holder",
-        escape_truncated(host)
+        escape_and_truncate(host)
     )
 }
 
@@ -101,7 +101,7 @@ fn warn_of_blocked_agentless_hosts(
 
 /// The blocks of addresses that are in use on this host, in words.
 pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
-    let (mut lines, hosts) = (Vec::new(), mesh::read_hosts(ctx)?.0);
+    let (mut lines, hosts) = (Vec::new(), mesh::read_fabric_hosts(ctx)?.0);
     for (tenant, blocked) in read_reused_ip_blocklist_file(ctx)? {
         for record in ctx
             .registry()?
@@ -133,7 +133,7 @@ pub(crate) fn block_for_lagging_hosts(
     for record in records.iter().filter(|_| ctx.fabric_overlay().is_some()) {
         let kept = Vec::from_iter(record.replaces.iter().flat_map(|it| it.tenant_addresses()));
         for (tenant, ip) in record.tenant_addresses().filter(|it| !kept.contains(it)) {
-            let previous = find_previous_owner(ctx, record, tenant, ip)?;
+            let previous = find_previous_owner_of_ip(ctx, record, tenant, ip)?;
             let Some((holder, revision)) = previous.filter(|(it, _)| !it.is_previous_owner(record))
             else {
                 continue;
@@ -188,7 +188,7 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
         if !blocked.get(tenant).is_some_and(|it| it.contains_key(&ip)) {
             continue;
         }
-        match find_previous_owner(ctx, record, tenant, ip)? {
+        match find_previous_owner_of_ip(ctx, record, tenant, ip)? {
             Some((holder, _)) if holder.is_previous_owner(record) => back.push((tenant, ip)),
             Some((_, revision)) => {
                 let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;

@@ -159,7 +159,7 @@ impl ConvergePlan {
         if both != before {
             NatUndoState::write_or_remove(ctx, both.as_ref())?;
         }
-        apply_with_flow_journal(ctx, self.changes, focus)?;
+        apply_with_flow_cleanup_journal(ctx, self.changes, focus)?;
         if after != both {
             NatUndoState::write_or_remove(ctx, after.as_ref())?;
         }
@@ -168,7 +168,7 @@ impl ConvergePlan {
 }
 
 /// Runs the changes in order. One that could not be planned fails after the others have run.
-fn apply_with_flow_journal(
+fn apply_with_flow_cleanup_journal(
     ctx: &Context,
     changes: Vec<PlannedChange>,
     focus: NetworksWithFatalErrors<'_>,

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::nft::{NAT_TABLE, match_link, regular_chain, rule};
+use crate::nft::{NAT_TABLE, match_ifname, regular_chain, rule};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
@@ -48,7 +48,7 @@ impl ConntrackSizeAndTenantShares {
         let mut rates =
             vec![rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), done())];
         for (uplink, &burst) in &self.larger {
-            let (from, per_minute) = (|| match_link(Source, uplink.as_str()), burst.div_ceil(2));
+            let (from, per_minute) = (|| match_ifname(Source, uplink.as_str()), burst.div_ceil(2));
             rates.push(rule!("above the tenant's rate" => from(), NftExpr::TooFast { per_minute, burst }, above()));
             rates.push(rule!("within the tenant's rate" => from(), done()));
         }

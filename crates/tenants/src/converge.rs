@@ -1,6 +1,6 @@
 //! Brings the hub, the host's NAT and the tenants' routers to the state that the records ask for.
 //!
-//! Callers use [`plan_convergence`] and [`converge`]; nothing else changes a router.
+//! Callers use [`plan_component_convergence`] and [`converge`]; nothing else changes a router.
 //!
 //! Locks are taken in the order links, routes, services. The hub's rules
 //! come before any tunnel, and before NAT, which would let a container send as this host. NAT's rules come before
@@ -99,7 +99,10 @@ pub enum ComparisonDepth {
 }
 
 /// Compares a part with the records. It changes nothing and takes no lock.
-pub fn plan_convergence(ctx: &Context, part: &ConvergeComponentId) -> Result<ConvergePlan> {
+pub fn plan_component_convergence(
+    ctx: &Context,
+    part: &ConvergeComponentId,
+) -> Result<ConvergePlan> {
     plan_convergence_to_depth(ctx, part, ComparisonDepth::Whole)
 }
 
@@ -115,17 +118,19 @@ pub fn plan_convergence_to_depth(
     };
     let served = || lookup::read_managed_networks(ctx);
     Ok(match part {
-        ConvergeComponentId::Hub => hub::compare::plan_hub_changes(ctx)?.into(),
+        ConvergeComponentId::Hub => hub::compare::plan_fabric_hub_netns_changes(ctx)?.into(),
         ConvergeComponentId::Nat => {
             let mut plan = nat::compare::plan_nat_changes(ctx, &served()?, true)?;
-            if flow_cleanup_journal::has_abandoned_entries(ctx) {
+            if flow_cleanup_journal::has_entries_of_dead_processes(ctx) {
                 let line = "an interrupted command has left connections with their old translation";
                 plan.changes
                     .push(PlannedChange::new(line.into(), Vec::new()));
             }
             plan
         }
-        ConvergeComponentId::Member => host_member::compare::plan_host_member_changes(ctx)?.into(),
+        ConvergeComponentId::Member => {
+            host_member::compare::plan_host_filter_and_route_changes(ctx)?.into()
+        }
         ConvergeComponentId::Router(name) => {
             router::compare::plan_router_changes(ctx, &served()?, name, &[], leeway)?.into()
         }
@@ -148,7 +153,7 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
         ConvergeScope::Host => converge_whole_host(ctx),
         ConvergeScope::Part(ConvergeComponentId::Hub) => ctx
             .lock_routes()
-            .and_then(|_lock| hub::compare::converge_hub(ctx)),
+            .and_then(|_lock| hub::compare::converge_fabric_hub_netns(ctx)),
         ConvergeScope::Part(ConvergeComponentId::Nat) => converge_host_nat(ctx, None),
         ConvergeScope::Part(ConvergeComponentId::Member) => {
             host_member::compare::converge_host_member(ctx)
@@ -156,7 +161,7 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
         ConvergeScope::Part(ConvergeComponentId::Router(name)) => {
             converge_nat_and_router(ctx, Some(name), None, &[], RouterCreateOrRemovePolicy::None)
         }
-        ConvergeScope::Leftovers => Ok(converge_routers(
+        ConvergeScope::Leftovers => Ok(converge_tenant_routers_or_warn(
             ctx,
             lookup::list_tenants_with_router(ctx)?,
         )? | converge(ctx, ConvergeScope::HostRouting)?),
@@ -170,7 +175,7 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
                 && converge_nat_and_router(ctx, None, None, &[], RouterCreateOrRemovePolicy::None)?)
         }
         ConvergeScope::ForRequest(request) => ensure_gateway_for_request(ctx, request),
-        ConvergeScope::ForRecord(record) => converge_for_attachment(ctx, record),
+        ConvergeScope::ForRecord(record) => converge_router_and_nat_for_attachment(ctx, record),
         ConvergeScope::HostRouting if nat_undo::state_file_exists(ctx) => {
             Ok(converge_host_nat(ctx, Some(&[]))? | access::converge_host_address_sets(ctx)?)
         }
@@ -183,18 +188,16 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
                 create_missing_routers(ctx, all)? | converge_host_member_if_affected(ctx, all)?;
             let changed = changed
                 | address_reuse::block_for_lagging_hosts(ctx, all)?
-                | access::converge_attachments(ctx, all, true)?;
+                | access::converge_attachment_access_lists(ctx, all, true)?;
             Ok(changed
-                | services::converge_attachments(ctx, all)?
+                | services::sync_services_of_local_attachments(ctx, all)?
                 | converge_port_forwards(ctx, all)?)
         }
-        ConvergeScope::Linked(all) => {
-            Ok(converge_host_member_if_affected(ctx, all)?
-                | services::converge_attachments(ctx, all)?)
-        }
+        ConvergeScope::Linked(all) => Ok(converge_host_member_if_affected(ctx, all)?
+            | services::sync_services_of_local_attachments(ctx, all)?),
         ConvergeScope::Attachments(all) => {
-            let changed = access::converge_attachments(ctx, all, false)?
-                | services::converge_attachments(ctx, all)?;
+            let changed = access::converge_attachment_access_lists(ctx, all, false)?
+                | services::sync_services_of_local_attachments(ctx, all)?;
             Ok(changed
                 | converge_port_forwards(ctx, all)?
                 | converge_host_member_if_affected(ctx, all)?)
@@ -203,13 +206,13 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
             Ok(access::converge_renamed_attachment(ctx, before, after)?
                 | address_reuse::unblock_ip_traffic_if_same_owner(ctx, after)?)
         }
-        ConvergeScope::Backends(all) => services::converge_attachments(ctx, all),
+        ConvergeScope::Backends(all) => services::sync_services_of_local_attachments(ctx, all),
         ConvergeScope::Leaving(record) => services::withdraw_backend(ctx, record),
         ConvergeScope::Services => services::converge_all_routers(ctx),
         ConvergeScope::Mesh(tenant, all) => {
-            let changed = apply_mesh_route_changes(ctx, tenant, all)?
-                | access::apply_remote_name_changes(ctx, tenant, all)?;
-            Ok(changed | services::apply_remote_changes(ctx, tenant, all)?)
+            let changed = update_remote_container_routes(ctx, tenant, all)?
+                | access::apply_remote_container_name_changes(ctx, tenant, all)?;
+            Ok(changed | services::apply_mesh_changes_to_frontends(ctx, tenant, all)?)
         }
     }
 }
@@ -225,7 +228,7 @@ pub fn sync_nat_with_host_routing(ctx: &Context) {
 }
 
 /// Sets the routes among these changes. One that fails does not hold up the others.
-fn apply_mesh_route_changes(
+fn update_remote_container_routes(
     ctx: &Context,
     tenant: &TenantName,
     all: &[MeshChange],
@@ -261,7 +264,7 @@ pub fn wait_for_running_commands(ctx: &Context, part: &ConvergeComponentId) -> R
 
 fn converge_whole_host(ctx: &Context) -> Result<bool> {
     let changed = converge_host_nat(ctx, Some(&[]))?
-        | converge_routers(ctx, lookup::tenant_names_with_network_or_router(ctx)?)?;
+        | converge_tenant_routers_or_warn(ctx, lookup::tenant_names_with_network_or_router(ctx)?)?;
     Ok(changed
         | converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?
         | host_member::compare::converge_host_member(ctx)?)
@@ -277,10 +280,10 @@ fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]
 
 fn converge_docker_host_gateway_dnat(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bool> {
     let _lock = ctx.lock_routes()?;
-    host_member::compare::plan_host_gateway_changes(ctx, left)?.apply(ctx, None)
+    host_member::compare::plan_host_gateway_dnat_changes(ctx, left)?.apply(ctx, None)
 }
 
-fn converge_routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
+fn converge_tenant_routers_or_warn(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
     let mut changed = false;
     for tenant in tenants {
         match converge_nat_and_router(
@@ -357,7 +360,7 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
     for (name, spec) in candidates.into_iter().filter(|(_, spec)| is_meant(spec)) {
         let (served, tenant) = (lookup::read_managed_networks(ctx)?, spec.tenant.as_ref());
         let has_router = tenant.map_or(Ok(true), |name| {
-            router::compare::looks_fully_created(ctx, &served, name)
+            router::compare::router_has_links_and_nft_table(ctx, &served, name)
         })?;
         if !has_router || has_nat_drift(ctx, &served)? {
             changed |= converge_nat_and_router(
@@ -372,7 +375,10 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
     Ok(changed)
 }
 
-fn converge_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+fn converge_router_and_nat_for_attachment(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<bool> {
     let (tenant, network) = (record.tenant.as_ref(), record.network.as_ref());
     let Some(name) = network.filter(|_| tenant.is_some() || nat_undo::state_file_exists(ctx))
     else {
@@ -385,7 +391,11 @@ fn converge_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<b
     // The agent, which has the cache, compares a router at its own events, and not for each of its containers.
     let followed = tenant.filter(|_| ctx.records.config().cache.is_some());
     let seems_whole = |name| {
-        router::compare::looks_fully_created(ctx, &lookup::read_managed_networks(ctx)?, name)
+        router::compare::router_has_links_and_nft_table(
+            ctx,
+            &lookup::read_managed_networks(ctx)?,
+            name,
+        )
     };
     let changed = !followed.map_or(Ok(false), seems_whole)?
         && converge_nat_and_router(
@@ -490,9 +500,9 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
             ctx, &served, tenant, &forwards,
         )?);
     }
-    reservation_sockets::sync_bound_sockets(ctx, &published)?;
+    reservation_sockets::sync_sockets_with_published_ports(ctx, &published)?;
     if nft_diff::read_table(host_member::desired::TABLE_NAME, false)?.is_some() {
-        changes.extend(host_member::compare::plan_host_gateway_changes(ctx, &[])?.changes);
+        changes.extend(host_member::compare::plan_host_gateway_dnat_changes(ctx, &[])?.changes);
     }
     // A router's new rules may depend on those of the host.
     let changed = if changes.iter().any(PlannedChange::writes_nft_table) {
@@ -552,7 +562,7 @@ fn converge_host_nat(ctx: &Context, focus: NetworksWithFatalErrors<'_>) -> Resul
     uplink_addressing::release_range_if_unused(ctx, &served)?;
     drop(locks);
     if has_moved {
-        converge_routers(ctx, lookup::list_tenants_with_router(ctx)?)?;
+        converge_tenant_routers_or_warn(ctx, lookup::list_tenants_with_router(ctx)?)?;
     }
     Ok(changed || has_moved)
 }
@@ -591,7 +601,7 @@ fn apply_tenant_router_changes(
 ) -> Result<bool> {
     let creates_lists = changes.iter().any(PlannedChange::creates_access_table);
     let changed = converge_hub_then_apply_changes(ctx, changes, focus);
-    let caught_up = creates_lists.then(|| access::reconverge_new_table(ctx, tenant));
+    let caught_up = creates_lists.then(|| access::reconverge_new_access_table(ctx, tenant));
     changed.and_then(|changed| caught_up.transpose().map(|_| changed))
 }
 
@@ -601,7 +611,7 @@ fn converge_hub_then_apply_changes(
     focus: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
     if ctx.fabric_overlay().is_some() && !changes.is_empty() {
-        hub::compare::converge_hub(ctx)?;
+        hub::compare::converge_fabric_hub_netns(ctx)?;
     }
     ConvergePlan::from(changes).apply(ctx, focus)
 }
@@ -611,7 +621,8 @@ fn converge_hub_and_nat(
     served: &ManagedNetworks,
     focus: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
-    let mut changed = ctx.fabric_overlay().is_some() && hub::compare::converge_hub(ctx)?;
+    let mut changed =
+        ctx.fabric_overlay().is_some() && hub::compare::converge_fabric_hub_netns(ctx)?;
     changed |= nat::compare::plan_nat_changes(ctx, served, true)?.apply(ctx, focus)?;
     // A bridge that has lost its gateway in the first round need not forward any longer.
     if has_nat_drift(ctx, served)? {

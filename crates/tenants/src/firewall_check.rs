@@ -145,7 +145,7 @@ pub fn check_published_ports(
     for port in &mut record.publish {
         port.fabric = false;
     }
-    check_port_forwards(survey, served, name, served.build_port_forwards(&[record]))
+    collect_port_forward_blockers(survey, served, name, served.build_port_forwards(&[record]))
 }
 
 /// The same for the ports that this host opens for the backends of all hosts.
@@ -166,13 +166,13 @@ pub fn check_ports_published_on_all_hosts(
             ..PortForwardMaps::default()
         };
         if !own.host.is_empty() {
-            check_port_forwards(survey, served, name, own)?;
+            collect_port_forward_blockers(survey, served, name, own)?;
         }
     }
     Ok(())
 }
 
-fn check_port_forwards(
+fn collect_port_forward_blockers(
     survey: &mut FirewallBlockerCollector<'_>,
     served: &ManagedNetworks,
     name: &NetworkName,

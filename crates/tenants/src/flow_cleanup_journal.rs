@@ -98,7 +98,7 @@ fn delete_stale_flows(ctx: &Context, cleanups: &[ConntrackCleanup]) -> Result<()
 }
 
 /// The notes of killed processes, each with its text.
-fn read_abandoned_entries(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+fn read_entries_of_dead_processes(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path());
     let read = |path: PathBuf| {
@@ -116,8 +116,8 @@ fn read_abandoned_entries(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     notes.filter_map(read).collect()
 }
 
-pub(crate) fn has_abandoned_entries(ctx: &Context) -> bool {
-    !read_abandoned_entries(&journal_dir(&ctx.state_dir)).is_empty()
+pub(crate) fn has_entries_of_dead_processes(ctx: &Context) -> bool {
+    !read_entries_of_dead_processes(&journal_dir(&ctx.state_dir)).is_empty()
 }
 
 /// Deletes the flows that killed processes have left. Returns whether there was a note.
@@ -125,7 +125,7 @@ pub fn finish_abandoned_cleanups(ctx: &Context) -> Result<bool> {
     if dry_run::is_enabled() {
         return Ok(false);
     }
-    let notes = read_abandoned_entries(&journal_dir(&ctx.state_dir));
+    let notes = read_entries_of_dead_processes(&journal_dir(&ctx.state_dir));
     for (path, text) in &notes {
         // Nobody else could finish the note of another release.
         let cleanups: Vec<ConntrackCleanup> = serde_json::from_slice(text).unwrap_or_default();
@@ -136,7 +136,7 @@ pub fn finish_abandoned_cleanups(ctx: &Context) -> Result<bool> {
 }
 
 /// Creates the directory, so that the agent can watch it.
-pub fn create_directory(state_dir: &Path) -> Result<PathBuf> {
+pub fn create_journal_dir(state_dir: &Path) -> Result<PathBuf> {
     let directory = journal_dir(state_dir);
     create_private_dir(&directory).or_file_error("create", &directory)?;
     Ok(directory)
@@ -144,19 +144,19 @@ pub fn create_directory(state_dir: &Path) -> Result<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use super::{FlowJournalEntry, read_abandoned_entries};
+    use super::{FlowJournalEntry, read_entries_of_dead_processes};
 
     #[test]
     fn only_a_note_without_its_writer_is_abandoned() {
         let directory = tempfile::tempdir().unwrap();
         let note = FlowJournalEntry::create_locked_file(directory.path(), Vec::new()).unwrap();
-        assert!(read_abandoned_entries(directory.path()).is_empty());
+        assert!(read_entries_of_dead_processes(directory.path()).is_empty());
 
         let left = directory.path().join("killed.json");
         std::fs::copy(&note.path, &left).unwrap();
         drop(note);
         assert_eq!(
-            read_abandoned_entries(directory.path()),
+            read_entries_of_dead_processes(directory.path()),
             [(left, b"[]".to_vec())]
         );
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::change_plan::PlannedChange;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
-use netpipe_lookup::router::find_netns;
+use netpipe_lookup::router::open_named_netns_if_exists;
 use netpipe_plan::router::names;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::{HostOrRouterNetns, RouterStep};
@@ -43,7 +43,10 @@ impl PatchableNftTableDefinition {
         ctx: &Context,
         tenant: &TenantName,
     ) -> Result<Option<OpenNftTable>> {
-        self.open_in_netns(find_netns(&names::router_netns_name(tenant, ctx.store_id()?))?.as_ref())
+        self.open_in_netns(
+            open_named_netns_if_exists(&names::router_netns_name(tenant, ctx.store_id()?))?
+                .as_ref(),
+        )
     }
 
     /// The change that turns the `seen` part of the table into the `wanted` one.

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    ConvergeComponentId, access, lookup, mesh, plan_convergence, router_snapshot, services,
+    ConvergeComponentId, access, lookup, mesh, plan_component_convergence, router_snapshot,
+    services,
 };
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::keys;
-use netpipe_spec::{TenantName, escape_truncated};
+use netpipe_spec::{TenantName, escape_and_truncate};
 
 /// Whether this host's routers have the names and backends of the store.
 pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
@@ -16,7 +17,7 @@ pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
     for tenant in lookup::list_tenants_with_router(ctx)? {
         let differs =
             router_snapshot::with_freshly_read_snapshot(ctx, served.for_tenant(&tenant), |site| {
-                Ok(access::plan_table_change(ctx, site, true)?.is_some()
+                Ok(access::plan_access_table_change(ctx, site, true)?.is_some()
                     || !services::plan_service_changes(ctx, site, true)?.is_empty())
             })?;
         if differs {
@@ -37,7 +38,7 @@ pub fn has_this_host_applied_networks(
         .iter()
         .chain(routers.first().map(|_| &ConvergeComponentId::Nat))
     {
-        if plan_convergence(ctx, part)?
+        if plan_component_convergence(ctx, part)?
             .changes
             .iter()
             .any(|it| it.steps.is_ok())
@@ -63,7 +64,7 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
             ctx.warn_once(format!(
                 "host `{}` has not applied this change, so its containers of tenant `{tenant}` keep their earlier \
                  access until its agent does; see `netpipe fabric status`",
-                escape_truncated(host)
+                escape_and_truncate(host)
             ));
         }),
         Err(error) => ctx.warn(format!("cannot tell whether the other hosts have applied this change: {error}")),
@@ -77,7 +78,10 @@ fn wait_for_hosts_to_apply(ctx: &Context, tenant: &TenantName) -> Result<BTreeSe
         let pair = ctx.records.kv()?.get(&keys::network_key(name))?;
         revision = pair.map_or(revision, |it| it.mod_revision.max(revision));
     }
-    let places = mesh::read(ctx, &names)?.mesh.places.into_values();
+    let places = mesh::read_hosts_and_container_locations(ctx, &names)?
+        .mesh
+        .places
+        .into_values();
     let hosts = places.flat_map(|it| it.into_values()).collect();
     ctx.records
         .wait_for_hosts_to_apply(hosts, revision, &ctx.interrupt)

@@ -7,7 +7,7 @@
 pub mod access;
 pub mod address_reuse;
 mod change_plan;
-pub mod compose;
+pub mod compose_provider;
 pub mod connection_rate_limit;
 pub mod connections;
 mod converge;
@@ -16,6 +16,7 @@ pub mod exit;
 mod firewall_bypass;
 pub mod firewall_check;
 pub mod flow_cleanup_journal;
+pub mod guarded_host_tunnel;
 pub mod host_member;
 pub mod hub;
 mod incremental_table;
@@ -35,12 +36,11 @@ pub mod ports;
 pub mod router;
 mod router_snapshot;
 pub mod services;
-pub mod tunnel;
 pub mod underlay_firewall;
 
 pub use change_plan::ConvergePlan;
 pub use converge::{
-    ComparisonDepth, ConvergeComponentId, ConvergeScope, converge, plan_convergence,
+    ComparisonDepth, ConvergeComponentId, ConvergeScope, converge, plan_component_convergence,
     plan_convergence_to_depth, sync_nat_with_host_routing, wait_for_running_commands,
 };
 

@@ -8,7 +8,7 @@ use crate::mesh::port_claims;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links, tenant_snat_range};
 use netpipe_host::firewall_check::sample_external_address;
-use netpipe_lookup::router::{RouterAttachPoint, RouterNetlinkDump, find_netns};
+use netpipe_lookup::router::{RouterAttachPoint, RouterNetlinkDump, open_named_netns_if_exists};
 use netpipe_plan::link_kind::DEFAULT_MTU;
 use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentRecord, is_auto_bridge_mark};
@@ -28,7 +28,7 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
         ..ManagedNetworks::from_records(records)
     };
     if !served.tenants.is_empty() {
-        served.table_size = conntrack::read_max_entries();
+        served.table_size = conntrack::load_module_and_read_max_entries();
         served.uplinks = tenant_snat_range::read_or_default(ctx);
         served.helpers = ConntrackHelper::list_loaded();
     }
@@ -67,7 +67,7 @@ pub fn tenant_names_with_network_or_router(ctx: &Context) -> Result<BTreeSet<Ten
 }
 
 pub fn open_router_netns(ctx: &Context, tenant: &TenantName) -> Result<Option<Netns>> {
-    find_netns(&names::router_netns_name(tenant, ctx.store_id()?))
+    open_named_netns_if_exists(&names::router_netns_name(tenant, ctx.store_id()?))
 }
 
 /// Whether the host should have a tenant's router now.
@@ -99,7 +99,7 @@ pub(crate) fn host_needs_router_for_networks(
         }
     }
     Ok(registry.link_is_used(&names::host_uplink_ifname(*number))?
-        || port_claims::read(ctx)?.has_tenant(tenant))
+        || port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant))
 }
 
 /// Refuses to connect a router to a later tenant of its name, while containers of the removed one are on it.
@@ -142,7 +142,7 @@ pub(crate) fn is_router_unused(
 }
 
 pub fn open_fabric_hub_netns(ctx: &Context) -> Result<Option<Netns>> {
-    find_netns(&names::fabric_hub_netns_name(ctx.store_id()?))
+    open_named_netns_if_exists(&names::fabric_hub_netns_name(ctx.store_id()?))
 }
 
 /// Whether the host is in a fabric, or has something left of one.
@@ -185,7 +185,7 @@ pub fn require_router_attach_point(
 fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
     let mut host = ctx.open_host_netlink().ok()?;
     let mut ways = [false, true].into_iter().map(sample_external_address);
-    let way = ways.find_map(|to| route_get::find_route(&mut host, to, None).ok())?;
+    let way = ways.find_map(|to| route_get::lookup_route_to_ip(&mut host, to, None).ok())?;
     let link = link::get_by_index(&mut host, way.link).ok()??;
     let mtu = way.mtu.map_or(link.mtu, |own| own.min(link.mtu));
     (mtu < DEFAULT_MTU).then_some(mtu.max(IPV6_MIN_MTU))

@@ -79,7 +79,7 @@ pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &Netwo
 const MAX_SERVICE_ROUTE_METRIC: u32 = 0x6e70;
 
 /// Whether [`add_service_routes_to_record`] has made this route.
-pub fn is_service_route(route: &RouteSpec) -> bool {
+pub fn is_host_route_to_service_ip(route: &RouteSpec) -> bool {
     let is_host = route.destination == IpNetwork::from(route.destination.ip());
     is_host
         && route.metric.is_some_and(|it| {
@@ -96,10 +96,12 @@ pub fn add_service_routes_to_record(
     others: &[AttachmentRecord],
 ) {
     let earlier = others.iter().flat_map(|other| &other.routes);
-    let earlier = earlier.filter(|route| is_service_route(route));
+    let earlier = earlier.filter(|route| is_host_route_to_service_ip(route));
     let lowest = earlier.filter_map(|route| route.metric).min();
     let metric = Some(lowest.map_or(MAX_SERVICE_ROUTE_METRIC, |it| it - 1));
-    record.routes.retain(|route| !is_service_route(route));
+    record
+        .routes
+        .retain(|route| !is_host_route_to_service_ip(route));
     for address in addresses {
         let mut own = record.addresses.iter();
         let via = own.find(|own| own.is_ipv4() == address.is_ipv4());
@@ -154,7 +156,7 @@ pub(crate) fn update_derived_routes_in_record(
     updated.routes.splice(..0, inside);
 
     updated.routes.retain_mut(|route| {
-        if !is_service_route(route) {
+        if !is_host_route_to_service_ip(route) {
             return true;
         }
         let own = addresses

@@ -87,7 +87,10 @@ fn netlink_dump_to_config_objects(there: &RouterNetlinkDump) -> BTreeSet<NetnsCo
 }
 
 /// Whether an item must be deleted before a wanted address is added.
-fn obstructs_address(item: &NetnsConfigObject, wanted: &BTreeSet<NetnsConfigObject>) -> bool {
+fn blocks_adding_desired_address(
+    item: &NetnsConfigObject,
+    wanted: &BTreeSet<NetnsConfigObject>,
+) -> bool {
     let obstructs = |other: &NetnsConfigObject| match (item, other) {
         // A link cannot have one IPv6 address with two prefix lengths, and the first IPv4 address of a subnet takes
         // the later ones along when it goes (`__inet_del_ifa` in net/ipv4/devinet.c).
@@ -97,7 +100,7 @@ fn obstructs_address(item: &NetnsConfigObject, wanted: &BTreeSet<NetnsConfigObje
         }
         // The new route to the subnet would replace this one, and leave the kernel's beside it.
         (NetnsConfigObject::Route(old), NetnsConfigObject::Address(_, new)) => {
-            old.link.is_none() && old.to == names::ip_with_prefix_len(new.network(), new.prefix())
+            old.link.is_none() && old.to == names::build_ip_network(new.network(), new.prefix())
         }
         _ => false,
     };
@@ -174,7 +177,8 @@ impl NetnsDiff {
 
     /// Deletes what is in the way of the wanted addresses.
     fn plan_address_conflict_removal(&mut self) -> Vec<PlannedChange> {
-        let is_obstacle = |item: &NetnsConfigObject| obstructs_address(item, &self.wanted);
+        let is_obstacle =
+            |item: &NetnsConfigObject| blocks_adding_desired_address(item, &self.wanted);
         let obstacles = Vec::from_iter(self.has.extract_if(.., is_obstacle));
 
         // The kernel drops a link's IPv4 routes with its last IPv4 address.

@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use netpipe_plan::router::DnatPortMapKind;
-use netpipe_plan::router::names::ip_with_prefix_len;
+use netpipe_plan::router::names::build_ip_network;
 use netpipe_spec::{OWNER_MARK_PREFIX, StoreId};
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Within};
 use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
@@ -41,11 +41,11 @@ pub(crate) const DSTNAT_PRIORITY: i32 = -105;
 /// ICMPv6's neighbour solicitation and advertisement, which connection tracking ignores.
 pub(crate) const NDP_ICMPV6_TYPES: [u8; 2] = [135, 136];
 
-pub(crate) fn match_link(end: PacketSide, name: &str) -> NftExpr {
+pub(crate) fn match_ifname(end: PacketSide, name: &str) -> NftExpr {
     NftExpr::Link(end, name.to_owned())
 }
 
-pub(crate) fn match_not_link(end: PacketSide, name: &str) -> NftExpr {
+pub(crate) fn match_not_ifname(end: PacketSide, name: &str) -> NftExpr {
     NftExpr::NotLink(end, name.to_owned())
 }
 
@@ -103,19 +103,19 @@ pub(crate) fn match_link_kind_bridge(end: PacketSide) -> NftExpr {
 }
 
 pub(crate) fn ipv4_loopback_subnet() -> IpNetwork {
-    ip_with_prefix_len(Ipv4Addr::new(127, 0, 0, 0).into(), 8)
+    build_ip_network(Ipv4Addr::new(127, 0, 0, 0).into(), 8)
 }
 
 pub(crate) fn link_local_subnets() -> [IpNetwork; 2] {
     [
-        ip_with_prefix_len(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
-        ip_with_prefix_len(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
+        build_ip_network(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
+        build_ip_network(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
     ]
 }
 
 /// Nothing that arrives by these links may begin a connection to this namespace.
 pub(crate) fn build_unsolicited_input_drop_rules(links: &str, why: &'static str) -> Vec<NftRule> {
-    let mut rules = vec![rule!("other links" => match_not_link(Source, links), Accept)];
+    let mut rules = vec![rule!("other links" => match_not_ifname(Source, links), Accept)];
     rules.extend(
         NDP_ICMPV6_TYPES.map(|kind| rule!("neighbour discovery" => NftExpr::Icmp6(kind), Accept)),
     );

@@ -23,7 +23,7 @@ pub(crate) fn read_table(
 
 /// Compares a router's table that has no elements. `netns` is none for a router that is yet to be created. A kernel
 /// that lacks the table's family does without it.
-pub(crate) fn plan_static_table_change(
+pub(crate) fn plan_rules_only_table_change(
     within: &HostOrRouterNetns,
     netns: Option<&Netns>,
     table: NftTable,
@@ -78,7 +78,7 @@ pub(crate) fn plan_table_change(
 }
 
 /// Deletes a table of the host that `nobody` needs.
-pub(crate) fn plan_table_deletion(
+pub(crate) fn plan_host_table_deletion(
     name: &'static str,
     found: NftTableSnapshot,
     nobody: &str,
@@ -89,7 +89,7 @@ pub(crate) fn plan_table_deletion(
 }
 
 /// The error for a table of the host that belongs to another store.
-pub(crate) fn foreign_table_error(name: &str, how: &str) -> Error {
+pub(crate) fn table_owned_by_other_store_error(name: &str, how: &str) -> Error {
     let hint = format!("use that one; if it no longer exists: nft delete table inet {name}");
     let why = format!("another state directory {how} the nftables table `{name}`");
     Error::conflict(why).with_hint(hint)

@@ -5,7 +5,7 @@ pub use crate::object_usage::ownership::{
     NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers,
 };
 pub use crate::object_usage::query::{
-    ObjectUsageReader, objects_of_compose_service, objects_of_docker_network,
+    ObjectUsageReader, links_and_networks_of_docker_network, network_objects_of_compose_service,
 };
 
 use crate::ipam::network;
@@ -18,13 +18,16 @@ use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_sys::lock::{self, FileLock};
 
 /// Keeps this host's users from coming and going. It comes before the locks of targets, tunnels and bridges.
-pub fn lock_object_users(ctx: &Context) -> Result<FileLock> {
+pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
     // The Compose provider of earlier releases takes it under this name.
     lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
 /// Records that the context's topology, or else a command, needs these objects, whoever has created them.
-pub fn claim_objects(ctx: &Context, objects: &[NetworkBridgeOrTunnelName]) -> Result<()> {
+pub fn claim_for_topology_or_command(
+    ctx: &Context,
+    objects: &[NetworkBridgeOrTunnelName],
+) -> Result<()> {
     let topology = ctx.origin.topology_name();
     let mut query = ObjectUsageReader::new(ctx);
 
@@ -41,15 +44,18 @@ pub fn claim_objects(ctx: &Context, objects: &[NetworkBridgeOrTunnelName]) -> Re
         if let NetworkBridgeOrTunnelRecord::Tunnel(tunnel) = &record
             && let Some(bridge) = &tunnel.bridge
         {
-            claim_objects(ctx, &[NetworkBridgeOrTunnelName::Bridge(bridge.clone())])?;
+            claim_for_topology_or_command(
+                ctx,
+                &[NetworkBridgeOrTunnelName::Bridge(bridge.clone())],
+            )?;
         }
-        let _lock = lock_object_users(ctx)?;
-        update_users(ctx, object, |usage| usage.users_after_claim(topology))?;
+        let _lock = lock_all_claims_on_host(ctx)?;
+        update_object_users_with_retry(ctx, object, |usage| usage.users_after_claim(topology))?;
     }
     Ok(())
 }
 
-/// Lets any user remove a temporary object as its last, not only its creator. The caller holds [`lock_object_users`].
+/// Lets any user remove a temporary object as its last, not only its creator. The caller holds [`lock_all_claims_on_host`].
 pub(crate) fn mark_removable_by_last_user(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -57,14 +63,14 @@ pub(crate) fn mark_removable_by_last_user(
     if NetworkBridgeOrTunnelRecord::find(ctx, object)?.is_none() {
         return Ok(());
     }
-    update_users(ctx, object, |usage| {
+    update_object_users_with_retry(ctx, object, |usage| {
         let mut after = usage.recorded.clone();
         after.sharing.inherited = true;
         after
     })
 }
 
-fn update_users(
+fn update_object_users_with_retry(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
     update: impl Fn(&ObjectUsage) -> RecordedObjectUsers,
@@ -74,7 +80,7 @@ fn update_users(
             break;
         };
         let usage = ObjectUsageReader::new(ctx).read_usage_for_record(object, Some(&record))?;
-        if write_users(ctx, &record, update(&usage))? {
+        if write_object_users_if_unchanged(ctx, &record, update(&usage))? {
             return Ok(());
         }
     }
@@ -82,7 +88,7 @@ fn update_users(
 }
 
 /// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::is_removed_when_released_by) that
-/// user. Returns whether it did. The caller holds [`lock_object_users`], unless the object is a network, and has marked
+/// user. Returns whether it did. The caller holds [`lock_all_claims_on_host`], unless the object is a network, and has marked
 /// a service or Docker network as leaving.
 ///
 /// # Errors
@@ -119,7 +125,7 @@ pub fn release_and_delete_if_last_user(
                 return Ok(false);
             };
             // The next round notices a user on another host that left before this write.
-            write_users(ctx, &record, after)?;
+            write_object_users_if_unchanged(ctx, &record, after)?;
             continue;
         }
 
@@ -149,7 +155,9 @@ pub fn delete_object_despite_claims(
 ) -> Result<bool> {
     match object {
         NetworkBridgeOrTunnelName::Network(name) => network::delete(ctx, name),
-        NetworkBridgeOrTunnelName::Tunnel(name) => crate::tunnel::delete_and_update_nat(ctx, name),
+        NetworkBridgeOrTunnelName::Tunnel(name) => {
+            crate::guarded_host_tunnel::delete_and_update_nat(ctx, name)
+        }
         NetworkBridgeOrTunnelName::Bridge(name) => {
             bridge::delete(ctx, name, ovs_bridge::exists(ctx, name)?)
         }
@@ -157,7 +165,7 @@ pub fn delete_object_despite_claims(
 }
 
 /// Returns false if the record is no longer as it was read.
-fn write_users(
+fn write_object_users_if_unchanged(
     ctx: &Context,
     record: &NetworkBridgeOrTunnelRecord,
     users: RecordedObjectUsers,

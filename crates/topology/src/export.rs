@@ -40,7 +40,10 @@ struct Exporter<'a> {
 }
 
 /// Exports all objects, or those of one topology.
-pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<YamlOutputNode> {
+pub fn host_state_to_topology_yaml(
+    ctx: &Context,
+    only: Option<&TopologyName>,
+) -> Result<YamlOutputNode> {
     let mut export = Exporter {
         ctx,
         only,
@@ -102,7 +105,8 @@ impl Exporter<'_> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
         let notes = ctx.registry()?;
-        let notes = notes.list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+        let notes =
+            notes.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
         let notes = notes.into_iter().flatten();
         let notes = notes.filter_map(|note| Some((note.name, note.topology?)));
         let notes: HashMap<IfName, TopologyName> = notes.collect();
@@ -116,7 +120,7 @@ impl Exporter<'_> {
                 || found.is_owned_by_netpipe()
                     && (bridge::bridge_record::find(ctx, &name)?
                         .is_some_and(|it| !it.port_vlans.is_empty())
-                        || !port::list_records(ctx, &name)?.is_empty());
+                        || !port::list_nic_port_records_of_bridge(ctx, &name)?.is_empty());
             if own && self.select_if_in_topology(notes.get(&name)) {
                 section.add_node(&name, linux_bridge_to_yaml(ctx, &name, &found)?.into());
             }
@@ -142,8 +146,8 @@ impl Exporter<'_> {
         let (ctx, mut section) = (self.ctx, MappingBuilder::new());
         let all = ctx
             .registry()?
-            .list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
-        for (_, port, vlans) in netpipe_host::vlan::list_unrecorded(ctx)? {
+            .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
+        for (_, port, vlans) in netpipe_host::vlan::list_unrecorded_port_vlans(ctx)? {
             ctx.warn(format!(
                 "left out: VLANs of `{port}` that no `vlan add` has recorded: {vlans}"
             ));
@@ -253,7 +257,7 @@ fn linux_bridge_to_yaml(
     name: &IfName,
     found: &LinuxBridge,
 ) -> Result<MappingBuilder> {
-    let records = port::list_records(ctx, name)?;
+    let records = port::list_nic_port_records_of_bridge(ctx, name)?;
     let moved = records.iter().filter_map(|record| record.moved.as_ref());
     let moved: Vec<_> = moved.collect();
     let taken = |ip| {
@@ -430,7 +434,7 @@ fn attachment_to_yaml(
     if own.is_some() && !config.vlan_filtering {
         (config.vlan, config.trunk, config.svlan) = (None, None, None);
     }
-    omit_defaults(&mut config, record, mtus)?;
+    clear_default_link_options(&mut config, record, mtus)?;
 
     let mut out = MappingBuilder::new();
     let link = own.map_or_else(
@@ -471,7 +475,7 @@ fn format_link_arg(record: &AttachmentRecord) -> String {
 }
 
 /// Leaves out the names, MACs, mode and MTU that netpipe would choose again.
-fn omit_defaults(
+fn clear_default_link_options(
     config: &mut AttachLinkOptions,
     record: &AttachmentRecord,
     mtus: &HashMap<String, u32>,

@@ -17,7 +17,7 @@ use netpipe_install::deploy::{
     self, AvailableReleases, FabricAddReport, HostDeployOutcome, SshDestination, UpgradedHost,
     VERSION,
 };
-use netpipe_spec::{FabricTransport, escape_truncated, invalid_value_error};
+use netpipe_spec::{FabricTransport, escape_and_truncate, invalid_value_error};
 use netpipe_sys::signal::Interrupt;
 
 #[derive(Debug, Args)]
@@ -72,7 +72,7 @@ impl FabricAddArgs {
             ));
             if systemd::is_init_system() {
                 let places = SetupPaths::for_this_host();
-                setup::sync_man_and_completions(
+                setup::sync_man_and_completion_files(
                     setup::render_man_and_completions(&places),
                     &places,
                     false,
@@ -81,7 +81,7 @@ impl FabricAddArgs {
             }
         }
         for host in &report.hosts {
-            let name = escape_truncated(&host.host);
+            let name = escape_and_truncate(&host.host);
             out.print_line(&match host.action {
                 HostDeployOutcome::Unchanged => {
                     format!("unchanged: {name} is already in the fabric")
@@ -133,7 +133,7 @@ impl FabricUpgradeArgs {
             out.print_json(&json!({ "version": VERSION, "hosts": hosts }));
         }
         for UpgradedHost { host, from, action } in &hosts {
-            let (host, from) = (escape_truncated(host), escape_truncated(from));
+            let (host, from) = (escape_and_truncate(host), escape_and_truncate(from));
             out.print_line(&match action {
                 HostDeployOutcome::Unchanged => format!("unchanged: {host} already runs {VERSION}"),
                 _ => format!("upgraded: {host} from {from} to {VERSION}"),

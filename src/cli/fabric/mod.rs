@@ -285,7 +285,7 @@ impl FabricCommand {
                 timeout,
             } => {
                 if !force && !yes && out.is_interactive() {
-                    confirm_leave(global)?;
+                    prompt_before_leaving_fabric(global)?;
                 }
                 let wait = DrainWaitOptions {
                     timeout: timeout.map_or(drain::DEFAULT_DRAIN_TIMEOUT, Duration::from_secs),
@@ -304,7 +304,7 @@ impl FabricCommand {
             }
             Self::Backup { file } => save_backup(global, out, &file),
             Self::Restore { file, own } => restore_from_backup(global, out, &file, own.into()),
-            Self::Status => status::print_status(global, out),
+            Self::Status => status::probe_and_print_fabric_status(global, out),
             Self::Controller => {
                 netpipe_sys::heap::tune_malloc_for_low_memory();
                 match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
@@ -353,7 +353,7 @@ fn enrol_and_install_man_pages(
         .then(|| std::thread::spawn(move || setup::render_man_and_completions(&host())));
     let entered = work(&interrupt)?;
     if let Some(Ok(manual)) = manual.filter(|_| entered.has_units).map(JoinHandle::join) {
-        setup::sync_man_and_completions(manual, &host(), false, out);
+        setup::sync_man_and_completion_files(manual, &host(), false, out);
     }
     Ok(entered)
 }
@@ -365,7 +365,7 @@ fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &Path) -> Res
         );
     }
     let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default())?;
-    let saved = netpipe_fabric::backup::save(&ctx, file)?;
+    let saved = netpipe_fabric::backup::write_and_record_backup(&ctx, file)?;
     ctx.take_warnings()
         .iter()
         .for_each(|text| out.print_warning(text));
@@ -414,7 +414,7 @@ fn restore_from_backup(
 }
 
 /// Asks whether containers are to lose the other hosts, if there are both.
-fn confirm_leave(global: &GlobalOptions) -> Result<()> {
+fn prompt_before_leaving_fabric(global: &GlobalOptions) -> Result<()> {
     // Whatever fails here is for the command itself to report.
     let count = netpipe_fabric::count_connected_containers(global).unwrap_or(0);
     let question = format!(
@@ -450,7 +450,7 @@ fn probe_and_print_join_result(
     } = entered;
     let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
     // It has joined, whatever the probes find.
-    let probed = fabric_view::probe_and_collect_status(
+    let probed = fabric_view::probe_hosts_and_collect_status(
         ctx,
         own,
         Some(JOIN_PROBE_COUNT_AND_TIMEOUT.0),

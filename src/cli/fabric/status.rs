@@ -8,10 +8,10 @@ use netpipe_fabric::not_in_fabric_error;
 use netpipe_host::setup::SetupPaths;
 use netpipe_observe::fabric::{self as fabric_view, FabricHostStatus, FabricStatus};
 use netpipe_observe::health::HealthReport;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_sys::signal::Interrupt;
 
-pub fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
+pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let mut ctx = global.build_context(StoreAccessMode::Report, Interrupt::default())?;
     let own = &*ctx.membership.clone().ok_or_else(not_in_fabric_error)?;
     let found = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
@@ -30,7 +30,7 @@ pub fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> 
     })?;
     // The store closes the connections of a removed host, which looks like an outage.
     if let Some(removal) = (!status.store_answers)
-        .then(|| netpipe_fabric::refresh_removal_status(&ctx.state_dir, own))
+        .then(|| netpipe_fabric::sync_ca_and_detect_own_removal(&ctx.state_dir, own))
         .flatten()
     {
         return Err(removal);
@@ -54,7 +54,7 @@ pub fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> 
     let head = split_column_names("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
     out.print_table(&head, hosts.iter().map(|host| format_host_row(out, host)));
     for it in faults {
-        let host = escape_truncated(it.host.as_ref().unwrap_or(&own.name));
+        let host = escape_and_truncate(it.host.as_ref().unwrap_or(&own.name));
         out.print_line(&format!("{host}: {}\n  hint: {}", it.detail, it.fix_hint()));
     }
     for it in &status.warnings {
@@ -78,12 +78,12 @@ fn format_host_row(out: &ConsolePrinter, host: &FabricHostStatus) -> Vec<String>
     };
     let time = host.probe.and_then(|it| it.round_trip_ms);
     vec![
-        escape_truncated(&host.name),
+        escape_and_truncate(&host.name),
         format!(
             "{}{}",
             host.address,
             match &host.relay {
-                Some(relay) => format!(" (NAT, through {})", escape_truncated(relay)),
+                Some(relay) => format!(" (NAT, through {})", escape_and_truncate(relay)),
                 None => if host.behind_nat { " (NAT)" } else { "" }.into(),
             }
         ),

@@ -470,7 +470,7 @@ impl<'g> HostDrawingBuilder<'g> {
             colour: self.palette.colour_for(network),
             state: card.node.state,
             title: title.join("\n"),
-            labels: build_container_labels(card, place),
+            labels: build_container_box_text_labels(card, place),
         });
     }
 }
@@ -691,7 +691,7 @@ impl<'g> ContainerBox<'g> {
     }
 }
 
-fn build_container_labels(card: &ContainerBox<'_>, place: Rect) -> Vec<TextLabel> {
+fn build_container_box_text_labels(card: &ContainerBox<'_>, place: Rect) -> Vec<TextLabel> {
     let name = FontStyle::Name.truncate_to_width(&card.node.name, place.w - 18);
     let mut labels = vec![new_text_label(
         place.x + 10,

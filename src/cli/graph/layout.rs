@@ -26,7 +26,7 @@ fn draw_hosts(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<HostDra
     names.iter().map(draw).collect()
 }
 
-pub fn compute_layout(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Diagram {
+pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Diagram {
     let hosts = draw_hosts(graph, palette);
     let peers: Vec<&GraphNode> = nodes_of_kind(graph, NodeKind::Peer).collect();
     let lane = tunnel_lane_width(graph, hosts.len(), &peers);

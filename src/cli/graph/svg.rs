@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use super::colour::{ERROR_RED, NetworkPalette, WARNING_AMBER};
-use super::layout::compute_layout;
+use super::layout::lay_out_hosts_and_tunnels;
 use super::shapes::{ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, TextLabel};
 use super::text_metrics::FontStyle;
 use netpipe_observe::graph::model::{GraphElementState, NetworkGraph};
@@ -17,7 +17,7 @@ text{font-family:system-ui,'Segoe UI',Helvetica,Arial,'DejaVu Sans',sans-serif;f
 
 pub fn render(graph: &NetworkGraph) -> String {
     let palette = NetworkPalette::new(graph.network_names());
-    let picture = compute_layout(graph, &palette);
+    let picture = lay_out_hosts_and_tunnels(graph, &palette);
     diagram_to_svg(&picture)
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::colour::NetworkPalette;
-use super::layout::compute_layout;
+use super::layout::lay_out_hosts_and_tunnels;
 use super::shapes::{Diagram, DiagramBox, DiagramBoxKind, Rect};
 use super::test_data::{sample_attachment_edge, sample_graph, sample_node};
 use super::{dot, mermaid, nodes_of_kind, svg};
@@ -12,7 +12,7 @@ use netpipe_observe::graph::model::{
 };
 
 fn lay_out_graph(graph: &NetworkGraph) -> Diagram {
-    compute_layout(graph, &NetworkPalette::new(graph.network_names()))
+    lay_out_hosts_and_tunnels(graph, &NetworkPalette::new(graph.network_names()))
 }
 
 fn are_disjoint(one: Rect, other: Rect) -> bool {

@@ -38,7 +38,7 @@ pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
         .health
         .as_deref()
         .map(|it| Text::raw(it.replace(char::is_control, " ")));
-    let services = format_service_health(screen);
+    let services = format_healthy_backend_counts(screen);
     let areas = Layout::vertical([
         Constraint::Length(2 + u16::from(health.is_some()) + u16::from(services.is_some())),
         Constraint::Min(3),
@@ -78,7 +78,7 @@ fn format_host_summary(host: &HostStats, warning: Option<&str>) -> Vec<Text<'sta
 }
 
 /// The healthy backends of each service. Services that lack some come first, since the line may be cut.
-fn format_service_health(screen: &ScreenState) -> Option<Text<'static>> {
+fn format_healthy_backend_counts(screen: &ScreenState) -> Option<Text<'static>> {
     let mut all = Vec::from_iter(
         screen
             .services

@@ -184,7 +184,7 @@ fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &st
         });
     let mut lines: Vec<String> = wires.collect();
     let found = target.parse().and_then(|target| {
-        trace::trace_path(
+        trace::trace_and_probe_path(
             ctx,
             &TraceEndpointArg::Host,
             &TraceEndpointArg::Target(target),

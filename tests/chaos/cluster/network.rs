@@ -55,7 +55,7 @@ impl Network {
             _wires: Vec::new(),
         };
         for member in 0..members {
-            let fd = netns::create().unwrap();
+            let fd = netns::create_unnamed().unwrap();
             let place = Netns::from_fd(fd.as_fd().try_clone_to_owned().unwrap(), "member").unwrap();
             let inner: File = place.run_inside(|| tap::create("eth0")).unwrap().unwrap();
             let port = format!("port{member}");

@@ -15,7 +15,9 @@ use netpipe_store::CacheContents;
 #[derive(Default)]
 pub(super) struct AttachmentsByContainerId(Mutex<BTreeMap<String, BTreeSet<AttachmentId>>>);
 
-fn container_and_attachment_ids(record: &AttachmentRecord) -> Option<(String, AttachmentId)> {
+fn record_to_container_and_attachment_id(
+    record: &AttachmentRecord,
+) -> Option<(String, AttachmentId)> {
     Some((record.short_container_id()?.into(), record.owner.clone()))
 }
 
@@ -35,19 +37,26 @@ impl AttachmentsByContainerId {
                     .iter_prefix(&own)
                     .flat_map(|it| attachment_list::decode_attachment(it.0, &it.1));
                 records
-                    .filter_map(|it| container_and_attachment_ids(&it))
+                    .filter_map(|it| record_to_container_and_attachment_id(&it))
                     .collect()
             }
             RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                if let Some((id, owner)) =
-                    record.before.get().and_then(container_and_attachment_ids)
+                if let Some((id, owner)) = record
+                    .before
+                    .get()
+                    .and_then(record_to_container_and_attachment_id)
                     && all
                         .get_mut(&id)
                         .is_some_and(|it| it.remove(&owner) && it.is_empty())
                 {
                     all.remove(&id);
                 }
-                Vec::from_iter(record.now.get().and_then(container_and_attachment_ids))
+                Vec::from_iter(
+                    record
+                        .now
+                        .get()
+                        .and_then(record_to_container_and_attachment_id),
+                )
             }
             _ => return,
         };

@@ -33,7 +33,7 @@ use netpipe_context::agent::{self, UnrepairedProblemReport};
 use netpipe_registry::discovery_listing::{ContainerDescription, ContainerDiscoveryRecord};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::record_change::{RecordCacheEvent, RecordChange};
-use netpipe_spec::{BackendHealth, escape_truncated};
+use netpipe_spec::{BackendHealth, escape_and_truncate};
 use netpipe_tenants::{ConvergeScope, converge};
 use state::ContainerHealthState;
 
@@ -105,8 +105,8 @@ pub fn start_tracker(work: Arc<AgentSharedResources>) -> Result<Arc<HealthTracke
     std::thread::spawn(move || {
         runtime.block_on(async {
             tokio::select! {
-                _ = event_loop::run_until_stopped(to_write, &runner) => {}
-                _ = event_loop::run_until_stopped(to_ask, &runner) => {}
+                _ = event_loop::run_work_queue_until_stopped(to_write, &runner) => {}
+                _ = event_loop::run_work_queue_until_stopped(to_ask, &runner) => {}
             }
         });
     });
@@ -424,12 +424,13 @@ impl HealthTracker {
                 continue;
             }
             let (ctx, boot_id) = (self.work.open_write_context(None)?, reader.boot_id()?);
-            let written = record_update::write_without_applying(&ctx, &record.owner, |now| {
-                if let Some(after) = self.record_with_current_health(now, boot_id) {
-                    warn_if_too_large_for_discovery(&ctx, now, &after);
-                    *now = after;
-                }
-            });
+            let written =
+                record_update::update_attachment_record_only(&ctx, &record.owner, |now| {
+                    if let Some(after) = self.record_with_current_health(now, boot_id) {
+                        warn_if_too_large_for_discovery(&ctx, now, &after);
+                        *now = after;
+                    }
+                });
             if let Ok(Some(now)) = &written
                 && now.backend.is_some()
             {
@@ -621,7 +622,7 @@ fn warn_if_too_large_for_discovery(
     {
         ctx.warn(format!(
             "discovery does not list container `{}`, because its labels and exposed ports are larger than {} KiB",
-            escape_truncated(&large.name),
+            escape_and_truncate(&large.name),
             ContainerDescription::MAX_JSON_BYTES >> 10
         ));
     }

@@ -13,7 +13,7 @@ use netpipe_registry::discovery_listing::ContainerDiscoveryRecord;
 use netpipe_registry::keys;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{BackendHealth, escape_truncated};
+use netpipe_spec::{BackendHealth, escape_and_truncate};
 
 /// How long a new asker waits for the next of the descriptions that are missing. A host without an agent, or with
 /// an earlier release, never writes them.
@@ -201,7 +201,7 @@ impl ContainerDiscoveryIndex {
             return Err(format!(
                 "host `{}` has not described its containers; it needs a running agent of this release, the store, and \
                  for Podman also podman.socket",
-                escape_truncated(host)
+                escape_and_truncate(host)
             ));
         }
         view.is_settled = true;

@@ -32,7 +32,7 @@ impl DiscoveryListeners {
             let (port, kept) = fd_store::claim_inherited_fd(name)?;
             Some((
                 netns::socket_netns_cookie(&port),
-                spawn_server_thread(port, kept, asker).ok()?,
+                spawn_api_thread_for_container(port, kept, asker).ok()?,
             ))
         };
         lock_ignoring_poison(&self.0).extend(
@@ -66,15 +66,18 @@ impl DiscoveryListeners {
             let cannot = || format!("cannot listen at {DISCOVERY_API_ADDR} in the container");
             let bound = netns.run_inside(|| std::net::TcpListener::bind(DISCOVERY_API_ADDR))?;
             let bound = bound.or_fail_with(cannot)?;
-            let kept = fd_store::store_fd(&format!("asker.{}.{found:x}", asker.1), bound.as_fd());
-            free.insert(spawn_server_thread(bound.into(), kept, asker)?);
+            let kept = fd_store::store_fd_for_next_process(
+                &format!("asker.{}.{found:x}", asker.1),
+                bound.as_fd(),
+            );
+            free.insert(spawn_api_thread_for_container(bound.into(), kept, asker)?);
         }
         let _ = end.map(|end| open[&found].try_send(end));
         Ok(())
     }
 }
 
-fn spawn_server_thread(
+fn spawn_api_thread_for_container(
     port: OwnedFd,
     kept: StoredFdGuard,
     asker: DiscoveryClientHandler,
@@ -105,7 +108,7 @@ async fn wait_for_container_exit(name: &str, ends: &mut Receiver<OwnedFd>) -> Op
         let end = tokio::time::timeout(CONTAINER_START_TIMEOUT, ends.recv())
             .await
             .ok()??;
-        let kept = fd_store::store_fd(name, end.as_fd());
+        let kept = fd_store::store_fd_for_next_process(name, end.as_fd());
         first = Some((end, kept));
     }
     let (end, _kept) = first?;

@@ -88,7 +88,7 @@ impl DiscoveryState {
         };
         self.drained = &(&self.drained & &kept)
             | &hosts(keys::drained_hosts_prefix(), keys::parse_drained_host);
-        let agents = hosts(keys::agents_prefix(), keys::parse_agent);
+        let agents = hosts(keys::running_agents_prefix(), keys::parse_agent_key_host);
         self.liveness.set_present_agents(&agents, Instant::now());
         self.update_excluded_hosts();
     }
@@ -108,7 +108,7 @@ impl DiscoveryState {
         record: &LazyRecord<'_, AttachmentRecord>,
         all: &CacheContents,
     ) {
-        let owner = (!record.exists()).then(|| keys::parse_attachment(key));
+        let owner = (!record.exists()).then(|| keys::parse_attachment_id(key));
         match owner
             .flatten()
             .is_some_and(|it| self.store_may_lack_host(&it.host, all))
@@ -133,7 +133,7 @@ impl DiscoveryServer {
                 ctx.boot_id()?,
                 ctx.fabric_overlay().is_some(),
             ),
-            unreachable: unreachable_hosts::read(&ctx.state_dir),
+            unreachable: unreachable_hosts::read_from_state_file(&ctx.state_dir),
             liveness: HostLiveness::new(&ctx.host),
             ..DiscoveryState::default()
         };

@@ -30,7 +30,7 @@ pub trait WorkRunner<K> {
 }
 
 /// Runs keys until it is stopped, and then waits for those that have begun.
-pub async fn run_until_stopped<K: RankedWorkKey>(
+pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
     mut messages: UnboundedReceiver<WorkQueueMessage<K>>,
     runner: &impl WorkRunner<K>,
 ) -> Result<()> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep};
 
-use super::{WorkQueueMessage, WorkRunner, run_until_stopped};
+use super::{WorkQueueMessage, WorkRunner, run_work_queue_until_stopped};
 use crate::queue::{RankedWorkKey, WorkHealthChange, WorkOutcome, WorkPriority};
 
 /// A rank and a number.
@@ -89,7 +89,7 @@ impl QueueSimulation {
             tokio::time::sleep_until(scene.begin + ms(end)).await;
             let _ = scene.sender.send(WorkQueueMessage::Stop(Ok(())));
         };
-        tokio::join!(run_until_stopped(messages, &scene), source)
+        tokio::join!(run_work_queue_until_stopped(messages, &scene), source)
             .0
             .unwrap();
         scene

@@ -152,7 +152,7 @@ fn without_volatile_bridge_fields(mut link: Link) -> Link {
 }
 
 /// A [`Link`] does not have the ends of a tunnel, so any notification about one may be a change.
-fn is_tunnel(link: &Link) -> bool {
+fn is_tunnel_link(link: &Link) -> bool {
     let kind = link.kind.as_deref().unwrap_or_default();
     ["gre", "vxlan", "geneve"]
         .iter()
@@ -195,7 +195,7 @@ impl KernelEventSource {
             RtnetlinkEvent::Link(link) => {
                 let link = without_volatile_bridge_fields(*link);
                 match self.links.insert(link.index, link.clone()) {
-                    Some(before) if before == link && !is_tunnel(&link) => return,
+                    Some(before) if before == link && !is_tunnel_link(&link) => return,
                     before => [before, Some(link)],
                 }
             }

@@ -20,7 +20,7 @@ use netpipe_registry::service::FabricPortClaims;
 use netpipe_registry::{host_records, keys};
 use netpipe_spec::{NetworkName, Target};
 use netpipe_store::CacheContents;
-use netpipe_tenants::ipam::network_update::affects_members;
+use netpipe_tenants::ipam::network_update::change_affects_attachments;
 
 /// A command writes its record before and after its work, and has mostly ended after this time.
 const COMMAND_SETTLE_DELAY: Duration = Duration::from_millis(100);
@@ -165,7 +165,7 @@ impl StoreEventSource {
         let [before, now] = record
             .before_and_after()
             .map(|it| it.map_or((&None, &None), |it| (&it.spec.outbound, &it.spec.exit)));
-        let members_follow = matches!(record.before_and_after(), [Some(old), Some(new)] if affects_members(&old.spec, &new.spec));
+        let members_follow = matches!(record.before_and_after(), [Some(old), Some(new)] if change_affects_attachments(&old.spec, &new.spec));
         // The list and the exit decide whether Docker's DNS server is closed in the network's containers.
         if members_follow || before != now {
             self.inbox
@@ -335,9 +335,9 @@ impl StoreEventSource {
     }
 
     fn report_joined_and_left_hosts(&mut self, contents: &CacheContents) {
-        let prefix = keys::agents_prefix();
+        let prefix = keys::running_agents_prefix();
         let names = contents.iter_prefix(&prefix);
-        let names = names.filter_map(|(key, _)| keys::parse_agent(key));
+        let names = names.filter_map(|(key, _)| keys::parse_agent_key_host(key));
         let now: BTreeSet<String> = names.filter(|name| *name != self.host).collect();
         if let Some(before) = &self.agents {
             let left = before

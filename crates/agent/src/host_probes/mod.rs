@@ -25,7 +25,7 @@ use netpipe_registry::keys;
 use netpipe_registry::query::may_have_discovery_listing;
 use netpipe_registry::record::decode;
 use netpipe_registry::record_change::{RecordCacheEvent, RecordChange};
-use netpipe_sys::ping;
+use netpipe_sys::reachability;
 use netpipe_tenants::hub::desired::DesiredHub;
 use netpipe_tenants::mesh;
 use netpipe_tenants::mesh::unreachable_hosts;
@@ -40,7 +40,7 @@ struct RemoteBackendsByHost(BTreeMap<String, BTreeSet<Vec<u8>>>);
 impl RemoteBackendsByHost {
     fn apply_record_change(&mut self, key: &[u8], change: &RecordChange<'_>) {
         let (RecordChange::OtherAttachment(record), Some(owner)) =
-            (change, keys::parse_attachment(key))
+            (change, keys::parse_attachment_id(key))
         else {
             return;
         };
@@ -74,7 +74,7 @@ struct HostProber {
     written: BTreeSet<String>,
 }
 
-pub fn start(
+pub fn spawn_prober_thread(
     ctx: &Context,
     cache: &RecordCache,
     routers: Sender<RouterWorkerMessage>,
@@ -109,7 +109,7 @@ pub fn start(
             let _ = wake.try_send(());
         }
     });
-    let written = unreachable_hosts::read(&ctx.state_dir);
+    let written = unreachable_hosts::read_from_state_file(&ctx.state_dir);
     let prober = HostProber {
         host: ctx.host.clone(),
         state_dir: ctx.state_dir.clone(),
@@ -135,7 +135,8 @@ fn load_saved_probe_targets(
     names.extend(unreachable);
     let attachments = mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).into_iter();
     let listed = attachments.filter(|(_, value)| may_have_discovery_listing(value.as_bytes()));
-    let listed = listed.filter_map(|(key, _)| Some(keys::parse_attachment(key.as_bytes())?.host));
+    let listed =
+        listed.filter_map(|(key, _)| Some(keys::parse_attachment_id(key.as_bytes())?.host));
     let listed = BTreeSet::from_iter(listed);
     names.extend(&listed);
     let hosts = mesh.hosts.0.iter();
@@ -201,9 +202,11 @@ impl HostProber {
             return;
         }
         // The hub is opened for each round, because a repair may replace it.
-        let hub = router::find_netns(&self.hub).ok().flatten();
+        let hub = router::open_named_netns_if_exists(&self.hub).ok().flatten();
         let answers = hub.map(|hub| {
-            hub.run_inside(|| ping::ping_all_and_collect_reply_ttls(&addresses, PROBE_INTERVAL))
+            hub.run_inside(|| {
+                reachability::ping_all_and_collect_reply_ttls(&addresses, PROBE_INTERVAL)
+            })
         });
         let Some(Ok(Ok(answers))) = answers else {
             return;
@@ -219,7 +222,7 @@ impl HostProber {
                     .cache
                     .read_contents(|all| all.get(&keys::drained_host_key(host)).is_some());
                 self.reporter
-                    .emit_event(&reachability_event(host, answer, is_drained));
+                    .emit_event(&probe_reply_to_host_event(host, answer, is_drained));
             }
         }
     }
@@ -229,7 +232,7 @@ impl HostProber {
         let out = BTreeSet::from_iter(out.map(|(host, _)| host.clone()));
         if out != self.written {
             self.discovery.set_unreachable_hosts(&out);
-            unreachable_hosts::write(&self.state_dir, &out)?;
+            unreachable_hosts::write_to_state_file(&self.state_dir, &out)?;
             self.written = out;
             let _ = routers.send(RouterWorkerMessage::CompareServices);
         }
@@ -238,7 +241,7 @@ impl HostProber {
 }
 
 /// The event for the answer that took a host out or brought it back.
-fn reachability_event(host: &str, answer: HostProbeReply, is_drained: bool) -> AgentEvent {
+fn probe_reply_to_host_event(host: &str, answer: HostProbeReply, is_drained: bool) -> AgentEvent {
     let (what, detail) = match answer {
         HostProbeReply::Ready => (
             AgentEventKind::HostReachable,

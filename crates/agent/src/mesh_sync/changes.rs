@@ -56,7 +56,7 @@ pub(crate) fn is_store_complete_for_host(
     host: &str,
     has: impl Fn(&[u8]) -> bool,
 ) -> bool {
-    let is_back = || has(&keys::agent_key(host));
+    let is_back = || has(&keys::running_agent_key(host));
     has(&keys::node_enrolment_key(own))
         && has(&keys::vtep_key(own))
         && (!has(&keys::last_restore_key()) || is_back())
@@ -138,7 +138,7 @@ impl MeshChangePlanner {
                         .get()
                         .or(before.get())
                         .and_then(AddressRecord::owner_host)
-                    && all.get(&keys::agent_key(host)).is_none() =>
+                    && all.get(&keys::running_agent_key(host)).is_none() =>
             {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
@@ -210,13 +210,13 @@ impl MeshChangePlanner {
         record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
         all: &CacheContents,
     ) -> Vec<MeshSyncAction> {
-        let host = keys::parse_attachment(key)
+        let host = keys::parse_attachment_id(key)
             .map(|it| it.host)
             .unwrap_or_default();
         // The contents have the whole transaction, so a wipe shows before the fabric's own keys are reported.
         let is_complete =
             is_store_complete_for_host(&self.host, &host, |key| all.get(key).is_some());
-        let mut effects = plan_access_name_changes(record.before_and_after(), is_complete);
+        let mut effects = plan_access_list_name_changes(record.before_and_after(), is_complete);
         effects.extend((!is_complete).then_some(MeshSyncAction::ReconcileLater));
         if is_complete || record.now.exists() {
             effects.extend(
@@ -230,7 +230,7 @@ impl MeshChangePlanner {
 }
 
 /// The changes of the names in access lists, for another host's attachment before and after a change.
-fn plan_access_name_changes(
+fn plan_access_list_name_changes(
     records: [Option<&AttachmentRecord>; 2],
     may_remove: bool,
 ) -> Vec<MeshSyncAction> {
@@ -289,7 +289,7 @@ mod tests {
             keys::node_enrolment_key("h1"),
             keys::vtep_key("h1"),
             keys::last_restore_key(),
-            keys::agent_key("h2"),
+            keys::running_agent_key("h2"),
         ];
         let trusted = [0, 1, 2, 3, 4].map(|count| is_trusted(&all[..count]));
         assert_eq!(trusted, [false, false, true, false, true]);

@@ -46,7 +46,7 @@ pub(crate) enum RouterWorkerMessage {
 }
 
 /// On a host of a fabric, returns the sender by which the probes have the services compared, and what saves the mesh.
-pub(crate) fn start(
+pub(crate) fn start_router_sync_threads(
     ctx: &Context,
     settings: &ResolvedHostOptions,
     cache: &RecordCache,

@@ -69,7 +69,7 @@ impl MeshSaver {
         last.at = Some(Instant::now());
         if saved.mesh.hosts.0.contains_key(host) {
             let new = awaited.as_ref().filter(|_| awaited != last.awaited);
-            let done = mesh::save_to_disk(state_dir, &saved, &attachments, new);
+            let done = mesh::write_mesh_and_attachment_caches(state_dir, &saved, &attachments, new);
             let what = "cannot save the list of hosts for a boot without the store";
             netpipe_context::agent::raise_or_clear_failure_warning(
                 what,

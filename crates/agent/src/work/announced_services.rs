@@ -75,7 +75,7 @@ impl AnnouncedEndpointsByEngine {
 }
 
 /// Lists the services of an engine's containers, and has them published if they have changed.
-pub(super) fn refresh_from_engine(
+pub(super) fn rescan_engine_and_queue_publish(
     work: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {

@@ -10,7 +10,7 @@ use netpipe_context::undo::first_error_with_rest_as_hints;
 use netpipe_spec::ComposeName;
 use netpipe_topology::hooks;
 
-pub(super) fn queue_projects(work: &AgentSharedResources) -> Result<WorkOutcome> {
+pub(super) fn queue_projects_with_hooks(work: &AgentSharedResources) -> Result<WorkOutcome> {
     let records = match work
         .open_read_context(None)
         .and_then(|ctx| ctx.registry()?.list_hooks())
@@ -33,7 +33,7 @@ pub(super) fn queue_projects(work: &AgentSharedResources) -> Result<WorkOutcome>
 }
 
 /// A project without hooks costs one look at the cache.
-pub(super) fn sync_project(
+pub(super) fn apply_project_hooks(
     work: &AgentSharedResources,
     project: &ComposeName,
 ) -> Result<WorkOutcome> {
@@ -49,7 +49,7 @@ pub(super) fn sync_project(
     }
 
     let ctx = work.open_write_context(None)?;
-    let report = work.flush_context(&ctx, hooks::sync_project(&ctx, project))?;
+    let report = work.flush_context(&ctx, hooks::reconcile_compose_project_hooks(&ctx, project))?;
     if report.errors.is_empty() {
         Ok(WorkOutcome::Done)
     } else {

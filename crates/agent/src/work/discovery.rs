@@ -8,7 +8,7 @@ use netpipe_base::{ErrorKind, Result};
 use netpipe_context::agent::{UnrepairedProblemReport, replace_active_warnings};
 
 /// Finds an engine's askers. A wrong label, or one from the image, is reported with the other labels.
-pub(super) fn register_labelled_containers(
+pub(super) fn register_labelled_discovery_clients(
     work: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
@@ -45,7 +45,7 @@ pub(super) fn register_labelled_containers(
     Ok(WorkOutcome::Done)
 }
 
-pub(super) fn refresh_outage_state(work: &AgentSharedResources) -> Result<WorkOutcome> {
+pub(super) fn refresh_store_outage_state(work: &AgentSharedResources) -> Result<WorkOutcome> {
     match work
         .discovery
         .refresh_outage_state(|| work.open_write_context(None))

@@ -134,7 +134,10 @@ pub(super) fn requeue_and_free_ips_on_connect(
     {
         let ctx = work.open_write_context(Some(socket))?;
         // After a failure, `WorkKey::Engine` does the same later, and reports.
-        let _ = work.flush_context(&ctx, address_owner::free_unused_addresses(&ctx, &[], true));
+        let _ = work.flush_context(
+            &ctx,
+            address_owner::free_or_retain_unused_addresses(&ctx, &[], true),
+        );
     }
     Ok(WorkOutcome::Done)
 }
@@ -180,7 +183,7 @@ pub(super) fn sync_container_endpoints(
     let all = work.docker.sync_container(ctx, container)?;
     let has_new_link = hint == ContainerStateHint::Nothing || all.iter().any(Result::is_ok);
     let mut outcome = if has_new_link || hint == ContainerStateHint::Changed {
-        dns::update_after_network_change(ctx, container, has_new_link)
+        dns::refresh_container_nameserver(ctx, container, has_new_link)
     } else {
         Ok(())
     };
@@ -259,7 +262,7 @@ pub(super) fn sync_docker_declared_networks(work: &AgentSharedResources) -> Resu
     run_store_write_unless_paused(work, |ctx| {
         let new = agent::replace_active_warnings(
             "declared networks",
-            tenant::sync_networks_with_docker(ctx)?,
+            tenant::join_new_and_delete_gone_networks(ctx)?,
         );
         new.into_iter().for_each(|text| ctx.warn(text));
         Ok(())
@@ -301,8 +304,10 @@ fn run_store_write_unless_paused(
 /// Adds the keys of the networks that differ.
 pub(super) fn queue_drifted_mirrored_networks(work: &AgentSharedResources) -> Result<WorkOutcome> {
     for socket in engines_for_mirrored_networks(work) {
-        let names = match mirrored_network::list_out_of_sync(&work.open_read_context(None)?, socket)
-        {
+        let names = match mirrored_network::list_out_of_sync_network_names(
+            &work.open_read_context(None)?,
+            socket,
+        ) {
             // An unreachable engine or store is reported by its own key.
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));

@@ -139,7 +139,7 @@ impl LeaseSession {
         };
         let (key, value) = match &mut self.agent {
             Some(agent) => agent,
-            none => none.insert(host::build_agent_key_value(host, boot)?),
+            none => none.insert(host::build_running_agent_key_value(host, boot)?),
         };
         if self.lease == 0 || kv.lease_keepalive(self.lease)? == 0 {
             (self.lease, self.published) = (kv.lease_grant(LEASE_TTL_SECS, 0)?.id, None);

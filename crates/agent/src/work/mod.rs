@@ -173,8 +173,8 @@ impl AgentSharedResources {
             )),
             WorkKey::Removed(socket, id) => docker::free_removed_container_ips(self, socket, id),
             WorkKey::Cleanup(cleanup) => docker::retry_failed_cleanup(self, cleanup),
-            WorkKey::HookedProjects => compose_hooks::queue_projects(self),
-            WorkKey::Hooks(project) => compose_hooks::sync_project(self, project),
+            WorkKey::HookedProjects => compose_hooks::queue_projects_with_hooks(self),
+            WorkKey::Hooks(project) => compose_hooks::apply_project_hooks(self, project),
             WorkKey::Idle(tenant) => object_repair::remove_idle_router(self, tenant),
             WorkKey::DeclaredNetworks => docker::sync_docker_declared_networks(self),
             WorkKey::UnusedNetworks => docker::remove_unused_tenant_networks(self),
@@ -182,9 +182,11 @@ impl AgentSharedResources {
             WorkKey::UnusedPorts => ports::remove_ports_without_backends(self),
             WorkKey::KeptNetworks => docker::queue_drifted_mirrored_networks(self),
             WorkKey::KeptNetwork(name) => docker::sync_mirrored_network(self, name),
-            WorkKey::Services(socket) => announced_services::refresh_from_engine(self, socket),
-            WorkKey::Askers(socket) => discovery::register_labelled_containers(self, socket),
-            WorkKey::Discovery => discovery::refresh_outage_state(self),
+            WorkKey::Services(socket) => {
+                announced_services::rescan_engine_and_queue_publish(self, socket)
+            }
+            WorkKey::Askers(socket) => discovery::register_labelled_discovery_clients(self, socket),
+            WorkKey::Discovery => discovery::refresh_store_outage_state(self),
             WorkKey::Reboot => reboot_cleanup::stop_old_backends_if_rebooted(self),
             WorkKey::Connections => object_repair::recheck_open_connections(self),
             WorkKey::StaleFlows => self.delete_stale_flows(),
@@ -255,7 +257,7 @@ impl AgentSharedResources {
             .iter()
             .filter(|it| !engine_status::is_only_systemd_listening(it))
         {
-            crate::dns_name_claims::claim_stopped_service_names(state_dir, socket);
+            crate::dns_name_claims::claim_stopped_compose_services(state_dir, socket);
         }
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
         self.inbox
@@ -265,7 +267,7 @@ impl AgentSharedResources {
 
     /// The kernel closes the note of a killed command, which is an event in its directory.
     fn delete_stale_flows(&self) -> Result<WorkOutcome> {
-        let directory = flow_cleanup_journal::create_directory(&self.settings.state_dir)?;
+        let directory = flow_cleanup_journal::create_journal_dir(&self.settings.state_dir)?;
         self.subscribe_key_to_topics(WorkKey::StaleFlows, vec![WatchKey::Directory(directory)]);
         flow_cleanup_journal::finish_abandoned_cleanups(
             &self.open_context(StoreAccessMode::Report, None)?,
@@ -277,7 +279,7 @@ impl AgentSharedResources {
     fn respond_to_host_query(&self, about: host_query::HostQueryKind) -> WorkOutcome {
         let answer = |ctx: &Context| match about {
             host_query::HostQueryKind::Denied => access::publish_deny_log(ctx),
-            host_query::HostQueryKind::Health => health::publish_local_findings(ctx),
+            host_query::HostQueryKind::Health => health::run_checks_and_publish_findings(ctx),
             host_query::HostQueryKind::Services | host_query::HostQueryKind::Close => {
                 connections::close_if_asked_and_publish_report(ctx, about)
             }
@@ -385,7 +387,7 @@ impl AgentSharedResources {
 
     /// The rest of the longest pause of the host, or of a thing with one of these names.
     fn retry_outcome_if_paused(&self, names: &[String]) -> Result<Option<WorkOutcome>> {
-        let all = pause::list_active(&self.settings.state_dir)?.into_iter();
+        let all = pause::list_active_agent_pauses(&self.settings.state_dir)?.into_iter();
         let own = all.filter(|one| one.name.as_ref().is_none_or(|name| names.contains(name)));
         let left = own
             .map(|one| one.until.saturating_sub(unix_now_secs()))

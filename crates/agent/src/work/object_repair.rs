@@ -38,7 +38,7 @@ fn is_container_attachment(record: &AttachmentRecord) -> bool {
 }
 
 /// The action for a difference; `None` if the host is as it should be for now.
-fn choose_action(
+fn choose_reconcile_action_for_diff(
     diff: &ObjectDiff,
     record: Option<&AttachmentRecord>,
     boot_id: &str,
@@ -97,7 +97,7 @@ fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<Pa
 }
 
 /// Has the namespaces of an attachment watched. If one cannot be entered, the comparison says why.
-fn watch_namespaces(
+fn watch_attachment_namespaces(
     work: &AgentSharedResources,
     ctx: &Context,
     record: &AttachmentRecord,
@@ -138,7 +138,8 @@ fn mark_dead_backend_stopped(
     let _lock = ctx.lock_target(&record.owner.target)?;
     // A restart may have given it a new namespace meanwhile.
     if ctx.registry()?.attachment(&record.owner)?.as_ref() == Some(record) {
-        let written = backend::set_health(&ctx, &record.owner, BackendHealth::Stopped);
+        let written =
+            backend::record_health_and_sync_router(&ctx, &record.owner, BackendHealth::Stopped);
         work.flush_context(&ctx, written)?;
     }
     Ok(())
@@ -151,8 +152,9 @@ fn diff_and_choose_action(
 ) -> Result<Option<(ReconcileAction, ObjectDiff)>> {
     let mut checker = DriftChecker::for_single_attachment(ctx);
     checker.depth = depth;
-    let diff = netpipe_reconcile::compare_object(&mut checker, object)?;
-    let action = choose_action(&diff, object.attachment_record(), ctx.boot_id()?);
+    let diff = netpipe_reconcile::compare_object_with_host(&mut checker, object)?;
+    let action =
+        choose_reconcile_action_for_diff(&diff, object.attachment_record(), ctx.boot_id()?);
     Ok(action.map(|action| (action, diff)))
 }
 
@@ -208,13 +210,13 @@ fn compare_to_depth_and_repair_one(
             .all(|socket| work.probe_engine_or_queue_recheck(socket));
         // A watched namespace needs no scan. Later, the end of one must not wait for an engine.
         if is_new && may_ask && record.tracked_health().is_some() {
-            watch_namespaces(work, &reader, record)?;
+            watch_attachment_namespaces(work, &reader, record)?;
         }
         mark_dead_backend_stopped(work, &reader, record)?;
         if !may_ask {
             return Ok(WorkOutcome::Done);
         }
-        watch_namespaces(work, &reader, record)?;
+        watch_attachment_namespaces(work, &reader, record)?;
     }
     let Some((action, diff)) =
         work.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
@@ -276,7 +278,7 @@ fn compare_to_depth_and_repair_one(
     }
     work.flush_context(
         &ctx,
-        recheck_and_apply_action(work, &ctx, id, depth, action, subject),
+        recheck_then_repair_or_prune(work, &ctx, id, depth, action, subject),
     )
 }
 
@@ -310,7 +312,7 @@ fn has_live_peer_in_unnamed_netns(ctx: &Context, object: &dyn ReconciledObject) 
     };
     let state = target_state::query_for_record(ctx, &far)?;
     Ok(matches!(state, TargetState::Gone(_))
-        && !target_state::is_record_abandoned(ctx, &far, &state)?
+        && !target_state::may_reclaim_addresses_and_ports(ctx, &far, &state)?
         && matches!(
             target_state::query_for_record(ctx, near)?,
             TargetState::Here(_)
@@ -318,7 +320,7 @@ fn has_live_peer_in_unnamed_netns(ctx: &Context, object: &dyn ReconciledObject) 
 }
 
 /// Looks again, now that no command is at work, and acts if the action is still the same.
-fn recheck_and_apply_action(
+fn recheck_then_repair_or_prune(
     work: &AgentSharedResources,
     ctx: &Context,
     id: &ObjectId,
@@ -394,7 +396,7 @@ pub(super) fn queue_routers_if_rules_outdated(
         let record = ctx.registry()?.attachment(owner)?;
         let record = record.filter(|it| !it.is_unfinished());
         record.map_or(Ok(false), |it| {
-            Ok(access::has_attachment_drift(&ctx, &it)?
+            Ok(access::attachment_has_access_list_drift(&ctx, &it)?
                 || services::has_attachment_drift(&ctx, &it)?)
         })
     };

@@ -18,7 +18,7 @@ const BUSY_PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Saves and binds the ports, keeps them out of the translation of `host-gateway`, and has those opened whose holder is gone.
 pub(super) fn save_and_bind_published_ports(work: &AgentSharedResources) -> Result<WorkOutcome> {
     let ctx = work.open_read_context(None)?;
-    port_claims::save_to_disk(&ctx, &port_claims::read(&ctx)?)?;
+    port_claims::write_port_claims_file(&ctx, &port_claims::read_fabric_port_claims(&ctx)?)?;
     let share = LocalFabricPorts::read_for_host(&ctx)?;
     let is_member = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
     let has_any = is_member || !share.forwards.is_empty() || !share.conflicts.is_empty();
@@ -31,18 +31,18 @@ pub(super) fn save_and_bind_published_ports(work: &AgentSharedResources) -> Resu
             .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
     }
     // The cache may lag behind a call of Docker's that has just bound or freed a port.
-    if !reservation_sockets::are_sockets_in_sync(
+    if !reservation_sockets::sockets_match_published_ports(
         &ctx,
         &ctx.registry()?.attachments_publishing_ports()?,
     )? {
         let ctx = work.open_write_context(None)?;
         let _lock = ctx.lock_routes()?;
-        reservation_sockets::sync_bound_sockets(
+        reservation_sockets::sync_sockets_with_published_ports(
             &ctx,
             &ctx.registry()?.attachments_publishing_ports()?,
         )?;
     }
-    if is_member && !host_member::compare::plan_host_gateway_changes(&ctx, &[])?.is_empty() {
+    if is_member && !host_member::compare::plan_host_gateway_dnat_changes(&ctx, &[])?.is_empty() {
         if let Some(paused) = work.retry_outcome_if_paused(&[netpipe_spec::HOST_KEYWORD.into()])? {
             return Ok(paused);
         }

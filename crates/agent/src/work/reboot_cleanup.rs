@@ -17,7 +17,7 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, drain, hub, lookup};
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn stop_old_backends_if_rebooted(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    if !needs_cleanup(&work.open_read_context(None)?)? {
+    if !has_pre_reboot_drain_or_health(&work.open_read_context(None)?)? {
         return Ok(WorkOutcome::Done);
     }
     let ctx = work.open_write_context(None)?;
@@ -34,7 +34,7 @@ fn does_hub_tell_peers_not_ready(ctx: &Context) -> Result<bool> {
     })
 }
 
-fn needs_cleanup(ctx: &Context) -> Result<bool> {
+fn has_pre_reboot_drain_or_health(ctx: &Context) -> Result<bool> {
     let own = drain::list_drained_hosts(ctx)?.remove(&ctx.host);
     Ok(own.is_some_and(|it| it.boot.is_some())
         || !readiness::has_no_stale_pre_reboot_health(ctx)?
@@ -52,7 +52,7 @@ fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
         let _lock = ctx.lock_target(&seen.owner.target)?;
         let record = ctx.registry()?.attachment(&seen.owner)?;
         if record.is_some_and(|it| readiness::is_healthy_record_of_old_boot(&it, boot)) {
-            backend::set_health(ctx, &seen.owner, BackendHealth::Stopped)?;
+            backend::record_health_and_sync_router(ctx, &seen.owner, BackendHealth::Stopped)?;
         }
     }
     if !readiness::has_no_stale_pre_reboot_health(ctx)? {
@@ -63,7 +63,7 @@ fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
     }
     // The store's return starts a full pass, which comes here again.
     if !ctx.records.is_offline() {
-        drain::end(ctx, &ctx.host, |it| {
+        drain::end_host_drain_if(ctx, &ctx.host, |it| {
             is_shutdown_drain_over(it, boot, boot::query_systemd_phase)
         })?;
     }

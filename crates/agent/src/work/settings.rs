@@ -26,7 +26,7 @@ pub struct SettingsFingerprint {
 
 impl SettingsFingerprint {
     pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
-        let (options, digest) = (options.clone(), hash_settings(settings));
+        let (options, digest) = (options.clone(), hash_settings_and_tls_files(settings));
         Self { options, digest }
     }
 }
@@ -36,7 +36,7 @@ fn tls_file_paths(settings: &ResolvedHostOptions) -> impl Iterator<Item = &PathB
     all.flat_map(|tls| [&tls.ca, &tls.cert, &tls.key]).flatten()
 }
 
-fn hash_settings(settings: &ResolvedHostOptions) -> Vec<u8> {
+fn hash_settings_and_tls_files(settings: &ResolvedHostOptions) -> Vec<u8> {
     let settings = ResolvedHostOptions {
         cache: None,
         ..settings.clone()
@@ -78,7 +78,7 @@ pub(super) fn restart_agent_if_changed(work: &AgentSharedResources) -> Result<Wo
     work.subscribe_key_to_topics(WorkKey::Settings, topics.collect());
     let settings = options.load_settings()?;
     let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
-    if hash_settings(&settings) == work.origin.digest {
+    if hash_settings_and_tls_files(&settings) == work.origin.digest {
         return setup::ensure_settings_file_and_cdi_symlink(&ctx, options)
             .map(|()| WorkOutcome::Done);
     }

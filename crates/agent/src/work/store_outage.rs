@@ -48,7 +48,8 @@ impl AgentSharedResources {
         if self.cache.set_store_unresponsive(false) {
             self.inbox.add(WorkKey::All, Duration::ZERO);
         }
-        let is_missing = |all: &CacheContents| all.get(&keys::agent_key(&ctx.host)).is_none();
+        let is_missing =
+            |all: &CacheContents| all.get(&keys::running_agent_key(&ctx.host)).is_none();
         if ctx.records.last_handled_restore_time() > 0 && self.cache.read_contents(is_missing) {
             self.inbox.add(WorkKey::Presence, Duration::ZERO);
         }

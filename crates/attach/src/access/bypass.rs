@@ -8,7 +8,7 @@ use netpipe_containers::network_settings::ContainerEndpoint;
 use netpipe_context::Context;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NetworkName, NetworkSpec, escape_truncated};
+use netpipe_spec::{NetworkName, NetworkSpec, escape_and_truncate};
 
 /// A warning for each of a container's networks that is not netpipe's. `links` are all its attachments.
 pub(super) fn format_bypass_warnings(
@@ -25,7 +25,7 @@ pub(super) fn format_bypass_warnings(
     let describe = |endpoint: &ContainerEndpoint| {
         format!(
             "its access lists have no effect on network `{}`, which is not netpipe's; connect it only to tenants' networks",
-            escape_truncated(&endpoint.network)
+            escape_and_truncate(&endpoint.network)
         )
     };
     let foreign = endpoints.iter().filter(|it| !is_netpipes(it));

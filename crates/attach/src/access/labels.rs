@@ -17,7 +17,7 @@ use netpipe_spec::labels::{
 };
 use netpipe_spec::{
     AccessLists, ContainerLabels, NetworkName, NetworkSpec, PortMapping, ServiceName,
-    ServicesAndPorts, escape_truncated,
+    ServicesAndPorts, escape_and_truncate,
 };
 
 type NetworksByName = BTreeMap<NetworkName, NetworkSpec>;
@@ -135,7 +135,7 @@ pub fn find_ineffective_label_warnings(
         if mistakes.is_empty() && others.is_empty() || !runs() {
             continue;
         }
-        let name = escape_truncated(&container.name);
+        let name = escape_and_truncate(&container.name);
         for (all, is_mistake) in [(mistakes, true), (others, false)] {
             warnings.extend(all.iter().map(|why| LabelOrAccessListWarning {
                 subject: container.name.clone(),
@@ -196,7 +196,7 @@ fn find_label_mistakes(
             found.push(format!(
                     "its label `{}` has no effect, because its image has the same label; to keep it, write it \
                      differently, such as with a {mark} at its end",
-                    escape_truncated(name)
+                    escape_and_truncate(name)
                 ));
         } else if !is_mistake && !is_offer && !may_lack_links {
             found.extend(rule.and_then(|it| it.no_effect_warning(&used)));

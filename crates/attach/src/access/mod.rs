@@ -39,7 +39,7 @@ pub fn set_access_lists_and_names(
         name(after);
         Ok(None)
     };
-    record_update::write_and_apply(
+    record_update::update_attachment_and_host(
         ctx,
         &record.owner,
         "the access lists",
@@ -94,7 +94,7 @@ fn update_router_and_dns(
         || netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop);
     match before.outbound == after.outbound || after.awaits_engine_move() {
         true => converge(),
-        false => bypass_guard::apply_access_list_change(ctx, after, converge),
+        false => bypass_guard::apply_attachment_acl_and_dns_block(ctx, after, converge),
     }
 }
 

@@ -9,7 +9,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address::{
-    self, AddressConflictQuery, AddressRequesterKind, neighbour_probe, unrecorded_use,
+    self, AddressConflictQuery, AddressRequesterKind, ip_and_mac_in_use, neighbour_probe,
 };
 use netpipe_host::ipam_warning;
 use netpipe_lookup::attach_point::AttachPoint;
@@ -84,9 +84,9 @@ pub fn choose_and_validate_ips(
     if let Some(name) = network.filter(|_| missing.auto) {
         let is_unprobed = record.kind == LinkKind::Ovs
             || record.vlan.is_some()
-                && unrecorded_use::find_host_link_on_segment(request, on).is_none();
+                && ip_and_mac_in_use::find_host_link_on_segment(request, on).is_none();
         let unprobed = Segment::from_attachment(record).filter(|_| is_unprobed);
-        addresses.extend(choose_from_pool(
+        addresses.extend(choose_auto_ips_from_pool(
             ctx, site, request, &wanted, name, record, unprobed,
         )?);
     }
@@ -111,7 +111,8 @@ pub fn choose_and_validate_ips(
     };
     let wanted = AddressConflictQuery {
         ips: &ips,
-        near: unrecorded_use::find_host_link_on_segment(request, on).filter(|_| !request.no_probe),
+        near: ip_and_mac_in_use::find_host_link_on_segment(request, on)
+            .filter(|_| !request.no_probe),
         asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
         ..wanted
     };
@@ -129,7 +130,7 @@ pub fn choose_and_validate_ips(
     Ok(addresses)
 }
 
-fn choose_from_pool(
+fn choose_auto_ips_from_pool(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -333,7 +334,7 @@ fn list_unregistered_ips_in_use(
     used.extend(elsewhere.map(|held| held.ip.ip()));
     // The host is not on a routed network.
     if request.link.kind != Some(LinkKind::Routed) {
-        used.extend(unrecorded_use::list_host_and_gateway_ips(
+        used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut site.host,
         )?);

@@ -25,7 +25,7 @@ pub fn attach_all(
     }
     let mut outcomes: BTreeMap<usize, Result<AttachOutcome>> = BTreeMap::new();
     while outcomes.len() < requests.len() {
-        let picked = dequeue_next_group(ctx, requests, &mut queues, &mut outcomes);
+        let picked = dequeue_jobs_for_one_transaction(ctx, requests, &mut queues, &mut outcomes);
         let (indices, jobs): (Vec<Vec<usize>>, Vec<TargetAttachJob<'_>>) =
             picked.into_iter().unzip();
         let done = match can_share_transaction(&jobs) {
@@ -37,7 +37,7 @@ pub fn attach_all(
             match done.as_mut().and_then(Iterator::next) {
                 Some(Ok(mut done)) => {
                     for outcome in &mut done {
-                        resolv_conf::add_nameserver(ctx, &mut outcome.record);
+                        resolv_conf::add_netpipe_nameserver(ctx, &mut outcome.record);
                     }
                     outcomes.extend(indices.into_iter().zip(done.into_iter().map(Ok)));
                 }
@@ -61,7 +61,7 @@ pub fn attach_all(
 fn can_share_transaction(jobs: &[TargetAttachJob<'_>]) -> bool {
     let mut all = jobs.iter().flat_map(|job| &job.requests);
     let several = jobs.iter().map(|job| job.requests.len()).sum::<usize>() > 1;
-    several && all.all(|request| group::is_batchable(request))
+    several && all.all(|request| group::is_request_batchable(request))
 }
 
 /// Takes the queue's first request and, if it is plain, the following plain ones that fit.
@@ -73,7 +73,7 @@ fn dequeue_batchable_requests(
     let mut taken: Vec<usize> = Vec::new();
     while let Some(index) = queue.front().copied() {
         let size = group::count_txn_ops(&requests[index]);
-        let is_plain = |index: usize| group::is_batchable(&requests[index]);
+        let is_plain = |index: usize| group::is_request_batchable(&requests[index]);
         let fits = match taken.first() {
             None => true,
             Some(first) => is_plain(*first) && is_plain(index) && size <= *room,
@@ -91,7 +91,7 @@ fn dequeue_batchable_requests(
 /// The next group, by target: as many requests as fit into one transaction, from targets that do
 /// not share a lock file. A request that is not plain runs alone. One whose target is missing fails
 /// here.
-fn dequeue_next_group<'r>(
+fn dequeue_jobs_for_one_transaction<'r>(
     ctx: &Context,
     requests: &'r [AttachRequest],
     queues: &mut BTreeMap<&Target, VecDeque<usize>>,
@@ -104,7 +104,7 @@ fn dequeue_next_group<'r>(
         let Some(first) = queue.front().map(|index| &requests[*index]) else {
             continue;
         };
-        let alone = !group::is_batchable(first);
+        let alone = !group::is_request_batchable(first);
         if !picked.is_empty() && (alone || group::count_txn_ops(first) > room) {
             break;
         }

@@ -71,7 +71,10 @@ impl AttachRequestDiff {
 }
 
 /// Compares a request with a record, for `attach`, `apply` and a container's start.
-pub fn diff_request(request: &AttachRequest, record: &AttachmentRecord) -> AttachRequestDiff {
+pub fn diff_request_against_record(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> AttachRequestDiff {
     let mut has = record.to_link_config();
     // A tunnel on the bridge may have lowered the MTU since.
     if request
@@ -167,7 +170,7 @@ pub(super) fn format_old_and_new_link(
 pub fn link_satisfies_request(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let has_static = request.static_addresses().next().is_some();
     let wants_address = has_static || request.wants_auto_address() || request.wants_lease();
-    diff_request(request, record).leaves_link_unchanged()
+    diff_request_against_record(request, record).leaves_link_unchanged()
         && (wants_address || record.static_and_leased_addresses().is_empty())
 }
 
@@ -181,7 +184,7 @@ pub fn find_matching_attachment<'r>(
 ) -> Option<(&'r AttachmentRecord, AttachRequestDiff)> {
     let compared = || {
         let all = records.iter();
-        all.map(|record| (record, diff_request(request, record)))
+        all.map(|record| (record, diff_request_against_record(request, record)))
     };
     if let Some(ifname) = &request.ifname {
         return compared().find(|(record, _)| record.owner.ifname == *ifname);
@@ -213,7 +216,7 @@ pub fn find_matching_attachment<'r>(
                 .iter()
                 .filter(|it| may_replace && subnet_overlaps_attachment(request, it));
             let only = all.next().filter(|_| all.next().is_none())?;
-            Some((only, diff_request(request, only)))
+            Some((only, diff_request_against_record(request, only)))
         })
 }
 

@@ -136,13 +136,13 @@ impl AttachmentDraft {
         let owner = choose_free_container_ifname_as_id(ctx, site, request, records)?;
         let on_nic = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
-        let home = read_original_nic_state(ctx, site, request, &attach_point, &owner)?;
+        let home = snapshot_nic_if_moved_to_target(ctx, site, request, &attach_point, &owner)?;
         let peer = request
             .peer
             .as_ref()
-            .map(|_| veth::draft_peer_end(ctx, site, &owner, request));
+            .map(|_| veth::build_peer_end_record(ctx, site, &owner, request));
         let (cookie, peer) = (site.inside.cookie, peer.transpose()?);
-        let mut record = build_base_record(
+        let mut record = build_initial_attachment_record(
             request,
             owner,
             cookie,
@@ -230,7 +230,7 @@ impl AttachmentDraft {
         draft.record.replaces = None;
         check_gateways_and_mtu(&draft.record)?;
         if before.is_host_target() && draft.record.addresses != before.addresses {
-            host_target::check_subnet_overlaps(ctx, &draft.record)?;
+            host_target::check_subnets_against_host_routes(ctx, &draft.record)?;
         }
         Ok(draft)
     }
@@ -306,7 +306,10 @@ impl AttachmentDraft {
         let mut warnings = self.link_warnings();
         self.choose_addresses(ctx, site, request)?;
         if self.record.is_host_target() {
-            warnings.extend(host_target::check_subnet_overlaps(ctx, &self.record)?);
+            warnings.extend(host_target::check_subnets_against_host_routes(
+                ctx,
+                &self.record,
+            )?);
         }
         let network = self.record.network.as_ref().zip(self.network.as_ref());
         warnings.extend(outside_subnet_warnings(network, &self.record.addresses));
@@ -348,7 +351,7 @@ impl AttachmentDraft {
             warnings.extend(nic::link_down_warning(nic));
         }
         warnings.extend(
-            network_manager::find_catch_all_config(&self.host_links_to_create())
+            network_manager::advice_for_catch_all_network_file(&self.host_links_to_create())
                 .map(|advice| advice.to_string()),
         );
         if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = &self.attach_point
@@ -411,7 +414,7 @@ impl AttachmentDraft {
     /// Plans the steps, and saves what they displace in the record.
     fn plan_steps(&mut self, site: &OpenTarget<'_>) -> Result<Vec<Step>> {
         check_gateways_and_mtu(&self.record)?;
-        policy_routing_step::reject_route_conflict(&self.record, &site.inside)?;
+        policy_routing_step::reject_route_held_by_other_link(&self.record, &site.inside)?;
         let defaults = default_routes::list_in_attachment_record(&self.record);
         let far = site.far.as_ref().map(OpenVethPeerTarget::as_peer_end);
         let steps = steps::plan_attachment(
@@ -503,7 +506,7 @@ pub struct PlannedAttachment {
 }
 
 /// The part of a record that needs no further look at the host, the target or the store.
-pub(super) fn build_base_record(
+pub(super) fn build_initial_attachment_record(
     request: &AttachRequest,
     owner: AttachmentId,
     netns_cookie: u64,
@@ -554,13 +557,13 @@ pub(super) fn validate_link_options(
     request: &AttachRequest,
     attach_point: &AttachPoint,
 ) -> Result<Option<MacvlanOrIpvlanRecord>> {
-    let on_nic = nic::build_subinterface_config(request, attach_point)?;
-    check_options_for_kind(request, attach_point.kind())?;
+    let on_nic = nic::build_macvlan_or_ipvlan_record(request, attach_point)?;
+    check_options_fit_link_kind(request, attach_point.kind())?;
     Ok(on_nic)
 }
 
 /// Refuses options that are for another kind of link.
-fn check_options_for_kind(request: &AttachRequest, kind: LinkKind) -> Result<()> {
+fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Result<()> {
     const IPOIB_DESCRIPTION: &str = "a child of an InfiniBand interface";
     let is_for = |option: &str, what: &str| {
         let link = request.format_link_arg();
@@ -679,7 +682,7 @@ fn choose_host_ifname(
     Ok(record.host_ifname.clone())
 }
 
-fn read_original_nic_state(
+fn snapshot_nic_if_moved_to_target(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     request: &AttachRequest,

@@ -45,7 +45,7 @@ pub fn dry_run_with_given_networks(
     anew: bool,
     mut common: HostLinksAndNetworks,
 ) -> Result<Vec<String>> {
-    let (place, far) = veth::resolve_targets(ctx, request, wait)?;
+    let (place, far) = veth::resolve_target_and_peer(ctx, request, wait)?;
     let request = &veth::with_canonical_peer_name(request, far.as_ref());
     let records = ctx.registry()?.attachments_of_target(&place.target)?;
     let mut site = open_target_for_requests(ctx, &place, far, &[request], &records)?;
@@ -102,7 +102,7 @@ pub fn dry_run_with_given_networks(
 
 /// The steps that take an attachment down for a replacement, without releasing the leases that it
 /// continues.
-fn plan_teardown(
+fn plan_teardown_for_replacement(
     ctx: &Context,
     site: &OpenTarget<'_>,
     record: &AttachmentRecord,
@@ -112,7 +112,7 @@ fn plan_teardown(
     let given_up = dhcp::find_leases_to_release(record, wanted);
     let mut kept = record.leasing.asks.clone();
     kept.retain(|kind| !given_up.contains(kind));
-    let kept = lease::release_steps(record, &kept);
+    let kept = lease::release_and_delete_address_steps(record, &kept);
     steps.retain(|step| !kept.contains(step));
     Ok(steps)
 }
@@ -126,9 +126,9 @@ fn plan_replacement(
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    let mut steps = plan_teardown(ctx, site, record, wanted)?;
+    let mut steps = plan_teardown_for_replacement(ctx, site, record, wanted)?;
     site.inside.remove_link(&record.owner.ifname);
-    steps::simulate_steps(&mut site.inside, &steps);
+    steps::simulate_steps_on_snapshot(&mut site.inside, &steps);
     if let (Some(far), Some(peer)) = (&mut site.far, &record.peer)
         && far.place.target == peer.target
     {

@@ -4,7 +4,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::slice::from_ref;
 use std::time::Duration;
 
-use super::compare::{diff_request, find_matching_attachment};
+use super::compare::{diff_request_against_record, find_matching_attachment};
 use super::draft::{AttachmentDraft, HostLinksAndNetworks, PlannedAttachment};
 use super::neighbour_mtu::NeighbourMtuUpdate;
 use super::omitted_options::{can_change_in_place, describe_unrequested_settings};
@@ -26,7 +26,7 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::default_routes;
-use netpipe_plan::update::{config_still_displaced, find_freed_addresses};
+use netpipe_plan::update::{find_freed_addresses, routes_and_sysctls_still_displaced};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 use netpipe_tenants::services;
@@ -40,7 +40,7 @@ struct ExactChangeInput<'a> {
 }
 
 /// Changes the attachment that the request refers to, and removes the settings that the request omits.
-pub fn attach_exactly(
+pub fn attach_dropping_omitted_settings(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
@@ -154,7 +154,7 @@ fn change_in_place(
     let ExactChangeInput {
         request, before, ..
     } = edit;
-    let change = choose_reported_change_kind(ctx, request, before, common);
+    let change = classify_in_place_change_for_report(ctx, request, before, common);
     retry_on_address_conflict(ctx, site, request, |site| {
         let Some(planned) = plan_in_place_change(ctx, site, common, edit)? else {
             return Ok(Ok(None));
@@ -178,13 +178,13 @@ fn change_in_place(
     })
 }
 
-fn choose_reported_change_kind(
+fn classify_in_place_change_for_report(
     ctx: &Context,
     request: &AttachRequest,
     record: &AttachmentRecord,
     common: &HostLinksAndNetworks,
 ) -> AttachChangeKind {
-    let found = diff_request(request, record);
+    let found = diff_request_against_record(request, record);
     if !found.conflicts.is_empty()
         || !describe_unrequested_settings(ctx, request, record, &common.networks).is_empty()
     {
@@ -243,11 +243,17 @@ fn plan_in_place_change(
 
     let mut warnings = draft.in_place_change_warnings(before);
     let mut record = draft.record;
-    record.saved = config_still_displaced(before, &record);
+    record.saved = routes_and_sysctls_still_displaced(before, &record);
     let mut site = OpenTarget::open(ctx, site.place, |inside| {
         update_steps::list_needed_sysctl_keys(before, &record, inside)
     })?;
-    let plan = update_steps::plan_update(ctx, &mut site, &draft.attach_point, before, &record)?;
+    let plan = update_steps::plan_in_place_link_update(
+        ctx,
+        &mut site,
+        &draft.attach_point,
+        before,
+        &record,
+    )?;
     let steps = [plan.before_tables, plan.steps].concat();
     warnings.extend(multihomed::ports_lose_default_route_warning(
         &steps, &others,
@@ -289,14 +295,14 @@ fn must_reclaim_default_route(
             != default_routes::list_in_attachment_record(before)
 }
 
-/// The steps of [`attach_exactly`], as commands. `may_leave` selects the addresses that will be free by then.
+/// The steps of [`attach_dropping_omitted_settings`], as commands. `may_leave` selects the addresses that will be free by then.
 pub fn dry_run_exact_attach(
     ctx: &Context,
     request: &AttachRequest,
     mut common: HostLinksAndNetworks,
     may_leave: impl Fn(&AddressRecord) -> bool,
 ) -> Result<Vec<String>> {
-    let (place, far) = veth::resolve_targets(ctx, request, None)?;
+    let (place, far) = veth::resolve_target_and_peer(ctx, request, None)?;
     let request = &veth::with_canonical_peer_name(request, far.as_ref());
     let records = ctx.registry()?.attachments_of_target(&place.target)?;
     let mut site = open_target_for_requests(ctx, &place, far, &[request], &records)?;

@@ -80,7 +80,7 @@ pub fn plan_address_additions(
     check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
     managed_network::check_addresses_fit_network(&pending, network)?;
-    policy_routing_step::reject_route_conflict(&pending, &site.inside)?;
+    policy_routing_step::reject_route_held_by_other_link(&pending, &site.inside)?;
     let mut steps = steps::plan_addresses_and_routes(&pending, &[], &added, &site.inside)?;
     // The attachment's routes exist already.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
@@ -101,15 +101,15 @@ pub fn plan_address_additions(
         }
         steps.splice(
             ..0,
-            link_kind::routed::router_port_config_steps(&pending, router, &added)?,
+            link_kind::routed::router_to_container_config_steps(&pending, router, &added)?,
         );
     }
-    steps.extend(lease::request_steps(
+    steps.extend(lease::dhcp_or_slaac_request_steps(
         &pending,
         &difference.asks,
         &site.inside,
     ));
-    pending.saved = displaced_config::merge_configs(
+    pending.saved = displaced_config::merge_saved_routes_and_sysctls(
         &record.saved,
         displaced_config::collect_from_steps(&pending, &steps),
     );

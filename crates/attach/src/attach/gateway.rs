@@ -11,7 +11,7 @@ use netpipe_context::links;
 use netpipe_host::address::neighbour_probe::is_host_in_vlan;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NicSubinterfaceMode, PortVlanMode, escape_truncated};
+use netpipe_spec::{NicSubinterfaceMode, PortVlanMode, escape_and_truncate};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route;
@@ -98,7 +98,7 @@ fn no_gateway_error(
     on: &AttachPoint,
     ip: IpNetwork,
 ) -> Result<Error> {
-    let name = escape_truncated(record.link.as_str());
+    let name = escape_and_truncate(record.link.as_str());
     let refused = Error::usage(match on.host_link().is_some_and(Link::is_bridge) {
         true => format!(
             "--default-route needs a gateway, and `{name}` has no address in the subnet of {ip}"

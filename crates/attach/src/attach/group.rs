@@ -16,12 +16,12 @@ use crate::multihomed;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
-use netpipe_host::address::{neighbour_probe, unrecorded_use};
+use netpipe_host::address::{ip_and_mac_in_use, neighbour_probe};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{NetnsSide, Step, VlanStep};
 use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
 use netpipe_registry::{AddressConflict, reservation_op_count};
-use netpipe_spec::{AttachRequest, Target, escape_truncated};
+use netpipe_spec::{AttachRequest, Target, escape_and_truncate};
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::FileLock;
 use netpipe_tenants::services;
@@ -39,7 +39,7 @@ pub struct TargetAttachJob<'a> {
 
 /// Whether a request can be batched: it touches only its target and a bridge, and its addresses
 /// need no allocation or lease.
-pub fn is_batchable(request: &AttachRequest) -> bool {
+pub fn is_request_batchable(request: &AttachRequest) -> bool {
     !request.touches_shared_resources() && !request.wants_auto_address()
 }
 
@@ -54,15 +54,15 @@ pub fn try_attach_targets(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
 ) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
-    match lock_and_attach(ctx, jobs) {
-        None if neighbour_probe::send_probes(ctx).is_ok_and(|asked| asked) => {
-            lock_and_attach(ctx, jobs)
+    match lock_targets_and_attach_batch(ctx, jobs) {
+        None if neighbour_probe::send_queued_address_probes(ctx).is_ok_and(|asked| asked) => {
+            lock_targets_and_attach_batch(ctx, jobs)
         }
         done => done,
     }
 }
 
-fn lock_and_attach(
+fn lock_targets_and_attach_batch(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
 ) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
@@ -198,7 +198,7 @@ fn check_macs_and_schedule_probes(
     let records = plans.iter().flat_map(|plan| &plan.records);
     let new: Vec<_> = requests.zip(records).collect();
     if let Some(OpenTargetWithRequests { site, .. }) = all.first_mut() {
-        unrecorded_use::reject_duplicate_macs(ctx, &mut site.host, &new)?;
+        ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut site.host, &new)?;
     }
     ctx.probes.fail_and_schedule_if_pending()
 }
@@ -280,7 +280,7 @@ impl OpenTargetWithRequests<'_, '_> {
                 if planned.steps.iter().any(step_prevents_batching) {
                     return Err(not_batchable_error());
                 }
-                simulate_attachment(&mut site.inside, &planned.record, &planned.steps);
+                add_planned_link_to_snapshot(&mut site.inside, &planned.record, &planned.steps);
                 known.to_mut().push(planned.record.clone());
             }
             plan.records.push(planned.record);
@@ -321,7 +321,7 @@ fn other_network_bypasses_vlan_warning(
     Some(format!(
         "`{name}` is also on another network, through `{}`, where hosts reach it in spite of its \
          VLAN; to avoid that, start containers with `--network none`",
-        escape_truncated(&other.name)
+        escape_and_truncate(&other.name)
     ))
 }
 
@@ -346,7 +346,11 @@ fn step_prevents_batching(step: &Step) -> bool {
 }
 
 /// Applies the steps to the target's snapshot, as far as the next attachment's plan needs it.
-pub fn simulate_attachment(inside: &mut NetnsSnapshot, record: &AttachmentRecord, steps: &[Step]) {
+pub fn add_planned_link_to_snapshot(
+    inside: &mut NetnsSnapshot,
+    record: &AttachmentRecord,
+    steps: &[Step],
+) {
     let dev = &record.owner.ifname;
     // A fake index that cannot collide: the kernel's have 31 bits.
     let index = u32::MAX - u32::try_from(inside.links.len()).unwrap_or_default();
@@ -359,7 +363,7 @@ pub fn simulate_attachment(inside: &mut NetnsSnapshot, record: &AttachmentRecord
         ipv6: inside.has_ipv6() && record.mtu >= netpipe_spec::IPV6_MIN_MTU,
         ..Link::default()
     });
-    steps::simulate_steps(inside, steps);
+    steps::simulate_steps_on_snapshot(inside, steps);
 }
 
 /// Adds a hint to a conflict with another attachment's subnet: without `--ifname`, a request

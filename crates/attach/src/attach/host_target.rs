@@ -119,7 +119,7 @@ pub(super) fn reject_second_tenant_link(
 
 /// Refuses subnets that the host already routes. Returns a warning for each other subnet of the tenant that stays out
 /// of its reach for that reason.
-pub(crate) fn check_subnet_overlaps(
+pub(crate) fn check_subnets_against_host_routes(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Vec<String>> {
@@ -129,7 +129,7 @@ pub(crate) fn check_subnet_overlaps(
         found.map(|(_, what)| what)
     };
     for own in &record.addresses {
-        let subnet = names::ip_with_prefix_len(own.network(), own.prefix());
+        let subnet = names::build_ip_network(own.network(), own.prefix());
         if let Some(what) = obstacle(subnet) {
             return Err(Error::conflict(format!(
                 "the host already routes subnet {subnet}, which overlaps {what}"

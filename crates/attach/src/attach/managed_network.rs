@@ -95,7 +95,10 @@ pub fn fill_tenant_and_router_port(
 
 /// The checks of [`fill_tenant_and_router_port`] and [`fill_routes_and_check_ports`], for a request whose target and
 /// link may not exist yet.
-pub fn validate_request(request: &AttachRequest, network: NamedNetwork<'_>) -> Result<()> {
+pub fn check_request_fits_network(
+    request: &AttachRequest,
+    network: NamedNetwork<'_>,
+) -> Result<()> {
     let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
     let lease = request
         .addresses
@@ -113,7 +116,7 @@ pub fn validate_request(request: &AttachRequest, network: NamedNetwork<'_>) -> R
         .map(|one| one.ip)
         .chain(chosen)
         .collect();
-    check_routed_addressing(
+    check_routed_network_ips_and_gateway(
         &addresses,
         &request.all_gateways(),
         lease.is_some(),
@@ -132,10 +135,10 @@ pub fn check_addresses_fit_network(
     network: NamedNetwork<'_>,
 ) -> Result<()> {
     let has_lease = !record.leasing.asks.is_empty();
-    check_routed_addressing(&record.addresses, &record.gateways, has_lease, network)
+    check_routed_network_ips_and_gateway(&record.addresses, &record.gateways, has_lease, network)
 }
 
-fn check_routed_addressing(
+fn check_routed_network_ips_and_gateway(
     addresses: &[IpNetwork],
     gateways: &[IpAddr],
     has_lease: bool,
@@ -249,9 +252,9 @@ pub fn copy_without_network_defaults<'n>(
             multihomed::build_backend_reply_routes(record, spec),
         ]
         .concat();
-        asked
-            .routes
-            .retain(|route| !implied.contains(route) && !multihomed::is_service_route(route));
+        asked.routes.retain(|route| {
+            !implied.contains(route) && !multihomed::is_host_route_to_service_ip(route)
+        });
         asked.gateways.retain(|ip| !spec.gateways.contains(ip));
         asked.metric.take_if(|metric| {
             *metric

@@ -23,7 +23,7 @@ mod surplus_warnings;
 mod tests;
 
 pub use dry_run::{dry_run_attach, dry_run_with_given_networks};
-pub use exact::{attach_exactly, dry_run_exact_attach};
+pub use exact::{attach_dropping_omitted_settings, dry_run_exact_attach};
 pub use request::{build_request, resolve_link_arg_as_network};
 
 use std::time::Duration;
@@ -143,7 +143,7 @@ fn update_dns_and_restart_renewer(
         dhcp::renewer_process::restart_after_failed_replace(ctx, request);
     }
     let mut outcome = plugged?;
-    crate::change::resolv_conf::add_nameserver(ctx, &mut outcome.record);
+    crate::change::resolv_conf::add_netpipe_nameserver(ctx, &mut outcome.record);
     // `status` reports the same, so an engine that fails now costs only this warning.
     let bypasses = access::bypass::find_bypass_warnings(ctx, &outcome.record);
     outcome.warnings.extend(bypasses.unwrap_or_default());
@@ -176,8 +176,12 @@ fn attach_or_update(
         site.earlier = earlier.cloned().map(Box::new);
         let mut outcome = create_update_or_replace(ctx, site, request, records)?;
         if matches!(ctx.origin, RequestOrigin::Typed(_)) {
-            let warning =
-                surplus_warnings::kept_settings_warning(ctx, request, &outcome.record, records);
+            let warning = surplus_warnings::omitted_settings_kept_warning(
+                ctx,
+                request,
+                &outcome.record,
+                records,
+            );
             outcome.warnings.extend(warning);
         }
         Ok(outcome)
@@ -202,7 +206,7 @@ fn create_update_or_replace(
         })?;
     }
     if difference.conflicts.is_empty() {
-        return update_in_place(ctx, &mut site, request, record, records, difference);
+        return update_and_repair_in_place(ctx, &mut site, request, record, records, difference);
     }
     remove::free_nic_if_gone_target_holds_it(ctx, &mut site, request)?;
     if !request.replace {
@@ -265,7 +269,7 @@ fn with_locked_recovered_target<T>(
             let link = &request.link.name;
             let revived = bridge_repair::recreate_if_missing(ctx, link)?;
             netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
-            recover::reclaim_abandoned_ports(ctx, &place.target, request)?;
+            recover::reclaim_abandoned_published_ports(ctx, &place.target, request)?;
             let done = run_with_inherited_links_removed(ctx, &place, request, records, |records| {
                 work(
                     open_target_for_requests(ctx, &place, far, &[request], records)?,
@@ -303,7 +307,7 @@ fn retry_on_address_conflict<T>(
         match attempt(site) {
             Ok(Ok(outcome)) => return Ok(outcome),
             Ok(Err(taken)) => free_conflicting_ip_or_fail(ctx, request, taken)?,
-            Err(_) if neighbour_probe::send_probes(ctx)? => continue,
+            Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => continue,
             Err(_)
                 if recover::reclaim_abandoned_addresses(ctx, &std::mem::take(&mut site.full))? =>
             {
@@ -331,7 +335,11 @@ fn create_attachment(
             records,
             replaced,
         };
-        transaction::extract_single_result(group::create_attachments(ctx, vec![new], true)?)
+        transaction::extract_only_attachment_result(group::create_attachments(
+            ctx,
+            vec![new],
+            true,
+        )?)
     })
 }
 
@@ -389,7 +397,7 @@ fn write_request_flags_to_store(
 
 /// Changes an attachment that does not conflict with the request. Its access lists and services come first, so that
 /// a link which is repaired or extended never has the earlier ones.
-fn update_in_place(
+fn update_and_repair_in_place(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -476,8 +484,13 @@ fn repair_and_add_addresses(
             known: Some(record),
             fresh: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
         };
-        let done =
-            transaction::commit_single_attachment(ctx, site, &extension.steps, reservation, None)?;
+        let done = transaction::reserve_apply_and_commit_one(
+            ctx,
+            site,
+            &extension.steps,
+            reservation,
+            None,
+        )?;
         Ok(done.map(|record| AttachOutcome {
             warnings: extension.warnings,
             ..AttachOutcome::new(AttachChangeKind::Extended, record)
@@ -526,7 +539,13 @@ fn replace_attachment(
     let _locks = ctx.lock_target_and_peer(record)?;
     let given_up = dhcp::find_leases_to_release(record, request);
     // Release the leases while the link can still send.
-    let broken = remove::release_leases(ctx, TargetPresence::Here(place), record, &given_up).pop();
+    let broken = remove::release_dhcp_leases_best_effort(
+        ctx,
+        TargetPresence::Here(place),
+        record,
+        &given_up,
+    )
+    .pop();
     let room = match broken {
         Some((_, error)) => Err(error),
         None => remove::tear_down_for_replacement(ctx, place, record),
@@ -544,7 +563,7 @@ fn replace_attachment(
     });
     match replaced {
         Ok(outcome) => {
-            crate::change::resolv_conf::remove_unreachable_nameserver(ctx, record);
+            crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, record);
             let has = |ip: &&IpNetwork| {
                 let mut held = outcome.record.all_addresses();
                 held.any(|held| held.ip() == ip.ip())

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::addresses::find_previous_auto_ip;
-use super::compare::{diff_request, format_old_and_new_link};
+use super::compare::{diff_request_against_record, format_old_and_new_link};
 use super::managed_network;
 use crate::link::{names, nic};
 use netpipe_base::Result;
@@ -36,7 +36,7 @@ pub fn describe_unrequested_settings(
         networks.iter().map(|(_, spec)| spec),
     );
     let mut diff = AttachmentDiff {
-        extras: diff_request(request, &asked).extras,
+        extras: diff_request_against_record(request, &asked).extras,
         ..AttachmentDiff::default()
     };
 

@@ -71,7 +71,7 @@ pub fn with_container_or_cgroup<T>(
             run(guest, Some(CONTAINER_START_TIMEOUT))
         }
         Err(again) if matches!(again.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => {
-            match cgroup::find_process_and_netns(name) {
+            match cgroup::find_process_and_netns_by_name(name) {
                 Err(missing) if missing.kind() == ErrorKind::NotFound => {
                     Err(error.with_hint(format!("there is no control group `{name}` either")))
                 }

@@ -6,7 +6,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, LinkKind, comma_list_or_dash};
 
 /// The warning for a request that has resulted in `record`. The target had the `earlier` attachments.
-pub(super) fn kept_settings_warning(
+pub(super) fn omitted_settings_kept_warning(
     ctx: &Context,
     request: &AttachRequest,
     record: &AttachmentRecord,

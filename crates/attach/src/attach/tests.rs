@@ -4,9 +4,10 @@ use serde_json::json;
 
 use super::addresses::{check_gateways_and_mtu, outside_subnet_warnings, pool_spec_for_request};
 use super::compare::{
-    AttachRequestDiff, diff_request, find_matching_attachment, subnet_overlaps_attachment,
+    AttachRequestDiff, diff_request_against_record, find_matching_attachment,
+    subnet_overlaps_attachment,
 };
-use super::draft::{build_base_record, validate_link_options};
+use super::draft::{build_initial_attachment_record, validate_link_options};
 use super::exact::needs_new_link;
 use super::managed_network;
 use super::omitted_options::{can_change_in_place, describe_setting_origin_mismatches};
@@ -78,7 +79,7 @@ fn draft_record(line: &str) -> Result<AttachmentRecord> {
         serde_json::from_value(end).unwrap()
     });
     let on_nic = validate_link_options(&request, &on)?;
-    let mut record = build_base_record(&request, owner, 1, &on, on_nic, peer, &[])?;
+    let mut record = build_initial_attachment_record(&request, owner, 1, &on, on_nic, peer, &[])?;
     record.addresses = request.static_addresses().map(|given| given.ip).collect();
     Ok(record)
 }
@@ -141,7 +142,7 @@ fn a_default_route_takes_the_networks_gateway_where_none_is_given() {
 }
 
 fn diff_command_lines(asked: &str, made: &str) -> AttachRequestDiff {
-    diff_request(&parse_request(asked), &draft_record(made).unwrap())
+    diff_request_against_record(&parse_request(asked), &draft_record(made).unwrap())
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Crash recovery: completes or rolls back the records of operations whose process is gone.
 
 use super::{remove, transaction, update};
-use crate::inspect::{self, find_drift, list_sysctl_keys};
+use crate::inspect::{self, find_attachment_drift, list_sysctl_keys};
 use crate::link::{displaced_config, physical_nic};
 use crate::publish;
 use netpipe_base::{ErrorKind, Result};
@@ -145,7 +145,7 @@ pub fn complete_or_roll_back(
         .registry()?
         .attachment_list_of_target(&record.owner.target)?
         .records;
-    if find_drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
+    if find_attachment_drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[record]))?;
         return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Completed);
     }
@@ -180,7 +180,7 @@ fn roll_back_pending_record(
     match record.phase() {
         LifecyclePhase::Restoring => {
             let before = record.to_active();
-            run_rollback_steps(
+            run_rollback_and_restore_record(
                 ctx,
                 site,
                 record,
@@ -193,7 +193,7 @@ fn roll_back_pending_record(
             let before = copy_record_without_added_ips(record);
             let mut steps = teardown::roll_back_added_address_steps(record);
             steps.extend(host_side_update_steps(Some(record), &before)?);
-            run_rollback_steps(ctx, site, record, &before, &steps)?;
+            run_rollback_and_restore_record(ctx, site, record, &before, &steps)?;
             Ok(AttachmentRecoveryOutcome::Shortened(before))
         }
         _ => {
@@ -225,7 +225,7 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
 }
 
 /// Runs the rollback steps, restores the earlier record, and frees the added addresses.
-fn run_rollback_steps(
+fn run_rollback_and_restore_record(
     ctx: &Context,
     site: Option<OpenTarget<'_>>,
     record: &AttachmentRecord,
@@ -338,7 +338,7 @@ fn free_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Result<b
         },
         None => None,
     };
-    if target_state::is_record_abandoned(ctx, &record, &target_state)? {
+    if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
     } else if record.is_unfinished() && !is_at_work && !matches!(target_state, TargetState::Gone(_))
     {
@@ -351,7 +351,7 @@ fn free_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Result<b
 
 /// Frees those of a request's ports that attachments of other targets hold which are gone or were never finished.
 /// The caller holds no lock of a link.
-pub fn reclaim_abandoned_ports(
+pub fn reclaim_abandoned_published_ports(
     ctx: &Context,
     target: &Target,
     request: &AttachRequest,
@@ -365,7 +365,8 @@ pub fn reclaim_abandoned_ports(
             && record.published_ports_service() == request.services.first();
         let service = record.published_ports_service_id().filter(|_| is_same);
         let is_in_the_way = record.owner.target != *target
-            && publish::find_conflicting_owner(ports, service.as_ref(), [&record]).is_some();
+            && publish::find_attachment_with_clashing_port(ports, service.as_ref(), [&record])
+                .is_some();
         let (Some(network), Some(ip)) = (
             &record.network,
             record.addresses.first().filter(|_| is_in_the_way),

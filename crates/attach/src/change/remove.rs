@@ -59,7 +59,7 @@ pub fn tear_down_kernel_state(
     let mut site = find_link_netns(ctx, presence, record)?;
     // A failure here must not keep the link. The removal of the record's ports tries again, and reports it.
     let _ = converge(ctx, ConvergeScope::Leaving(record));
-    let broken = release_leases(ctx, presence, record, &record.leasing.asks);
+    let broken = release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.asks);
     // Remove the port from Open vSwitch first, which would otherwise look for a missing link.
     let mut switch = run_ovs_removal(ctx, &mut host, plan::delete_port_step(record));
     let mut failed = remove_link(ctx, &mut host, &mut site, presence, record)?;
@@ -79,9 +79,9 @@ pub fn tear_down_kernel_state(
     failed.extend(delete_engine_returned_links(ctx, &mut host, record)?);
     failed.extend(broken);
     failed.extend(veth::restore_peer_sysctls(ctx, record)?);
-    failed.extend(restore_displaced_config(ctx, presence, record)?);
+    failed.extend(restore_target_routes_and_sysctls(ctx, presence, record)?);
     if failed.is_empty() {
-        failed = clean_up_host_objects(ctx, &mut host, record)?;
+        failed = delete_unused_host_links_and_rules(ctx, &mut host, record)?;
     }
     match failed.is_empty() {
         true => Ok(()),
@@ -120,14 +120,14 @@ fn delete_engine_returned_links(
 
 /// Restores the routes and sysctls that an attachment displaced in its target. Returns only
 /// injected faults: a route whose gateway has moved away must not block the detach for ever.
-fn restore_displaced_config(
+fn restore_target_routes_and_sysctls(
     ctx: &Context,
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
     let place = match presence {
         TargetPresence::Here(place) => place,
-        TargetPresence::Unknown if displaced_config::needs_restore(record) => {
+        TargetPresence::Unknown if displaced_config::has_routes_or_sysctls_to_restore(record) => {
             return Err(Error::unreachable(
                 "the container engine does not answer, so the target's previous settings cannot be \
                  restored",
@@ -163,7 +163,7 @@ fn downgrade_failures_to_warnings(
 
 /// Removes the host's objects for an attachment whose link is gone, unless others use them; returns
 /// the steps that failed.
-fn clean_up_host_objects(
+fn delete_unused_host_links_and_rules(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -218,7 +218,7 @@ fn clean_up_host_objects(
 
 /// Releases the leases while the link still exists. A failure must not block the detach, since
 /// leases expire anyway. Returns only injected faults.
-pub fn release_leases(
+pub fn release_dhcp_leases_best_effort(
     ctx: &Context,
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
@@ -270,7 +270,7 @@ pub fn plan_lease_release(
     if record.restoring || may_return || is_inherited {
         return Vec::new();
     }
-    lease::release_steps(record, kinds)
+    lease::release_and_delete_address_steps(record, kinds)
 }
 
 /// The steps that remove the shim and VLANs that were created for a link on a NIC.
@@ -399,7 +399,7 @@ pub fn remove_attachment(
     registry.delete_attachment(&record)?;
     // An engine writes the file anew for a container that starts again.
     if !matches!(presence, TargetPresence::Gone) {
-        super::resolv_conf::remove_unreachable_nameserver(ctx, &record);
+        super::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, &record);
     }
     Ok(())
 }
@@ -489,7 +489,8 @@ pub fn free_nic_held_by_gone_target(
         match target_state {
             Ok(TargetState::Renewed(_) | TargetState::Recreated(_)) => {}
             Ok(ref gone @ TargetState::Gone(_))
-                if !is_virtual || target_state::is_record_abandoned(ctx, &found, gone)? => {}
+                if !is_virtual
+                    || target_state::may_reclaim_addresses_and_ports(ctx, &found, gone)? => {}
             Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
             _ => {
                 let AttachmentId { target, ifname, .. } = &owner;

@@ -8,7 +8,9 @@ use netpipe_base::{ErrorKind, Result};
 use netpipe_containers::starting;
 use netpipe_context::{Context, agent};
 use netpipe_exec::dns::resolv_conf::{NetpipeNameserver, ResolvConf};
-use netpipe_host::dns::server::{choose_nameserver, is_disabled_by_label, needs_netpipe_dns};
+use netpipe_host::dns::server::{
+    find_usable_netpipe_nameserver, is_disabled_by_label, needs_netpipe_dns,
+};
 use netpipe_host::dns::{bypass_guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::LinkKind;
@@ -17,7 +19,7 @@ use netpipe_tenants::{ConvergeScope, converge};
 /// Lists netpipe first for a running container on a served network, unless the container asks netpipe
 /// already. One with servers of its own gets netpipe only in the place of Docker's server. A list `out` that
 /// needs netpipe makes it the only server in every case. The record gets the file. The link stays if this fails.
-pub fn add_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
+pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     // Engines and the hook name the servers of the containers that they connect.
     let is_engines = record.engine_network.is_some() || record.at_start.is_some();
     if is_engines
@@ -69,13 +71,13 @@ fn point_container_at_netpipe_dns(
             return Ok(());
         }
     }
-    let Some(server) = choose_nameserver(ctx, record) else {
+    let Some(server) = find_usable_netpipe_nameserver(ctx, record) else {
         return Ok(());
     };
     let _lock = ctx.lock_targets([&record.owner.target])?;
     // netpipe finds the engine's own server by the file, so the record comes first.
     let Some(noted) =
-        update_record_and_router(ctx, record, |it| it.resolv_conf = Some(file.clone()))?
+        update_record_and_access_rules(ctx, record, |it| it.resolv_conf = Some(file.clone()))?
     else {
         return Ok(());
     };
@@ -105,7 +107,7 @@ pub fn record_container_dns_servers(
     let target = &record.owner.target;
     let noted = ctx.lock_targets([target]);
     if let Err(error) =
-        noted.and_then(|_lock| update_record_and_router(ctx, record, |it| it.dns = Some(dns)))
+        noted.and_then(|_lock| update_record_and_access_rules(ctx, record, |it| it.dns = Some(dns)))
     {
         ctx.warn(format!(
             "cannot record the DNS servers of `{target}`: {error}"
@@ -114,7 +116,7 @@ pub fn record_container_dns_servers(
 }
 
 /// Changes the current record of a locked target, and returns it; none if it has been detached.
-fn update_record_and_router(
+fn update_record_and_access_rules(
     ctx: &Context,
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),
@@ -135,7 +137,7 @@ fn update_record_and_router(
 /// Takes netpipe out of the resolv.conf of a container that has reached it only by an attachment
 /// that is removed or replaced. Each of its questions would wait for netpipe first. The gateway of
 /// another served network takes its place.
-pub fn remove_unreachable_nameserver(ctx: &Context, former: &AttachmentRecord) {
+pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecord) {
     let is_listed = |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.listed.is_some());
     let Some(file) = find_resolv_conf_path(ctx, former).filter(is_listed) else {
         return;

@@ -71,14 +71,14 @@ pub fn reserve_apply_and_commit(
     mut bridges: Vec<FileLock>,
 ) -> Result<Result<Vec<Result<Vec<AttachmentRecord>>>, AddressConflict>> {
     ctx.interrupt.fail_if_interrupted()?;
-    if let Err(taken) = reserve_records(ctx, &works)? {
+    if let Err(taken) = reserve_pending_records_and_ips(ctx, &works)? {
         return Ok(Err(taken));
     }
     let works = works.into_iter();
     let mut all: Vec<Result<OpenTransaction<'_>>> = works
         .map(|work| OpenTransaction::begin_and_run_steps(ctx, work, &mut bridges))
         .collect();
-    if let Err(error) = activate_records(ctx, &mut all)
+    if let Err(error) = mark_pending_records_active(ctx, &mut all)
         && let [Ok(begun)] = all.as_mut_slice()
     {
         all = vec![Err(begun.roll_back(ctx, error))];
@@ -92,7 +92,7 @@ pub fn reserve_apply_and_commit(
 ///
 /// # Errors
 /// The failed step; everything has been undone, unless the error says otherwise.
-pub fn commit_single_attachment(
+pub fn reserve_apply_and_commit_one(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     steps: &[Step],
@@ -104,7 +104,7 @@ pub fn commit_single_attachment(
         steps,
         reservations: vec![reservation],
     };
-    extract_single_result(reserve_apply_and_commit(
+    extract_only_attachment_result(reserve_apply_and_commit(
         ctx,
         vec![work],
         Vec::from_iter(bridge),
@@ -112,7 +112,7 @@ pub fn commit_single_attachment(
 }
 
 /// The result of an attachment that was attached alone.
-pub fn extract_single_result<T>(
+pub fn extract_only_attachment_result<T>(
     done: Result<Vec<Result<Vec<T>>>, AddressConflict>,
 ) -> Result<Result<T, AddressConflict>> {
     let done = match done {
@@ -124,7 +124,7 @@ pub fn extract_single_result<T>(
         .ok_or_else(|| Error::failed("nothing was attached"))
 }
 
-fn reserve_records(
+fn reserve_pending_records_and_ips(
     ctx: &Context,
     works: &[TargetStepsAndReservations<'_, '_>],
 ) -> Result<Result<(), AddressConflict>> {
@@ -143,7 +143,10 @@ fn reserve_records(
 
 /// Activates the finished records. If that fails, the next command on the target completes it. Only
 /// a single target is rolled back, and only if the store is reachable.
-fn activate_records(ctx: &Context, all: &mut [Result<OpenTransaction<'_>>]) -> Result<()> {
+fn mark_pending_records_active(
+    ctx: &Context,
+    all: &mut [Result<OpenTransaction<'_>>],
+) -> Result<()> {
     let is_single = all.len() == 1;
     let done = all.iter().flatten().flat_map(|begun| &begun.leased);
     let done: Vec<_> = done.map(|(record, _)| record).collect();
@@ -263,7 +266,13 @@ impl<'a> OpenTransaction<'a> {
     fn apply_leases(&mut self, ctx: &Context, inside: &NetnsSnapshot) -> Result<()> {
         for one in &mut self.reservations {
             let executor = &mut self.executor;
-            let leased = dhcp::apply_leases(ctx, executor, inside, one.pending, &mut one.fresh)?;
+            let leased = dhcp::reserve_and_configure_leases(
+                ctx,
+                executor,
+                inside,
+                one.pending,
+                &mut one.fresh,
+            )?;
             self.leased.push(leased);
         }
         Ok(())
@@ -280,7 +289,7 @@ impl<'a> OpenTransaction<'a> {
             }
         }
         let mut all = self.reservations.iter();
-        let forgotten = all.try_for_each(|one| undo_reservation(ctx, one));
+        let forgotten = all.try_for_each(|one| undo_record_and_ip_reservation(ctx, one));
         let error = add_failed_undo_hints(error, leftover, forgotten);
         publish::roll_back_published_ports(ctx, &Vec::from_iter(self.pending_records()), error)
     }
@@ -366,7 +375,10 @@ pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<Atta
 }
 
 /// Undoes a reservation: restores the previous record and frees the fresh addresses.
-fn undo_reservation(ctx: &Context, reservation: &PendingRecordAndNewIps<'_>) -> Result<()> {
+fn undo_record_and_ip_reservation(
+    ctx: &Context,
+    reservation: &PendingRecordAndNewIps<'_>,
+) -> Result<()> {
     let pending = reservation.pending;
     let registry = ctx.registry()?;
     // The record may have been activated before the failure.

@@ -40,7 +40,7 @@ pub fn lock_and_update_attachment(
     let Some(seen) = ctx.registry()?.attachment(owner)? else {
         return Ok(None);
     };
-    let Some(locked) = target_state::query_and_lock(ctx, &seen)? else {
+    let Some(locked) = target_state::query_and_lock_attachment(ctx, &seen)? else {
         return Ok(None);
     };
     let place = locked.target_state.into_resolved();
@@ -78,7 +78,7 @@ pub fn update_attachment(
     if after == *before {
         return Ok(Ok(after));
     }
-    after.saved = update::config_still_displaced(before, &after);
+    after.saved = update::routes_and_sysctls_still_displaced(before, &after);
     let prepared = PreparedUpdate::plan(ctx, place, before, &after)?;
     let steps = [&prepared.plan.steps[..], &prepared.plan.optional_steps].concat();
     let mut displaced = displaced_config::collect_from_steps(&after, &steps);
@@ -89,7 +89,7 @@ pub fn update_attachment(
     displaced
         .sysctls
         .retain(|it| after.required_sysctl_value(&it.key).is_some());
-    after.saved = displaced_config::merge_configs(&after.saved, displaced);
+    after.saved = displaced_config::merge_saved_routes_and_sysctls(&after.saved, displaced);
 
     ctx.interrupt.fail_if_interrupted()?;
     let claimed = services::allocate::ensure_backend_services(ctx, &mut after)?;
@@ -213,7 +213,13 @@ impl<'p> PreparedUpdate<'p> {
                     }
                     _ => AttachPoint::Nothing,
                 };
-                let plan = update_steps::plan_update(ctx, &mut site, &attach_point, before, after)?;
+                let plan = update_steps::plan_in_place_link_update(
+                    ctx,
+                    &mut site,
+                    &attach_point,
+                    before,
+                    after,
+                )?;
                 return Ok(Self {
                     site: Some(site),
                     plan,
@@ -278,7 +284,7 @@ impl<'p> PreparedUpdate<'p> {
                 .executor(ctx)
                 .run_steps_best_effort(&self.plan.optional_steps);
             if let Some((_, error)) = failed.first() {
-                update_steps::warn_settings_need_restart(ctx, pending, error);
+                update_steps::warn_settings_need_container_restart(ctx, pending, error);
             }
             converge(ctx, ConvergeScope::Linked(&[pending]))?;
         }
@@ -294,7 +300,7 @@ impl<'p> PreparedUpdate<'p> {
         }
         let active = registry.activate_attachment(pending)?;
         if self.site.is_some() && before.addresses != active.addresses {
-            resolv_conf::remove_unreachable_nameserver(ctx, before);
+            resolv_conf::remove_netpipe_dns_if_unreachable(ctx, before);
         }
         Ok(active)
     }
@@ -343,7 +349,7 @@ fn update_lists_services_and_ports(
     if is_same_client || pending.tenant.is_none() || pending.is_host_target() {
         return update_router();
     }
-    bypass_guard::apply_access_list_change(ctx, pending, update_router)
+    bypass_guard::apply_attachment_acl_and_dns_block(ctx, pending, update_router)
 }
 
 /// The next holder of a freed address must not get the answers to this container's connections.

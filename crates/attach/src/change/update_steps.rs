@@ -34,7 +34,7 @@ pub struct LinkUpdatePlan {
     pub heirs: Vec<(AttachmentRecord, AttachmentRecord)>,
 }
 
-/// The sysctls whose values [`plan_update`] must know.
+/// The sysctls whose values [`plan_in_place_link_update`] must know.
 pub fn list_needed_sysctl_keys(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -74,7 +74,7 @@ fn reject_securing_tc_filtered_port(
     Ok(())
 }
 
-pub fn plan_update(
+pub fn plan_in_place_link_update(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     attach_point: &AttachPoint,
@@ -125,7 +125,7 @@ pub fn plan_update(
             Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => {
                 return Err(error);
             }
-            Err(error) => warn_settings_need_restart(ctx, after, &error),
+            Err(error) => warn_settings_need_container_restart(ctx, after, &error),
         }
     }
 
@@ -178,7 +178,11 @@ pub fn netns_config_differs(before: &AttachmentRecord, after: &AttachmentRecord)
         || before.shape != after.shape
 }
 
-pub fn warn_settings_need_restart(ctx: &Context, record: &AttachmentRecord, error: &Error) {
+pub fn warn_settings_need_container_restart(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    error: &Error,
+) {
     let AttachmentId { target, ifname, .. } = &record.owner;
     ctx.warn_once(format!(
         "`{target}` has changed `{ifname}` itself, so some new settings apply only after its restart: {error}"
@@ -192,7 +196,7 @@ fn plan_netns_changes(
     after: &AttachmentRecord,
     inside: &NetnsSnapshot,
 ) -> Result<LinkUpdatePlan> {
-    policy_routing_step::reject_route_conflict(after, inside)?;
+    policy_routing_step::reject_route_held_by_other_link(after, inside)?;
     let mut plan = LinkUpdatePlan::default();
 
     // What a detach would restore for the settings that go.
@@ -207,7 +211,7 @@ fn plan_netns_changes(
         .sysctls
         .retain(|it| !after.saved.sysctls.contains(it));
     let shared = displaced_config::load_shared_sysctl_keys(ctx, &released)?;
-    let restoring = teardown::restore_displaced_config_steps(&released, &shared, inside);
+    let restoring = teardown::restore_routes_and_sysctls_steps(&released, &shared, inside);
 
     let mut others = ctx
         .registry()?
@@ -215,7 +219,7 @@ fn plan_netns_changes(
         .records;
     others.retain(|other| other.owner != after.owner);
     for other in &mut others {
-        let heir = recompute_other_displaced_config(other, &released, after);
+        let heir = recompute_sibling_routes_to_restore(other, &released, after);
         if heir != *other {
             plan.heirs
                 .push((std::mem::replace(other, heir.clone()), heir));
@@ -224,22 +228,24 @@ fn plan_netns_changes(
 
     plan.steps
         .extend(plan_mtu_and_shaping(before, after, inside)?);
-    plan.steps
-        .extend(plan_addressing(before, after, &others, restoring, inside)?);
+    plan.steps.extend(plan_address_and_route_changes(
+        before, after, &others, restoring, inside,
+    )?);
     plan.steps.extend(plan_disable_ipv6(before, after, inside));
     Ok(plan)
 }
 
 /// An attachment that has displaced a default route of this link will restore its successor, or else what that route
 /// had displaced.
-fn recompute_other_displaced_config(
+fn recompute_sibling_routes_to_restore(
     other: &AttachmentRecord,
     released: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> AttachmentRecord {
     let [old, new] = [released, after].map(update::default_routes_from_record);
     let mut heir = other.clone();
-    heir.saved.sysctls = displaced_config::compute_transferred_config(other, released).sysctls;
+    heir.saved.sysctls =
+        displaced_config::compute_inherited_routes_and_sysctls(other, released).sysctls;
     heir.saved.routes.clear();
 
     for saved in &other.saved.routes {
@@ -302,7 +308,7 @@ fn plan_mtu_and_shaping(
     Ok(steps)
 }
 
-fn plan_addressing(
+fn plan_address_and_route_changes(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -324,14 +330,15 @@ fn plan_addressing(
         matches!(step, Step::Policy(PolicyRoutingStep::DelRoute { route, .. })
             if after.routes.iter().any(|it| it.table == Some(route.table)))
     };
-    let removals = policy_routing_step::plan_removals(before, after, inside).into_iter();
+    let removals =
+        policy_routing_step::plan_route_and_rule_removals(before, after, inside).into_iter();
     let (mut steps, old_tables): (Vec<Step>, Vec<Step>) =
         removals.map(Step::Policy).partition(is_in_the_way);
-    let stale = update::find_stale_routes(before, after, inside);
+    let stale = update::find_routes_to_delete_first(before, after, inside);
     steps.extend(stale.into_iter().map(Step::DelRoute));
     steps.extend(restoring);
     let mut inside = inside.clone();
-    steps::simulate_steps(&mut inside, &steps);
+    steps::simulate_steps_on_snapshot(&mut inside, &steps);
 
     let mut defaults = default_routes::list_not_displaced_by_other_attachment(after, others);
     defaults.retain(|default| {

@@ -54,8 +54,8 @@ fn plan_commands_for_target(
 ) -> Result<Vec<String>> {
     let found = ctx.resolve_target(target, None);
     let name = detach::recorded_target_name(ctx, target, &found)?;
-    let (found, records) = detach::select_and_validate_records(ctx, found, &name, which)?;
-    let Some(presence) = detach::lookup_result_to_presence(&found, &records) else {
+    let (found, records) = detach::load_and_check_records_to_detach(ctx, found, &name, which)?;
+    let Some(presence) = detach::target_lookup_to_presence(&found, &records) else {
         return found.map(|_| Vec::new());
     };
     if records.is_empty() {
@@ -88,7 +88,10 @@ struct DetachSimulation<'a> {
 
 /// Refuses work that must be done inside a target whose engine is unreachable.
 fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()> {
-    if records.iter().any(displaced_config::needs_restore) {
+    if records
+        .iter()
+        .any(displaced_config::has_routes_or_sysctls_to_restore)
+    {
         return Err(Error::unreachable(
             "the engine does not answer, so what was replaced inside the target cannot be put back",
         )
@@ -231,7 +234,7 @@ impl<'a> DetachSimulation<'a> {
         let (inside, _) = NetnsSnapshot::read(&place.netns, |_| {
             displaced_config::list_saved_sysctl_keys(&far)
         })?;
-        let steps = teardown::restore_displaced_config_steps(
+        let steps = teardown::restore_routes_and_sysctls_steps(
             &far,
             &displaced_config::load_shared_sysctl_keys(ctx, &far)?,
             &inside,
@@ -269,7 +272,7 @@ impl<'a> DetachSimulation<'a> {
         }
         self.remaining.retain(|other| other.owner != record.owner);
         for heir in &mut self.remaining {
-            heir.saved = displaced_config::compute_transferred_config(heir, record);
+            heir.saved = displaced_config::compute_inherited_routes_and_sysctls(heir, record);
         }
         Ok(steps)
     }
@@ -296,8 +299,8 @@ impl<'a> DetachSimulation<'a> {
             return Vec::new();
         };
         let shared = displaced_config::find_shared_sysctl_keys(&self.remaining, record);
-        let steps = teardown::restore_displaced_config_steps(record, &shared, inside);
-        steps::simulate_steps(inside, &steps);
+        let steps = teardown::restore_routes_and_sysctls_steps(record, &shared, inside);
+        steps::simulate_steps_on_snapshot(inside, &steps);
         steps
     }
 

@@ -20,7 +20,7 @@ use netpipe_plan::{Step, lease, teardown};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, Target, join_with_commas};
 use netpipe_sys::link;
-use netpipe_tenants::compose;
+use netpipe_tenants::compose_provider;
 
 #[derive(Debug, Default)]
 pub struct DetachOutcome {
@@ -52,12 +52,15 @@ pub fn detach_interfaces(
         let (own, veths) = select_own_links_and_incoming_veths(ctx, target, which)?;
         let mut outcome = DetachOutcome::default();
         if own {
-            outcome.removed = lock_and_detach(ctx, target, which)?;
+            outcome.removed = lock_target_and_detach_links(ctx, target, which)?;
         }
         // A veth pair is detached by its near end, under the locks of both targets.
         for owner in veths {
-            let near =
-                lock_and_detach(ctx, &owner.target, &InterfaceSelector::Named(owner.ifname))?;
+            let near = lock_target_and_detach_links(
+                ctx,
+                &owner.target,
+                &InterfaceSelector::Named(owner.ifname),
+            )?;
             outcome.removed.extend(near);
         }
         crate::disconnected::delete_eviction_markers(ctx, target)?;
@@ -70,7 +73,7 @@ pub fn detach_interfaces(
     // With the locks released, remove objects of stopped Compose services that it was the last to
     // use.
     if !outcome.removed.is_empty()
-        && let Err(error) = compose::remove_unused_objects(ctx)
+        && let Err(error) = compose_provider::delete_all_stopped_service_leftovers(ctx)
     {
         ctx.warn(format!("{error}; `netpipe gc` tries again"));
     }
@@ -186,7 +189,7 @@ fn lock_target_and_peers(
     ctx.lock_targets(&targets)
 }
 
-fn lock_and_detach(
+fn lock_target_and_detach_links(
     ctx: &Context,
     target: &Target,
     which: &InterfaceSelector,
@@ -205,21 +208,21 @@ fn lock_and_detach(
         lock = lock_target_and_peers(ctx, &name, which)?;
     }
     let _lock = lock;
-    let (found, records) = select_and_validate_records(ctx, found, &name, which)?;
-    match lookup_result_to_presence(&found, &records) {
+    let (found, records) = load_and_check_records_to_detach(ctx, found, &name, which)?;
+    match target_lookup_to_presence(&found, &records) {
         Some(presence) => remove_attachments(ctx, presence, records),
         None => found.map(|_| Vec::new()),
     }
 }
 
 /// The selected records, and the target that they belong to.
-pub fn select_and_validate_records(
+pub fn load_and_check_records_to_detach(
     ctx: &Context,
     found: Result<ResolvedTarget>,
     name: &Target,
     which: &InterfaceSelector,
 ) -> Result<(Result<ResolvedTarget>, Vec<AttachmentRecord>)> {
-    let records = select_records(ctx, name, which)?;
+    let records = load_selected_interface_records(ctx, name, which)?;
     for record in &records {
         target_state::reject_other_host_netns(ctx, record)?;
         ctx.origin.reject_engine_managed_link(record)?;
@@ -231,7 +234,7 @@ pub fn select_and_validate_records(
 }
 
 /// A target's presence, from the result of its look-up; none if the error is fatal.
-pub fn lookup_result_to_presence<'p>(
+pub fn target_lookup_to_presence<'p>(
     found: &'p Result<ResolvedTarget>,
     records: &[AttachmentRecord],
 ) -> Option<TargetPresence<'p>> {
@@ -290,7 +293,7 @@ pub fn recorded_target_name(
     }
 }
 
-fn select_records(
+fn load_selected_interface_records(
     ctx: &Context,
     target: &Target,
     which: &InterfaceSelector,
@@ -318,10 +321,10 @@ pub fn plan_teardown(
     record: &AttachmentRecord,
     inside: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let mut steps = lease::release_steps(record, &record.leasing.asks);
+    let mut steps = lease::release_and_delete_address_steps(record, &record.leasing.asks);
     steps.extend(teardown::detach_link_steps(record)?);
     let shared = load_shared_sysctl_keys(ctx, record)?;
-    steps.extend(teardown::restore_displaced_config_steps(
+    steps.extend(teardown::restore_routes_and_sysctls_steps(
         record, &shared, inside,
     ));
     Ok(steps)

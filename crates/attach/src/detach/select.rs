@@ -7,14 +7,14 @@ use netpipe_context::targets::listed_names::{
     filter_by_ifname_else_other_fields, matches_ip_mac_or_host_ifname,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_spec::{AttachmentSearchTerm, IfName, Target, escape_truncated, join_with_commas};
+use netpipe_spec::{AttachmentSearchTerm, IfName, Target, escape_and_truncate, join_with_commas};
 
 /// The most attachments that an error lists.
 const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
 
 /// The target's interface that has this name, or this link, network or address. Returns none if
 /// nothing has the name, and no interface could have it.
-pub fn select_interface(
+pub fn resolve_search_term_to_ifname(
     ctx: &Context,
     target: &Target,
     name: &AttachmentSearchTerm,
@@ -66,7 +66,7 @@ pub fn select_by_address_or_host_ifname(
         return Ok(None);
     };
     if first.owner.host != ctx.host {
-        let host = escape_truncated(&first.owner.host);
+        let host = escape_and_truncate(&first.owner.host);
         return Err(Error::not_found(format!("`{name}` is not on this host"))
             .with_hint(format!("host `{host}` has it: run the command there")));
     }

@@ -21,7 +21,7 @@ pub struct DeclineReason {
 }
 
 /// Probes the leased DHCPv4 address, and returns a refusal if another machine answers.
-pub fn probe_for_conflict(
+pub fn probe_leased_ipv4_for_conflict(
     ctx: &Context,
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
@@ -102,7 +102,7 @@ pub fn decline_and_request_another(
         return Err(why);
     };
     tracing::debug!(%why, "asking for another address");
-    let question = lease::build_request(record, LeaseKind::Dhcp, None);
+    let question = lease::build_dhcp_or_slaac_request(record, LeaseKind::Dhcp, None);
     // Pause, so that a server which repeats its offer is not flooded.
     let pause = if times == 0 {
         Duration::ZERO

@@ -29,7 +29,7 @@ use netpipe_sys::dhcp::DhcpOrSlaacResult;
 use validate::{LeaseValidator, response_to_valid_leases};
 
 /// Validates the servers' answers and turns them into leases.
-fn validate_responses(
+fn responses_to_validated_leases(
     ctx: &Context,
     record: &AttachmentRecord,
     inside: &NetnsSnapshot,
@@ -86,7 +86,7 @@ impl LeaseUpdate {
         };
         let is_lifetime_only = inside.is_self_managed
             && !record.is_unfinished()
-            && is_renewal(&old, &new)
+            && renews_same_unexpired_addresses(&old, &new)
             && !has_new_router(record, &old, &new, inside);
         let mut steps = match is_lifetime_only {
             true => change.extend_lifetime_steps(unix_now_secs()),
@@ -159,7 +159,7 @@ fn has_new_router(
 }
 
 /// Whether `new` extends leases that are still valid.
-fn is_renewal(old: &[AddressLease], new: &[AddressLease]) -> bool {
+fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -> bool {
     let valid = old
         .iter()
         .filter(|lease| !lease.is_expired(unix_now_secs()));
@@ -173,7 +173,7 @@ fn is_renewal(old: &[AddressLease], new: &[AddressLease]) -> bool {
 ///
 /// # Errors
 /// A conflict if an address is taken, or the failed step. The caller rolls back.
-pub fn apply_leases(
+pub fn reserve_and_configure_leases(
     ctx: &Context,
     executor: &mut Executor<'_>,
     inside: &NetnsSnapshot,
@@ -186,7 +186,7 @@ pub fn apply_leases(
         if given.is_empty() {
             break;
         }
-        let refusal = match decline::probe_for_conflict(ctx, executor, record)? {
+        let refusal = match decline::probe_leased_ipv4_for_conflict(ctx, executor, record)? {
             Some(refusal) => refusal,
             None => {
                 let (change, ways) =
@@ -218,7 +218,7 @@ fn plan_lease_update(
     kept: &[AddressLease],
 ) -> Result<(LeaseUpdate, Vec<Step>)> {
     let kinds: Vec<LeaseKind> = given.iter().map(response_to_lease_kind).collect();
-    let mut new = validate_responses(ctx, record, inside, given)?;
+    let mut new = responses_to_validated_leases(ctx, record, inside, given)?;
     lease_fallback::backdate_reused_leases(ctx, record, &mut new, kept);
     for error in lease_dependent_routes::unreachable_gateway_errors(record, &new) {
         // A new attachment is all or nothing; an existing one survives a move to another subnet.
@@ -231,7 +231,7 @@ fn plan_lease_update(
     let added: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
     let ways = nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &added)?;
     let replaced = displaced_config::collect_from_steps(record, &change.steps);
-    change.after.saved = displaced_config::merge_configs(&record.saved, replaced);
+    change.after.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, replaced);
     Ok((change, ways))
 }
 
@@ -264,7 +264,7 @@ pub fn obtain_and_apply_leases(
         if let Some(given) = given {
             executor.add_acquired_lease(given);
         }
-        apply_leases(ctx, &mut executor, &site.inside, record, &mut fresh)
+        reserve_and_configure_leases(ctx, &mut executor, &site.inside, record, &mut fresh)
     });
     match done {
         Ok((after, gone)) => {
@@ -290,7 +290,7 @@ pub fn obtain_and_apply_leases(
 }
 
 /// Removes leases from the link and the record. With `tell`, also releases them at the servers.
-fn remove_leases(
+fn remove_leases_from_link_and_record(
     ctx: &Context,
     site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
@@ -302,7 +302,7 @@ fn remove_leases(
     let mut steps = Vec::new();
     if tell {
         // Release first, while the routes to the servers exist.
-        let back = plan::release_steps(record, kinds);
+        let back = plan::release_and_delete_address_steps(record, kinds);
         let release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
         steps.extend(back.into_iter().filter(release));
     }
@@ -421,11 +421,11 @@ fn save_keep_renewed_flag(
 }
 
 /// An attachment's place and record, under the locks of its ends.
-fn lock_and_load_record(
+fn lock_and_load_leased_attachment(
     ctx: &Context,
     owner: &AttachmentId,
 ) -> Result<(ResolvedTarget, AttachmentRecord, Vec<TargetLock>)> {
-    let locked = target_state::query_and_lock(ctx, &load_leased_record(ctx, owner)?)?;
+    let locked = target_state::query_and_lock_attachment(ctx, &load_leased_record(ctx, owner)?)?;
     let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
     let place = require_target_in_recorded_netns(ctx, &locked.record, locked.target_state)?;
     Ok((place, locked.record, locked.locks))
@@ -435,9 +435,10 @@ fn lock_and_load_record(
 pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let doing = format!("cannot renew the leases of `{}`", owner.target);
     with_error_context(&doing, || {
-        let (place, record, _locks) = lock_and_load_record(ctx, owner)?;
+        let (place, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
         let mut site = OpenTarget::open(ctx, &place, |_| Vec::new())?;
-        let questions = plan::request_steps(&record, &record.leasing.asks, &site.inside);
+        let questions =
+            plan::dhcp_or_slaac_request_steps(&record, &record.leasing.asks, &site.inside);
         obtain_and_apply_leases(ctx, &mut site, &record, &questions, None)
     })
 }
@@ -454,7 +455,7 @@ pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentR
             return Err(Error::conflict(format!("process {pid} renews them"))
                 .with_hint(format!("`kill {pid}` stops it, and it then releases them")));
         }
-        let (place, record, _locks) = lock_and_load_record(ctx, owner)?;
+        let (place, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
         release_leases_in_target(ctx, &place, &save_keep_renewed_flag(ctx, &record, false)?)
     })
 }
@@ -469,7 +470,7 @@ fn release_leases_in_target(
     // SLAAC addresses cannot be released.
     kinds.retain(|kind| *kind != LeaseKind::Slaac);
     let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
-    remove_leases(ctx, &mut site, record, &kinds, true)
+    remove_leases_from_link_and_record(ctx, &mut site, record, &kinds, true)
 }
 
 /// The attachments with DHCP or SLAAC, of one target or of all.

@@ -6,8 +6,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::{
-    obtain_and_apply_leases, release_leases_in_target, remove_leases, response_to_lease_kind,
-    save_keep_renewed_flag,
+    obtain_and_apply_leases, release_leases_in_target, remove_leases_from_link_and_record,
+    response_to_lease_kind, save_keep_renewed_flag,
 };
 use crate::inspect::find_attachment_link;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
@@ -71,7 +71,8 @@ pub fn find_target_by_netns_cookie(
 
 /// The index of the record's link in its target, which may have renamed the link.
 pub fn find_link_index(place: &ResolvedTarget, record: &AttachmentRecord) -> Result<Option<u32>> {
-    if let Ok(index) = link::require_index(&mut place.open_netlink()?, record.owner.ifname.as_str())
+    if let Ok(index) =
+        link::require_index_by_name(&mut place.open_netlink()?, record.owner.ifname.as_str())
     {
         return Ok(Some(index));
     }
@@ -344,7 +345,8 @@ impl LeaseRenewer {
                 self.record = save_keep_renewed_flag(ctx, &self.record, true)?;
             }
             let mut site = OpenTarget::open(ctx, &self.place, |_| Vec::new())?;
-            self.record = remove_leases(ctx, &mut site, &self.record, &[kind], false)?;
+            self.record =
+                remove_leases_from_link_and_record(ctx, &mut site, &self.record, &[kind], false)?;
         }
         Ok(())
     }

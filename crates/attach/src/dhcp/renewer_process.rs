@@ -59,7 +59,7 @@ pub fn lock_file_path(ctx: &Context, owner: &AttachmentId) -> std::path::PathBuf
 }
 
 /// Takes the holder's lock for an attachment.
-fn acquire_lock(ctx: &Context, owner: &AttachmentId) -> Result<PidFileLock> {
+fn acquire_renewer_pid_lock(ctx: &Context, owner: &AttachmentId) -> Result<PidFileLock> {
     let name = owner.to_string();
     lock::try_acquire_pid_lock(&ctx.state_dir, LOCK_CLASS, &name)?.ok_or_else(|| {
         let who = find_renewer_pid(ctx, owner)
@@ -81,13 +81,13 @@ pub fn run_in_foreground(
 ) -> Result<RenewerExitReason> {
     let doing = format!("cannot hold the leases of `{}`", owner.target);
     with_error_context(&doing, || {
-        let _claim = acquire_lock(ctx, owner)?;
-        process::mark_long_running();
+        let _claim = acquire_renewer_pid_lock(ctx, owner)?;
+        process::mark_process_long_running();
         let record = load_leased_record(ctx, owner)?;
         LeaseRenewer::start(
             ctx,
             RenewerMode::Process,
-            resolve_target(ctx, &record)?,
+            resolve_target_by_record_or_cookie(ctx, &record)?,
             record,
         )?
         .run_renewal_loop(ctx, tell)
@@ -162,7 +162,7 @@ pub fn restart_after_failed_replace(ctx: &Context, request: &AttachRequest) {
 }
 
 fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
-    let words = build_command_args(ctx, owner)?;
+    let words = build_dhcp_hold_args(ctx, owner)?;
     let cannot = || "cannot start a process in the background".to_owned();
     let mut child =
         process::spawn_self_detached(&words, kv_password_env_var(ctx)).or_fail_with(cannot)?;
@@ -202,7 +202,7 @@ fn kv_password_env_var(ctx: &Context) -> Option<(&str, &str)> {
 }
 
 /// The holder's command line, with this context's global options.
-fn build_command_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsString>> {
+fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsString>> {
     // The holder has another working directory.
     let state_dir = std::path::absolute(&ctx.state_dir).or_file_error("find", &ctx.state_dir)?;
     let mut words: Vec<OsString> = vec!["--state-dir".into(), state_dir.into()];
@@ -245,7 +245,10 @@ pub fn wait_for_exit(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
 }
 
 /// An attachment's place, with or without the help of its engine.
-fn resolve_target(ctx: &Context, record: &AttachmentRecord) -> Result<ResolvedTarget> {
+fn resolve_target_by_record_or_cookie(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<ResolvedTarget> {
     match target_state::query_for_record(ctx, record)
         .and_then(|state| require_target_in_recorded_netns(ctx, record, state))
     {

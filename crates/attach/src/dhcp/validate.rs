@@ -13,7 +13,7 @@ use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
     DhcpHostname, IPV6_MIN_MTU, RouteSpec, check_assignable_address, check_gateway_in_subnet,
-    escape_truncated,
+    escape_and_truncate,
 };
 use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::Dhcp6Lease;
@@ -312,7 +312,7 @@ fn filter_valid_domains(all: &[String], note: &mut dyn FnMut(String)) -> Vec<Str
             Ok(_) => {}
             Err(_) => note(format!(
                 "the domain `{}` is ignored",
-                escape_truncated(text)
+                escape_and_truncate(text)
             )),
         }
     }

@@ -7,7 +7,7 @@ use crate::link::ovs_side::OvsDrift;
 use netpipe_plan::step::nic_subinterface_step::MacvlanOrIpvlanMode;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, Sysctl, TenantName, escape_truncated};
+use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, Sysctl, TenantName, escape_and_truncate};
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::qdisc::{RootQdiscOwnership, ShapingQdiscs};
 
@@ -165,7 +165,7 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
                 }
             },
             Self::Sysctl(Sysctl { key, value }, is) => {
-                write!(f, "the sysctl `{key}` is {}, not {value}", escape_truncated(is))
+                write!(f, "the sysctl `{key}` is {}, not {value}", escape_and_truncate(is))
             }
             Self::NoRule(rule) => write!(f, "a firewall rule is missing: {rule}"),
             Self::Switch(drift) => drift.fmt(f),

@@ -45,12 +45,16 @@ fn describe_lease_drift(
         return Some("its default route is missing".into());
     }
     let mut routes = lease.routes.iter();
-    let route = routes.find(|route| !has_route(link, inside, route))?;
+    let route = routes.find(|route| !link_has_route_with_any_metric(link, inside, route))?;
     Some(format!("route `{}` is missing", route.destination))
 }
 
 /// Whether the link has the route, with any metric.
-pub fn has_route(link: &Link, inside: &NetnsSnapshot, wanted: &RouteSpec) -> bool {
+pub fn link_has_route_with_any_metric(
+    link: &Link,
+    inside: &NetnsSnapshot,
+    wanted: &RouteSpec,
+) -> bool {
     let mut own = inside.routes.iter().filter(|it| it.link == link.index);
     own.any(|it| it.destination == wanted.destination && it.gateway == wanted.via)
 }

@@ -35,11 +35,13 @@ pub fn read_host_side(
 ) -> Result<HostSideState> {
     Ok(match record.kind {
         LinkKind::Bridge => HostSideState::Bridge(read_bridge_side(netlink, record)?),
-        LinkKind::Ovs => HostSideState::Ovs(ovs_side::read_state(ctx, netlink, record)?),
+        LinkKind::Ovs => {
+            HostSideState::Ovs(ovs_side::read_host_end_and_ovs_port(ctx, netlink, record)?)
+        }
         // A moved NIC has no part on the host.
         LinkKind::Dummy | LinkKind::Phys => HostSideState::Nothing,
         LinkKind::Routed => HostSideState::Router(find_missing_router_port(ctx, record)?),
-        LinkKind::Veth => HostSideState::Far(find_peer_drift(ctx, record)?),
+        LinkKind::Veth => HostSideState::Far(find_veth_peer_drift(ctx, record)?),
         _ if record.nic.is_some() => {
             HostSideState::OnNic(Box::new(NicSideState::read(netlink, record)?))
         }
@@ -62,7 +64,7 @@ fn find_missing_router_port(ctx: &Context, record: &AttachmentRecord) -> Result<
 }
 
 /// The drift of a veth pair's far end; empty for other attachments.
-fn find_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
     let Some(far) = record.peer_view() else {
         return Ok(Vec::new());
     };
@@ -90,7 +92,7 @@ fn find_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift
 
 /// Compares a record with the kernel. `others` may hold the target's other records, so that what
 /// they displaced does not count as missing.
-pub fn find_drift(
+pub fn find_attachment_drift(
     boot_id: &str,
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -113,7 +115,7 @@ pub fn find_drift(
         HostSideState::OnNic(side) => find_macvlan_or_ipvlan_drift(record, side, link),
         HostSideState::Nic(parent) => find_parent_link_drift(record, parent.as_ref(), link),
         HostSideState::Ovs(side) => {
-            let switch = ovs_side::find_drift(record, side);
+            let switch = ovs_side::find_bridge_and_port_drift(record, side);
             let mut found = Vec::from_iter(side.unsecured.clone().map(Drift::Unsecured));
             found.extend(switch.into_iter().map(Drift::Switch));
             found.extend(find_host_end_drift(record, side.link.as_ref()));
@@ -415,10 +417,10 @@ fn find_target_side_drift(
         let first = default_routes::find_overriding_engine_route(record, others, default, inside);
         found.extend(first.map(|first| Drift::Overtaken(first.to_string())));
     }
-    let policy = policy_routing_step::plan_additions(record, inside).into_iter();
+    let policy = policy_routing_step::plan_route_and_rule_additions(record, inside).into_iter();
     found.extend(policy.map(|step| Drift::NoPolicy(step.to_shell_command(""))));
     for wanted in record.routes.iter().filter(|route| route.table.is_none()) {
-        if !leases::has_route(link, inside, wanted) {
+        if !leases::link_has_route_with_any_metric(link, inside, wanted) {
             found.push(Drift::NoRoute(
                 wanted.destination,
                 wanted.destination.to_string(),
@@ -460,7 +462,7 @@ pub fn list_sysctl_keys_of_records(records: &[AttachmentRecord]) -> Vec<String> 
     all.into_iter().collect()
 }
 
-/// The settings that [`find_drift()`] must know the values of.
+/// The settings that [`find_attachment_drift()`] must know the values of.
 pub fn list_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
     let keys = record.sysctls.iter().map(|setting| setting.key.clone());
     keys.collect()
@@ -505,7 +507,7 @@ fn read_bridge_side(
     let bridge = found.as_ref().filter(|link| link.is_bridge());
     let nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
     let called = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
-    let rules = find_missing_firewall_rules(record, called, nf_call)?;
+    let rules = find_missing_bridge_accept_rules(record, called, nf_call)?;
     BridgeSideState::from_links(netlink, record, port, found, rules, |netlink, index| {
         link::get_by_index(netlink, index)
             .or_fail_with(|| format!("cannot look up what `{name}` is a port of"))
@@ -553,7 +555,7 @@ impl BridgeSideState {
 }
 
 /// The firewall rules that the record's bridge needs and lacks.
-pub fn find_missing_firewall_rules(
+pub fn find_missing_bridge_accept_rules(
     record: &AttachmentRecord,
     bridge: &str,
     nf_call: BridgeNfCallFlags,

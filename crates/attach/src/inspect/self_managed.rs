@@ -4,7 +4,7 @@
 //! link in it once, and then compares and repairs only the host's side. Isolation is all on that side.
 
 use super::drift::Drift;
-use super::{HostSideState, find_attachment_link, find_drift};
+use super::{HostSideState, find_attachment_drift, find_attachment_link};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
@@ -65,11 +65,17 @@ pub fn find_drift_unless_self_managed(
     inside: &mut NetnsSnapshot,
 ) -> Result<Vec<Drift>> {
     inside.is_self_managed = false;
-    let found = find_drift(ctx.boot_id()?, record, others, host, inside);
+    let found = find_attachment_drift(ctx.boot_id()?, record, others, host, inside);
     if found.is_empty() || !is_self_managed(ctx, processes, record, inside)? {
         return Ok(found);
     }
 
     inside.is_self_managed = true;
-    Ok(find_drift(ctx.boot_id()?, record, others, host, inside))
+    Ok(find_attachment_drift(
+        ctx.boot_id()?,
+        record,
+        others,
+        host,
+        inside,
+    ))
 }

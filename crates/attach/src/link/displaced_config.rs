@@ -51,7 +51,7 @@ pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -
 
 /// Merges earlier and new displacements. For a sysctl the oldest value wins, because netpipe found
 /// it; for a route the newest, because another program added it after netpipe removed the first.
-pub fn merge_configs(
+pub fn merge_saved_routes_and_sysctls(
     before: &SavedRoutesAndSysctls,
     now: SavedRoutesAndSysctls,
 ) -> SavedRoutesAndSysctls {
@@ -65,12 +65,12 @@ pub fn merge_configs(
             None => all.routes.push(new),
         }
     }
-    merge_sysctls(&mut all.sysctls, now.sysctls);
+    merge_sysctls_keeping_oldest(&mut all.sysctls, now.sysctls);
     all
 }
 
 /// Adds newly displaced sysctls, keeping the oldest value of each.
-pub fn merge_sysctls(saved: &mut Vec<Sysctl>, now: Vec<Sysctl>) {
+pub fn merge_sysctls_keeping_oldest(saved: &mut Vec<Sysctl>, now: Vec<Sysctl>) {
     for new in now {
         if !saved.iter().any(|old| old.key == new.key) {
             saved.push(new);
@@ -109,7 +109,7 @@ pub fn find_shared_sysctl_keys(all: &[AttachmentRecord], record: &AttachmentReco
 
 /// Whether the attachment displaced something that the target needs back. IPv6 on loopback is not
 /// worth blocking a detach for.
-pub fn needs_restore(record: &AttachmentRecord) -> bool {
+pub fn has_routes_or_sysctls_to_restore(record: &AttachmentRecord) -> bool {
     let mut settings = record.saved.sysctls.iter();
     !record.saved.routes.is_empty() || settings.any(|setting| setting.key != LO_DISABLE_IPV6_SYSCTL)
 }
@@ -120,14 +120,14 @@ pub fn restore_routes_and_sysctls(
     place: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let mut failed = restore_for_record(ctx, place, record)?;
+    let mut failed = restore_record_routes_and_sysctls(ctx, place, record)?;
     if let Some(before) = record.record_before_update() {
-        failed.extend(restore_for_record(ctx, place, before)?);
+        failed.extend(restore_record_routes_and_sysctls(ctx, place, before)?);
     }
     Ok(failed)
 }
 
-fn restore_for_record(
+fn restore_record_routes_and_sysctls(
     ctx: &Context,
     place: &ResolvedTarget,
     record: &AttachmentRecord,
@@ -141,7 +141,7 @@ fn restore_for_record(
     if !record.is_in_netns(ctx.boot_id()?, inside.cookie) {
         return Ok(FailedSteps::new());
     }
-    let steps = teardown::restore_displaced_config_steps(
+    let steps = teardown::restore_routes_and_sysctls_steps(
         record,
         &load_shared_sysctl_keys(ctx, record)?,
         &inside,
@@ -155,15 +155,15 @@ fn restore_for_record(
 /// whose saved state is now obsolete. So attachments can be detached in any order, and the last one
 /// restores the original state.
 pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    transfer_within_target(ctx, record, &record.owner)?;
+    transfer_to_records_of_same_target(ctx, record, &record.owner)?;
     match record.peer_view() {
-        Some(far) => transfer_within_target(ctx, &far, &record.owner),
+        Some(far) => transfer_to_records_of_same_target(ctx, &far, &record.owner),
         None => Ok(()),
     }
 }
 
 /// Does so in one target. `gone` is the end that the attachment `owner` had there.
-fn transfer_within_target(
+fn transfer_to_records_of_same_target(
     ctx: &Context,
     gone: &AttachmentRecord,
     owner: &AttachmentId,
@@ -176,7 +176,7 @@ fn transfer_within_target(
         .records
         .into_iter();
     let near = near.map(|heir| {
-        let saved = compute_transferred_config(&heir, gone);
+        let saved = compute_inherited_routes_and_sysctls(&heir, gone);
         let after = AttachmentRecord {
             saved,
             ..heir.clone()
@@ -187,7 +187,7 @@ fn transfer_within_target(
         .attachments_with_peer_in(target)?
         .into_iter()
         .filter_map(|heir| {
-            let saved = compute_transferred_config(&heir.peer_view()?, gone);
+            let saved = compute_inherited_routes_and_sysctls(&heir.peer_view()?, gone);
             let mut after = heir.clone();
             after.peer.as_mut()?.saved = saved.sysctls;
             Some((heir, after))
@@ -201,7 +201,7 @@ fn transfer_within_target(
 }
 
 /// The state that `heir` must restore once `gone` is detached.
-pub fn compute_transferred_config(
+pub fn compute_inherited_routes_and_sysctls(
     heir: &AttachmentRecord,
     gone: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {

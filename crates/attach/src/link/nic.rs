@@ -36,9 +36,15 @@ pub fn resolve_request_attach_point(
         return Ok(AttachPoint::Router(router));
     }
     let (name, vlan) = (&request.link.name, request.port_vlan());
-    attach_point::resolve_link_spec(netlink, &request.link, known, &ctx.ovs_connect_options())
+    attach_point::resolve_from_link_spec(netlink, &request.link, known, &ctx.ovs_connect_options())
         .and_then(|attach_point| {
-            resolve_vlans(netlink, attach_point, vlan.as_ref(), request.svlan, name)
+            load_vlan_links_into_attach_point(
+                netlink,
+                attach_point,
+                vlan.as_ref(),
+                request.svlan,
+                name,
+            )
         })
         .map_err(|error| not_found::add_missing_link_hint(ctx, netlink, request, error))
 }
@@ -65,8 +71,8 @@ pub fn resolve_recorded_attach_point(
     };
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     let access = ovs_side::build_connect_options(ctx, record);
-    let attach_point = attach_point::resolve_link_spec(netlink, &spec, None, &access)?;
-    resolve_vlans(
+    let attach_point = attach_point::resolve_from_link_spec(netlink, &spec, None, &access)?;
+    load_vlan_links_into_attach_point(
         netlink,
         attach_point,
         record.vlan.as_ref(),
@@ -75,7 +81,7 @@ pub fn resolve_recorded_attach_point(
     )
 }
 
-fn resolve_vlans(
+fn load_vlan_links_into_attach_point(
     netlink: &mut NetlinkSocket,
     mut attach_point: AttachPoint,
     vlan: Option<&PortVlanMode>,
@@ -137,7 +143,7 @@ fn find_link_by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<
 }
 
 /// The record's NIC part; none for other links.
-pub fn build_subinterface_config(
+pub fn build_macvlan_or_ipvlan_record(
     request: &AttachRequest,
     attach_point: &AttachPoint,
 ) -> Result<Option<MacvlanOrIpvlanRecord>> {
@@ -196,7 +202,7 @@ pub fn validate_parent_and_load_shim(
     check_nic_type_state_and_mtu(nic, record.mtu)?;
     if let Some(parent) = nic.parent_link().cloned() {
         check_usable_as_parent(ctx, netlink, &parent)?;
-        check_sibling_conflicts(ctx, netlink, &parent, record)?;
+        check_macvlan_ipvlan_coexistence(ctx, netlink, &parent, record)?;
     }
     if let Some(shim) = record.host_shim()? {
         nic.shim = Some(HostShimKernelState::read(netlink, shim)?);
@@ -275,7 +281,10 @@ fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &L
     Err(Error::conflict(format!(
         "`{name}` is {what}, and a port can have neither macvlans nor ipvlans"
     ))
-    .with_hint(format!("{hint}: {}", port::port_removal_hint(ctx, name))))
+    .with_hint(format!(
+        "{hint}: {}",
+        port::format_port_removal_command(ctx, name)
+    )))
 }
 
 fn is_macvlan_or_ipvlan(link: &Link) -> bool {
@@ -302,7 +311,7 @@ fn describe_macvlan_or_ipvlan(kind: LinkKind, mode: NicSubinterfaceMode) -> Stri
 
 /// Refuses a link that cannot coexist with the NIC's others. The kernel would say only "device or
 /// resource busy" or "invalid argument", or would change the others.
-fn check_sibling_conflicts(
+fn check_macvlan_ipvlan_coexistence(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     parent: &Link,
@@ -312,7 +321,7 @@ fn check_sibling_conflicts(
         return Ok(());
     };
     let name = &parent.name;
-    for other in find_sibling_links(ctx, netlink, parent, record)? {
+    for other in find_other_links_on_parent(ctx, netlink, parent, record)? {
         let what = format!(
             "{} (`{}`)",
             describe_macvlan_or_ipvlan(other.kind, other.mode),
@@ -342,7 +351,7 @@ fn check_sibling_conflicts(
 
 /// The other links on the same NIC: the host's own, and netpipe's, which come from the records
 /// because they are in containers.
-fn find_sibling_links(
+fn find_other_links_on_parent(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     parent: &Link,

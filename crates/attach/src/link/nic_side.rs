@@ -62,7 +62,7 @@ impl NicSideState {
         let Some(site) = &self.shim else {
             return Vec::new();
         };
-        let mut steps = plan::host_shim_steps(site);
+        let mut steps = plan::plan_host_shim_link_setup(site);
         steps.extend(plan::add_host_route_steps(
             record,
             site,

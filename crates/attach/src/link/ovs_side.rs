@@ -11,7 +11,7 @@ use netpipe_lookup::ovs::{self, OvsBridge};
 use netpipe_plan::link_kind::ovs as plan;
 use netpipe_plan::{Step, port_security};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, LinkKind, LinkSpec, escape_truncated};
+use netpipe_spec::{IfName, LinkKind, LinkSpec, escape_and_truncate};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsPortRow, OvsdbClient};
@@ -55,7 +55,7 @@ impl fmt::Display for OvsDrift {
                 write!(
                     f,
                     "Open vSwitch cannot use `{name}`: {}",
-                    escape_truncated(why)
+                    escape_and_truncate(why)
                 )
             }
         }
@@ -66,7 +66,7 @@ impl fmt::Display for OvsDrift {
 ///
 /// # Errors
 /// The kernel failed, or a signal arrived. An unreachable Open vSwitch is part of the result.
-pub fn read_state(
+pub fn read_host_end_and_ovs_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -99,7 +99,7 @@ fn query_ovs_bridge_and_port(
         name: record.link.clone(),
     };
     let local = links::find(netlink, &record.link)?;
-    let bridge = ovs::resolve_bridge(netlink, &spec, local, &access)?
+    let bridge = ovs::resolve_link_spec_as_bridge(netlink, &spec, local, &access)?
         .map_err(|_| Error::conflict(format!("`{}` is not an Open vSwitch bridge", record.link)))?;
     let mut client = OvsdbClient::connect(&bridge.db, access.interrupt)?;
     let port = ovsdb::find_port_and_bridge(&mut client, name.as_str())?;
@@ -116,7 +116,7 @@ pub fn build_connect_options<'a>(
     }
 }
 
-pub fn find_drift(record: &AttachmentRecord, side: &OvsSideState) -> Vec<OvsDrift> {
+pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState) -> Vec<OvsDrift> {
     let (bridge, port) = match &side.switch {
         OvsdbState::Silent(why) => return vec![OvsDrift::Silent(why.clone())],
         OvsdbState::Answers(bridge, port) => (bridge, port),
@@ -182,7 +182,7 @@ pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool
         return Ok(false);
     };
     let mut netlink = ctx.open_host_netlink()?;
-    let side = read_state(ctx, &mut netlink, record)?;
+    let side = read_host_end_and_ovs_port(ctx, &mut netlink, record)?;
     match (side.link, side.switch) {
         (None, OvsdbState::Answers(_, Some((_, port))))
             if port.matches_owner_mark(&record.owner_mark()) =>

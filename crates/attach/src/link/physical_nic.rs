@@ -41,7 +41,7 @@ pub fn validate_and_snapshot_nic(
         return Err(Error::usage(format!("`{name}` has no Ethernet address"))
             .with_hint("only Ethernet and similar interfaces can be moved"));
     };
-    check_no_dependents(ctx, netlink, nic, own)?;
+    check_nic_unused_by_other_links(ctx, netlink, nic, own)?;
     let cannot = || format!("cannot read what `{name}` has");
     let all = raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(cannot)?;
     if !take_default_route {
@@ -135,7 +135,7 @@ fn select_routes_to_restore(
 }
 
 /// Refuses a NIC that other links or attachments depend on.
-fn check_no_dependents(
+fn check_nic_unused_by_other_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     nic: &Link,
@@ -155,7 +155,7 @@ fn check_no_dependents(
         return Err(
             Error::conflict(format!("`{name}` is a port of `{of}`")).with_hint(format!(
                 "take it out first: {}",
-                port::port_removal_hint(ctx, name)
+                port::format_port_removal_command(ctx, name)
             )),
         );
     }

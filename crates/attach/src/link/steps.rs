@@ -98,7 +98,7 @@ pub fn plan_attachment(
     )?);
     // Request leases before the announcement, or last if there is none.
     let at = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let questions = lease::request_steps(record, &record.leasing.asks, inside);
+    let questions = lease::dhcp_or_slaac_request_steps(record, &record.leasing.asks, inside);
     steps.splice(at..at, questions);
     if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
         insert_forwarding_wait_step(port, bridge, &mut steps);
@@ -145,13 +145,13 @@ pub fn plan_addresses_and_routes(
             .with_hint("specify only an IPv4 address, or the network's IPv4 subnet as --subnet"));
     }
     let at = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let policy = policy_routing_step::plan_additions(record, inside).into_iter();
+    let policy = policy_routing_step::plan_route_and_rule_additions(record, inside).into_iter();
     steps.splice(at..at, policy.map(Step::Policy));
     Ok(steps)
 }
 
 /// Applies these steps to a target's snapshot.
-pub fn simulate_steps(inside: &mut NetnsSnapshot, steps: &[Step]) {
+pub fn simulate_steps_on_snapshot(inside: &mut NetnsSnapshot, steps: &[Step]) {
     for step in steps {
         match step {
             Step::AddAddress {

@@ -27,7 +27,7 @@ pub fn resolve_and_lock_targets(
     wait: Option<Duration>,
 ) -> Result<(ResolvedTarget, Option<ResolvedTarget>, Vec<TargetLock>)> {
     for _ in 0..2 {
-        let (near, far) = resolve_targets(ctx, request, wait)?;
+        let (near, far) = resolve_target_and_peer(ctx, request, wait)?;
         let both = || iter::once(&near).chain(&far);
         let locks = ctx.lock_targets(both().map(|place| &place.target))?;
         if both().all(ResolvedTarget::still_has_same_netns) {
@@ -44,7 +44,7 @@ pub fn resolve_and_lock_targets(
 }
 
 /// Resolves the targets without locking them.
-pub fn resolve_targets(
+pub fn resolve_target_and_peer(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
@@ -83,7 +83,7 @@ pub fn with_canonical_peer_name(
 
 /// Drafts the far end of the veth pair of `near`. Chooses names and addresses, and reserves
 /// nothing.
-pub fn draft_peer_end(
+pub fn build_peer_end_record(
     ctx: &Context,
     site: &OpenTarget<'_>,
     near: &AttachmentId,

@@ -63,20 +63,21 @@ pub fn edit_record_and_sync_router(
         fabric_port::update_port_claims(ctx, before, after)?;
         converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop)
     };
-    record_update::write_and_apply(ctx, owner, "its services", change, follow)
+    record_update::update_attachment_and_host(ctx, owner, "its services", change, follow)
         .inspect_err(|_| claimed.remove_if_unused(ctx))
 }
 
 /// Records a backend's health, and has this host's router follow. Returns the record, or none if it is no backend.
 ///
 /// The health is a fact and no request, so a failure of the router does not take it back.
-pub fn set_health(
+pub fn record_health_and_sync_router(
     ctx: &Context,
     owner: &AttachmentId,
     health: BackendHealth,
 ) -> Result<Option<AttachmentRecord>> {
-    let after =
-        record_update::write_without_applying(ctx, owner, |record| record.set_health(health))?;
+    let after = record_update::update_attachment_record_only(ctx, owner, |record| {
+        record.set_health(health);
+    })?;
     let after = after.filter(|record| record.backend.is_some());
     converge(ctx, ConvergeScope::Backends(&Vec::from_iter(&after)))?;
     Ok(after)

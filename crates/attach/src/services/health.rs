@@ -34,7 +34,7 @@ fn choose_initial_status(ctx: &Context, place: &ResolvedTarget) -> BackendHealth
         return expected;
     }
     if place.check.is_some() {
-        ctx.warn_once(unmonitored_warning(&place.target));
+        ctx.warn_once(unwatched_health_check_warning(&place.target));
     }
     BackendHealth::Healthy
 }
@@ -58,7 +58,7 @@ pub fn agent_watches_engine(ctx: &Context, engine: Option<&str>) -> bool {
 }
 
 /// The warning for a backend whose health check nobody follows.
-pub fn unmonitored_warning(target: &Target) -> String {
+pub fn unwatched_health_check_warning(target: &Target) -> String {
     format!(
         "`{target}` gets connections even if its health check fails, because no agent follows its \
          engine; start netpipe-agent.service, and for Podman also podman.socket"

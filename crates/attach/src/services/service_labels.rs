@@ -132,7 +132,7 @@ pub fn list_engine_attachments_in_netns(
 
 /// Adds its share of an offer to the request of a plugin. Returns the container's other links, for
 /// [`deregister_other_links_as_backends`].
-pub fn apply_to_request(
+pub fn add_services_and_ports_to_request(
     ctx: &Context,
     offer: &ServicesAndPorts,
     request: &mut AttachRequest,
@@ -186,7 +186,7 @@ pub fn connect_or_retry_without_ports<T>(
             connect(&ServicesAndPorts::default()).inspect(|_| {
                 let warning =
                     format!("the label {PUBLISH_LABEL} of `{target}` has no effect: {error}");
-                syslog::warn(&warning);
+                syslog::send_warning(&warning);
                 ctx.warn(warning);
             })
         }

@@ -21,7 +21,7 @@ pub(super) struct InheritedRecord {
 /// The records under the container's name. Those of an earlier container of that name are
 /// transferred to the new one and listed in `moved`. The earlier one is gone, or was renamed and
 /// may be removed once this one runs. Its links are deleted when the new ones are created.
-pub(super) fn take_over_records(
+pub(super) fn take_over_same_name_attachments(
     ctx: &Context,
     place: &ResolvedTarget,
     asks: bool,
@@ -143,7 +143,10 @@ fn copy_record_with_target(record: &AttachmentRecord, target: &Target) -> Result
 
 /// Returns the records that a container took over if it fails to start. Their previous owner may
 /// still run under another name.
-pub(super) fn restore_previous_owner(ctx: &Context, moved: &[InheritedRecord]) -> Result<()> {
+pub(super) fn return_records_to_old_container(
+    ctx: &Context,
+    moved: &[InheritedRecord],
+) -> Result<()> {
     let registry = ctx.registry()?;
     for InheritedRecord { before, now } in moved {
         let current = registry.attachment(&before.owner)?;

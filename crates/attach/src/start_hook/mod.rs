@@ -44,20 +44,23 @@ pub fn attach_starting_container(
         }
         reject_new_during_outage(ctx, &place, &requests)?;
         let mut moved = Vec::new();
-        let made = inherit::take_over_records(ctx, &place, !requests.is_empty(), &mut moved)
-            .and_then(|records| remove_obsolete_attachments(ctx, &place, &requests, records))
-            .and_then(|records| {
-                access_lists::apply_to_attachments(ctx, &labelled, &requests, records)
-            })
-            .and_then(|records| {
-                match requests.is_empty() && records.is_empty() {
-                    true => access_lists::check_enforceable(ctx, &place, &labelled)?,
-                    false => access_lists::warn_about_engine_networks(ctx, &place, &labelled),
-                }
-                attach_all_or_roll_back(ctx, &place, requests, &records)
-            });
+        let made =
+            inherit::take_over_same_name_attachments(ctx, &place, !requests.is_empty(), &mut moved)
+                .and_then(|records| {
+                    remove_no_longer_requested_links(ctx, &place, &requests, records)
+                })
+                .and_then(|records| {
+                    access_lists::apply_to_attachments(ctx, &labelled, &requests, records)
+                })
+                .and_then(|records| {
+                    match requests.is_empty() && records.is_empty() {
+                        true => access_lists::check_enforceable(ctx, &place, &labelled)?,
+                        false => access_lists::warn_about_engine_networks(ctx, &place, &labelled),
+                    }
+                    attach_all_or_roll_back(ctx, &place, requests, &records)
+                });
         if made.is_err()
-            && let Err(error) = inherit::restore_previous_owner(ctx, &moved)
+            && let Err(error) = inherit::return_records_to_old_container(ctx, &moved)
         {
             ctx.warn(format!(
                 "the previous container of this name has no links: {error}"
@@ -95,7 +98,7 @@ fn reject_new_during_outage(
 }
 
 /// Removes the attachments that an earlier start requested and this one does not.
-fn remove_obsolete_attachments(
+fn remove_no_longer_requested_links(
     ctx: &Context,
     place: &ResolvedTarget,
     requests: &[AttachRequest],

@@ -19,7 +19,7 @@ use crate::runc_init::is_full_container_id;
 use crate::starting::OciMount;
 use config::{PodmanContainerConfig, PodmanLabels, parse_own_and_netns_sharer_configs};
 use netpipe_base::{Error, Result, file};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::{
     ATTACH_LABEL, AttachEntryPointKind, DISCOVERY_LABEL, IN_LABEL, OUT_LABEL, SERVICE_LABEL,
     is_access_list_label, is_distrusted_from_image, is_marked_as_image_label, is_netpipe_label,
@@ -72,7 +72,11 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
         name.is_some_and(|name| name.contains("podman"))
     };
     if let Some(podman) = callers.iter().copied().find(is_podman) {
-        return Some(find_container(find_storage_roots(podman), id, warn));
+        return Some(read_container_labels_and_dns(
+            find_storage_roots(podman),
+            id,
+            warn,
+        ));
     }
 
     let mut roots = Vec::from_iter(callers.into_iter().flat_map(find_storage_roots));
@@ -83,11 +87,11 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
     };
     search.search_all_databases(id);
     (search.is_mentioned && is_full_container_id(id))
-        .then(|| find_container(search.roots, id, warn))
+        .then(|| read_container_labels_and_dns(search.roots, id, warn))
 }
 
 /// The container of this id, in the first of these directories that has it. Its networks include the hook's links as one.
-pub(super) fn find_container(
+pub(super) fn read_container_labels_and_dns(
     roots: Vec<PathBuf>,
     id: &str,
     warn: &dyn Fn(&str),
@@ -96,8 +100,8 @@ pub(super) fn find_container(
     // Podman shows the output of a plugin or a hook only if it fails.
     let warn = |why: &str| {
         let name = found.own.as_ref().map_or(id, |own| &own.name);
-        let text = format!("container {}: {why}", escape_truncated(name));
-        syslog::warn(&text);
+        let text = format!("container {}: {why}", escape_and_truncate(name));
+        syslog::send_warning(&text);
         warn(&text);
     };
     if !found.is_read {
@@ -224,7 +228,10 @@ impl ContainerSearch {
                     && labels.get(*name) != Some(*list)
             };
             if let Some((label, _)) = wanted.iter().find(differs) {
-                let (label, name) = (escape_truncated(label), escape_truncated(&member.name));
+                let (label, name) = (
+                    escape_and_truncate(label),
+                    escape_and_truncate(&member.name),
+                );
                 return Err(Error::usage(format!(
                     "the label `{label}` of `{name}` cannot be enforced, because the containers of a pod share one link"
                 ))

@@ -91,7 +91,7 @@ struct DockerHostConfig {
     annotations: Option<BTreeMap<String, String>>,
 }
 
-fn read_host_config(directory: &Path) -> DockerHostConfig {
+fn read_hostconfig_json(directory: &Path) -> DockerHostConfig {
     read_json(&directory.join("hostconfig.json")).unwrap_or_default()
 }
 
@@ -122,14 +122,18 @@ fn inherit_labels_for_pre_start_container(
     directory: &Path,
     read_labels: impl FnOnce(&Path) -> Result<BTreeMap<String, String>>,
 ) -> Result<()> {
-    let sources = read_host_config(directory).volumes_from.unwrap_or_default();
+    let sources = read_hostconfig_json(directory)
+        .volumes_from
+        .unwrap_or_default();
     let Some(id) = labels.find_hook_service_container(&sources)? else {
         return Ok(());
     };
     let service = directory.with_file_name(id);
     // A container that was started with `--volumes-from` may outlive that container.
     if service.exists() {
-        let annotations = read_host_config(&service).annotations.unwrap_or_default();
+        let annotations = read_hostconfig_json(&service)
+            .annotations
+            .unwrap_or_default();
         labels.inherit_hook_service_labels(&EngineLabels::from_container_labels(
             read_labels(&service)?,
             annotations,
@@ -311,7 +315,7 @@ pub(super) fn read_starting_container(
                 .healthcheck
                 .and_then(|it| it.initial_health()),
             networks: described.network_settings.interface_count(),
-            dns: parse_dns_server_addresses(read_host_config(directory).dns),
+            dns: parse_dns_server_addresses(read_hostconfig_json(directory).dns),
             resolv_conf: (bundle.resolv_conf_source() == Some(own.as_path())).then_some(own),
             ..Container::new(described.id, &described.name, state.pid.into())
         },
@@ -328,7 +332,7 @@ pub(super) fn read_starting_container(
 
 /// The container of that name or id; none if Docker has none. Those that are being removed have no
 /// description any more.
-pub(super) fn find_container(all: &Path, name: &str) -> Result<Option<Container>> {
+pub(super) fn find_container_in_config_files(all: &Path, name: &str) -> Result<Option<Container>> {
     if is_full_container_id(name) {
         let file = all.join(name).join(CONFIG_V2_FILE);
         return file

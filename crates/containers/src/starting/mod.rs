@@ -17,7 +17,7 @@ use crate::container::{Container, mount_path_likely_holds_data};
 use crate::engine_socket;
 use crate::runc_init::is_full_container_id;
 use netpipe_base::{Error, Result, ResultExt, file};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::is_netpipe_label;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::procfile;
@@ -168,7 +168,7 @@ impl StartingContainer {
             .or_fail_with(|| "this is not the state of a container".into())
             .map_err(|error| error.with_hint(CALLED_BY_ENGINES_HINT))?;
         if state.pid == 0 || !is_full_container_id(&state.id) {
-            let id = escape_truncated(&state.id);
+            let id = escape_and_truncate(&state.id);
             return Err(Error::failed(format!("container `{id}` has no process"))
                 .with_hint(CALLED_BY_ENGINES_HINT));
         }
@@ -272,7 +272,7 @@ impl StartingContainer {
         let missing = || {
             Error::not_found(format!(
                 "there is no container `{}`",
-                escape_truncated(name)
+                escape_and_truncate(name)
             ))
         };
         found.ok_or_else(missing)
@@ -299,8 +299,8 @@ fn find_oci_bundle_of_pid(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
 /// none.
 pub fn find_container_on_disk(directory: &Path, name: &str) -> Result<Option<Container>> {
     match podman::is_storage_dir(directory) {
-        true => podman::find_container(directory, name),
-        false => docker::find_container(directory, name),
+        true => podman::find_container_in_storage(directory, name),
+        false => docker::find_container_in_config_files(directory, name),
     }
 }
 
@@ -365,7 +365,7 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let cannot = || {
         format!(
             "cannot read `{}`",
-            escape_truncated(&path.to_string_lossy())
+            escape_and_truncate(&path.to_string_lossy())
         )
     };
     let text = file::read_first_bytes(path, MAX_CONTAINER_JSON_BYTES + 1).or_fail_with(cannot)?;

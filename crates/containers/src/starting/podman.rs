@@ -15,7 +15,7 @@ use crate::container::Container;
 use crate::labels::EngineLabels;
 use crate::podman_database;
 use netpipe_base::{Error, Result};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::{is_netpipe_label, strip_image_labels};
 
 /// The lists: of containers that stay, and of those that go with the boot.
@@ -44,8 +44,8 @@ pub(super) fn read_starting_container(
     // DIRECTORY/overlay-containers/ID/userdata
     let storage = state.bundle.ancestors().nth(2);
     let storage = storage.unwrap_or(&state.bundle).to_owned();
-    let Some(listed) = find_storage_entry(&storage, &state.id)? else {
-        let id = escape_truncated(&state.id);
+    let Some(listed) = find_container_storage_entry(&storage, &state.id)? else {
+        let id = escape_and_truncate(&state.id);
         return Err(
             Error::not_found(format!("no engine describes the container `{id}`"))
                 .with_hint("netpipe's hook works with Docker and Podman"),
@@ -62,7 +62,7 @@ pub(super) fn read_starting_container(
     {
         return Err(Error::usage(format!(
             "`{}` has netpipe's device `label`, but no annotation says what to connect",
-            escape_truncated(container_name(&listed))
+            escape_and_truncate(container_name(&listed))
         ))
         .with_hint(
             "Podman keeps its labels to itself: write `--annotation netpipe.attach=…` instead of \
@@ -84,7 +84,7 @@ pub(super) fn read_starting_container(
         .chain(bundle.root.path.ancestors().nth(3));
     let mut roots = Vec::from_iter(roots.map(Path::to_owned));
     roots.dedup();
-    let found = podman_database::find_container(roots, &listed.id, &|_| ())?;
+    let found = podman_database::read_container_labels_and_dns(roots, &listed.id, &|_| ())?;
     Ok(StartingContainer {
         container: Container {
             labels: EngineLabels::from_container_labels(BTreeMap::clone(&found.labels), labels),
@@ -169,8 +169,8 @@ pub(super) fn is_storage_dir(directory: &Path) -> bool {
 }
 
 /// The container of that name or id; none if Podman has none.
-pub(super) fn find_container(storage: &Path, wanted: &str) -> Result<Option<Container>> {
-    let Some(found) = find_storage_entry(storage, wanted)? else {
+pub(super) fn find_container_in_storage(storage: &Path, wanted: &str) -> Result<Option<Container>> {
+    let Some(found) = find_container_storage_entry(storage, wanted)? else {
         return Ok(None);
     };
     let pid = read_oci_config(storage, &found.id)
@@ -182,7 +182,10 @@ pub(super) fn find_container(storage: &Path, wanted: &str) -> Result<Option<Cont
     )))
 }
 
-fn find_storage_entry(storage: &Path, wanted: &str) -> Result<Option<ContainerStorageEntry>> {
+fn find_container_storage_entry(
+    storage: &Path,
+    wanted: &str,
+) -> Result<Option<ContainerStorageEntry>> {
     for list in CONTAINER_LIST_FILES {
         let path = storage.join(list);
         if !path.exists() {

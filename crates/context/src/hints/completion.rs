@@ -9,14 +9,14 @@ use netpipe_sys::netns::named_netns;
 use netpipe_sys::ovsdb;
 
 /// Containers, named network namespaces, and all targets with attachments.
-pub fn list_targets(ctx: &Context) -> Vec<String> {
+pub fn list_container_and_netns_names(ctx: &Context) -> Vec<String> {
     let engine = ctx.connect_engine();
     let mut all = engine.map_or_else(
         |_| Vec::new(),
         |mut engine| engine.list_container_names(&ctx.interrupt),
     );
     all.extend(
-        list_namespaces(ctx)
+        list_netns_names_except_routers(ctx)
             .iter()
             .map(|name| format!("netns:{name}")),
     );
@@ -28,7 +28,7 @@ pub fn list_targets(ctx: &Context) -> Vec<String> {
 
 /// The ends of a trace.
 pub fn list_trace_endpoints(ctx: &Context) -> Vec<String> {
-    let mut all = list_targets(ctx);
+    let mut all = list_container_and_netns_names(ctx);
     all.push("host".to_owned());
     all.extend(list_services(ctx));
     all
@@ -43,12 +43,12 @@ pub fn list_services(ctx: &Context) -> Vec<String> {
             .ok()
     };
     let found = read().unwrap_or_default().into_iter();
-    let names = found.filter_map(|pair| keys::parse_service(&pair.key));
+    let names = found.filter_map(|pair| keys::parse_tenant_and_service_name(&pair.key));
     sort_and_dedup(names.map(|(_, name)| name.to_string()).collect())
 }
 
 /// The named network namespaces, without the tenants' routers.
-pub fn list_namespaces(ctx: &Context) -> Vec<String> {
+pub fn list_netns_names_except_routers(ctx: &Context) -> Vec<String> {
     let mut all = named_netns::list_names().unwrap_or_default();
     let is_router = |name: &str| {
         name.starts_with("netpipe-")
@@ -118,10 +118,10 @@ pub fn list_hosts(ctx: &Context) -> Vec<String> {
 }
 
 /// What the agent can be told to leave alone.
-pub fn list_pausable_objects(ctx: &Context) -> Vec<String> {
+pub fn list_agent_pause_candidates(ctx: &Context) -> Vec<String> {
     sort_and_dedup(
         [
-            list_targets(ctx),
+            list_container_and_netns_names(ctx),
             list_bridges(ctx),
             list_tunnels(ctx),
             list_tenants(ctx),

@@ -3,7 +3,7 @@
 use super::completion;
 use crate::Context;
 use netpipe_base::{Error, ErrorKind, Result};
-use netpipe_spec::{Target, escape_truncated, find_similar_name};
+use netpipe_spec::{Target, escape_and_truncate, find_similar_name};
 
 /// A name without its digits: `web1` is a sibling of `web2`, not a typo.
 fn strip_digits(name: &str) -> String {
@@ -17,7 +17,7 @@ pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
         Target::Netns(name) => ("netns:", name.as_str()),
         _ => return None,
     };
-    let all = completion::list_targets(ctx);
+    let all = completion::list_container_and_netns_names(ctx);
     let namespace = format!("netns:{word}");
     if kind.is_empty() && all.contains(&namespace) {
         return Some(namespace);
@@ -60,7 +60,9 @@ pub fn reject_unknown_target(ctx: &Context, name: &Target) -> Result<()> {
 pub fn add_similar_netns_hint(ctx: &Context, name: &Target, error: Error) -> Error {
     let is_missing = error.kind() == ErrorKind::NotFound && matches!(name, Target::Netns(_));
     match find_similar_target(ctx, name).filter(|_| is_missing) {
-        Some(near) => error.replace_hints(format!("did you mean `{}`?", escape_truncated(&near))),
+        Some(near) => {
+            error.replace_hints(format!("did you mean `{}`?", escape_and_truncate(&near)))
+        }
         None => error,
     }
 }
@@ -69,5 +71,5 @@ fn misspelled_target_error(name: &Target, near: &str) -> Error {
     Error::not_found(format!(
         "there is no `{name}`, and nothing is recorded of it"
     ))
-    .with_hint(format!("did you mean `{}`?", escape_truncated(near)))
+    .with_hint(format!("did you mean `{}`?", escape_and_truncate(near)))
 }

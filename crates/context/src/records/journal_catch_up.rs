@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use super::journal::{CHANGES_LOST_POSITION, CommittedWritesJournal};
 use super::local_copy::{
-    COPY_SOURCE_KEY, put_or_delete_op, read_source_store_info, write_in_batches,
+    COPY_SOURCE_KEY, put_or_delete_op, read_mirrored_store_cursor, write_in_batches,
 };
 use super::offline::{OfflineStore, build_pre_outage_value_entry, lock_local_copy};
 use super::replay::{OfflineChange, three_way_merge};
@@ -57,7 +57,7 @@ impl OfflineStoreWithJournal {
     fn plan_missing_changes(&self, position: Revision) -> netpipe_base::Result<Vec<Op>> {
         let (kv, mut ops) = (&self.store.copy, Vec::new());
         let Some(mut source) =
-            read_source_store_info(kv)?.filter(|it| it.last_complete_revision() < position)
+            read_mirrored_store_cursor(kv)?.filter(|it| it.last_complete_revision() < position)
         else {
             return Ok(ops);
         };

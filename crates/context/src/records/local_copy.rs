@@ -117,13 +117,14 @@ impl LocalStoreCopy {
             return Ok(None);
         }
         let kv = LocalKv::open_read_only(&self.directory);
-        let own = read_source_store_info(&kv)?.filter(|source| source.is_same_store(&self.source));
+        let own =
+            read_mirrored_store_cursor(&kv)?.filter(|source| source.is_same_store(&self.source));
         Ok(own.map(|source| (kv, source.revision)))
     }
 
     pub(super) fn read_all(&self) -> Option<LocalCopySnapshot> {
         let (kv, revision) = self.open().ok()??;
-        let position = read_source_store_info(&kv).ok()??.position;
+        let position = read_mirrored_store_cursor(&kv).ok()??.position;
         let all = kv.get_prefix(b"/").ok()?.into_iter();
         Some(LocalCopySnapshot {
             pairs: all.map(|pair| (pair.key, pair.value)).collect(),
@@ -137,7 +138,7 @@ impl LocalStoreCopy {
     /// release, or if it belongs to another host or store, where its changes could never be
     /// replayed.
     fn read_or_delete_if_invalid(&self, kv: &LocalKv) -> Result<Vec<KeyValue>> {
-        let is_own = read_source_store_info(kv)
+        let is_own = read_mirrored_store_cursor(kv)
             .is_ok_and(|source| source.is_none_or(|source| source.is_same_store(&self.source)));
         if is_own && let Ok(all) = kv.get_prefix(b"/") {
             return Ok(all);
@@ -178,7 +179,7 @@ impl LocalStoreCopy {
             return Ok(None);
         }
         let lock = lock_local_copy(&self.state_dir)?;
-        let now = read_source_store_info(&kv).unwrap_or_default();
+        let now = read_mirrored_store_cursor(&kv).unwrap_or_default();
         let Some(now) = now.filter(|now| now.is_same_store(&self.source) && now.revision >= since)
         else {
             return Ok(None);
@@ -222,14 +223,14 @@ impl LocalStoreCopy {
     /// Reads all of the host's records again.
     pub(super) fn refresh_fully(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let kv = LocalKv::open(&self.directory)?;
-        let before = read_source_store_info(&kv).unwrap_or_default();
+        let before = read_mirrored_store_cursor(&kv).unwrap_or_default();
         let known = kv
             .get_prefix(&keys::all_addresses_prefix())
             .unwrap_or_default();
         let mut addresses = touched.clone();
         addresses.extend(known.into_iter().map(|pair| pair.key));
         let (revision, wanted) =
-            host_records::read_host_records(shared, &self.source.host, &addresses)?;
+            host_records::read_records_for_local_copy(shared, &self.source.host, &addresses)?;
         // The store was restored while this process had it open. The copy has what the host must give back.
         let restored_at =
             restore_record::decode_restore_time(wanted.get(&keys::last_restore_key()));
@@ -244,7 +245,7 @@ impl LocalStoreCopy {
                 || addresses.contains(key)
                 || wanted.contains_key(key)
         });
-        let now = read_source_store_info(&kv)?;
+        let now = read_mirrored_store_cursor(&kv)?;
         let is_late = now != before
             && now.is_some_and(|now| now.revision >= revision || now.position > revision);
         match (has_offline_changes(&kv), is_late) {
@@ -322,7 +323,7 @@ pub(super) fn open_if_present(
     let kv = directory
         .exists()
         .then(|| LocalKv::open_read_only(&directory))?;
-    let source = read_source_store_info(&kv).ok()??;
+    let source = read_mirrored_store_cursor(&kv).ok()??;
     Some((kv, source.members, source.host))
 }
 
@@ -386,7 +387,7 @@ impl LocalCopySnapshot {
     }
 }
 
-pub(super) fn read_source_store_info(kv: &LocalKv) -> Result<Option<MirroredStoreCursor>> {
+pub(super) fn read_mirrored_store_cursor(kv: &LocalKv) -> Result<Option<MirroredStoreCursor>> {
     let found = kv.get(COPY_SOURCE_KEY)?;
     Ok(found.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
 }

@@ -164,7 +164,7 @@ impl LossDetector {
             }
         };
         if is_lost {
-            host_republish::add_host_address_entries(&mut pairs)?;
+            host_republish::insert_host_link_ips_into_map(&mut pairs)?;
             header.lost_when = unix_now_secs();
             // The revisions of a fabric's new store have nothing to do with the earlier ones.
             header.lost_at = restored.map_or(header.lost_at.max(last), |_| 0);
@@ -222,7 +222,7 @@ impl LossDetector {
     }
 
     fn republish_and_warn(&self, kv: &dyn Kv, known: &LocalRecordSnapshot<'_>) -> Result<()> {
-        let given = republish_networks::write_lost_records(kv, known);
+        let given = republish_networks::republish_records_lost_by_store(kv, known);
         let (count, conflicts) = given.map_err(|error| error.with_prefix(STORE_BEHIND_WARNING))?;
         conflicts
             .into_iter()

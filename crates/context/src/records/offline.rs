@@ -54,7 +54,7 @@ impl OfflineStore {
             let (place, text) = build_pre_outage_value_entry(key, before.as_deref());
             let noted = self.copy.get(&place)?;
             let in_store = noted.as_ref().map_or(&text, |noted| &noted.value);
-            if !may_change_offline(key, is_put && in_store.is_empty()) {
+            if !is_key_writable_offline(key, is_put && in_store.is_empty()) {
                 return Ok(None);
             }
             if noted.is_none() {
@@ -69,10 +69,10 @@ impl OfflineStore {
 /// host's. Only the store knows whether an address is free, and whether other hosts use a network. New
 /// attachments are allowed, because engines recreate them at each start with recorded addresses. New
 /// addresses of the host are allowed too, because a port may get another one by DHCP after a reboot.
-fn may_change_offline(key: &[u8], is_new: bool) -> bool {
+fn is_key_writable_offline(key: &[u8], is_new: bool) -> bool {
     if is_new {
         keys::is_index_key(key)
-            || keys::parse_attachment(key).is_some()
+            || keys::parse_attachment_id(key).is_some()
             || keys::is_host_own_interface_ip_key(key)
     } else {
         !key.starts_with(&keys::networks_prefix())

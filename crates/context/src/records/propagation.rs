@@ -46,7 +46,7 @@ impl RecordStore {
             location,
             [
                 keys::all_hosts_marks_and_queries_prefix(),
-                keys::agents_prefix(),
+                keys::running_agents_prefix(),
             ]
             .map(KeyRange::from_prefix),
         )?;

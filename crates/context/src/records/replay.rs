@@ -45,7 +45,7 @@ impl LocalStoreCopy {
             .values()
             .flat_map(|all| all.chunks(MAX_CHANGES_PER_TXN))
         {
-            if !replay_atomically(
+            if !replay_offline_changes_in_one_txn(
                 shared,
                 changes,
                 build_freed_address_record_ops(&registry, changes)?,
@@ -69,7 +69,8 @@ fn read_offline_changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<OfflineCha
         let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
         let now = kv.get(&key)?.map(|pair| pair.value);
         let known = before.as_ref().or(now.as_ref());
-        let whole = host_records::owning_record_key(&key, known.map_or(&[], Vec::as_slice));
+        let whole =
+            host_records::owning_attachment_or_link_key(&key, known.map_or(&[], Vec::as_slice));
         let changed = OfflineChange { key, before, now };
         all.entry(whole).or_default().push(changed);
     }
@@ -84,7 +85,7 @@ fn build_freed_address_record_ops(
     let changed = changes.iter().filter(|it| it.before != it.now);
     let attachments = changes
         .iter()
-        .filter(|it| keys::parse_attachment(&it.key).is_some());
+        .filter(|it| keys::parse_attachment_id(&it.key).is_some());
     let mut before = attachments
         .filter_map(|it| attachment_list::decode_attachment(&it.key, it.before.as_ref()?).ok());
     let notes = before
@@ -94,7 +95,11 @@ fn build_freed_address_record_ops(
 }
 
 /// Applies changes to the shared store atomically, with the `notes` that fit. Returns whether it has them now.
-fn replay_atomically(shared: &dyn Kv, changes: &[OfflineChange], notes: Vec<Op>) -> Result<bool> {
+fn replay_offline_changes_in_one_txn(
+    shared: &dyn Kv,
+    changes: &[OfflineChange],
+    notes: Vec<Op>,
+) -> Result<bool> {
     let real = || changes.iter().filter(|change| change.before != change.now);
     if real().next().is_none() {
         return Ok(true);
@@ -189,7 +194,7 @@ mod tests {
                 .txn(&Txn::unconditional([Op::put(key.clone(), "changed")]))
                 .unwrap();
             let changes = [OfflineChange { key, before, now }];
-            replay_atomically(&shared, &changes, Vec::new()).unwrap();
+            replay_offline_changes_in_one_txn(&shared, &changes, Vec::new()).unwrap();
             assert_eq!(
                 shared.get(&changes[0].key).unwrap().is_some(),
                 sandbox.is_some()
@@ -219,7 +224,7 @@ mod tests {
                 )]))
                 .unwrap();
             let changes = [OfflineChange { key, before, now }];
-            replay_atomically(&shared, &changes, Vec::new()).unwrap();
+            replay_offline_changes_in_one_txn(&shared, &changes, Vec::new()).unwrap();
             assert_eq!(shared.get(&changes[0].key).unwrap().is_some(), stays);
         }
     }

@@ -19,7 +19,7 @@ use netpipe_store::{KeyValue, Kv, Op, RangeRequest, Revision, Txn, prefix_range_
 type NamedNetwork = (NetworkName, NetworkRecord);
 
 /// Returns the number of changed keys, and the conflicts in words.
-pub(super) fn write_lost_records(
+pub(super) fn republish_records_lost_by_store(
     kv: &dyn Kv,
     known: &LocalRecordSnapshot<'_>,
 ) -> Result<(usize, Vec<String>)> {
@@ -64,7 +64,7 @@ struct RepublishPlan {
 
 fn check_network_conflict(record: &NetworkRecord, all: &[NamedNetwork]) -> Result<()> {
     let others = all.iter().map(|(name, other)| (name, &other.spec));
-    allocation::reject_network_conflict(&record.spec, others)
+    allocation::reject_subnet_or_vlan_conflict(&record.spec, others)
 }
 
 impl RepublishPlan {
@@ -298,7 +298,7 @@ mod tests {
             position,
             restored: Some(BackupFreshness { is_outdated }),
         };
-        let (_, conflicts) = write_lost_records(&kv, &known).unwrap();
+        let (_, conflicts) = republish_records_lost_by_store(&kv, &known).unwrap();
         let registry = Registry::new(&kv, "h");
         let word = |(name, record): NamedNetwork| {
             let (tenant, number) = (record.spec.tenant.unwrap(), record.router.unwrap());

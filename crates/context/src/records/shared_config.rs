@@ -30,7 +30,10 @@ impl SharedStoreConfig {
     pub fn for_local_member(state_dir: &Path) -> Option<Self> {
         let socket = is_taken_over_by_member(state_dir)
             .then(|| local_member::host_store_socket_path(state_dir))?;
-        let (access, prefix) = (local_member::load_client_config(&socket)?, String::new());
+        let (access, prefix) = (
+            local_member::client_config_for_member_socket(&socket)?,
+            String::new(),
+        );
         Some(Self { access, prefix })
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::Context;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Target, escape_truncated, join_with_commas};
+use netpipe_spec::{Target, escape_and_truncate, join_with_commas};
 
 /// Whether a name means an attachment. It may end with the network or tenant, and `PROJECT-SERVICE` means the
 /// containers of a Compose service. `host@NAME` means a member host.
@@ -76,7 +76,7 @@ impl Context {
         if !here.is_empty() {
             return Ok(here.into_iter().collect());
         }
-        let host = escape_truncated(&first.owner.host);
+        let host = escape_and_truncate(&first.owner.host);
         let error = Error::not_found(format!("`{target}` is not on this host"));
         Err(error.with_hint(format!(
             "host `{host}` has `{}`: run the command there",

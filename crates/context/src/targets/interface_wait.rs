@@ -52,7 +52,11 @@ pub fn wait_until_any_ready<'n>(
             }
         }
         if end.is_some_and(|end| Instant::now() >= end) {
-            return Err(timeout_error(&named, timeout.unwrap_or_default(), nearest));
+            return Err(not_ready_error(
+                &named,
+                timeout.unwrap_or_default(),
+                nearest,
+            ));
         }
         tracing::debug!(%named, ?nearest, "waiting");
         events
@@ -71,7 +75,7 @@ fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
     }
 }
 
-fn timeout_error(
+fn not_ready_error(
     named: &str,
     timeout: Duration,
     nearest: Option<(NotReadyReason, &IfName)>,

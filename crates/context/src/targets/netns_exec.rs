@@ -21,7 +21,7 @@ pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>>
                 _ => Err(error),
             }
         });
-        let place = place.map_err(|error| replace_wait_option_hint(ctx, target, error))?;
+        let place = place.map_err(|error| add_start_or_spelling_hint(ctx, target, error))?;
         let mut warnings = netns_exec::enter_netns_and_remount_sysfs(&place.netns)?;
         place.require_alive()?;
         if let Target::Netns(name) = &place.target {
@@ -32,7 +32,7 @@ pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>>
 }
 
 /// Replaces the hint to give `--wait`, which this command does not have.
-fn replace_wait_option_hint(ctx: &Context, target: &Target, error: Error) -> Error {
+fn add_start_or_spelling_hint(ctx: &Context, target: &Target, error: Error) -> Error {
     match error.kind() {
         ErrorKind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => {
             error.replace_hints(format!("start it first: docker start {target}"))

@@ -4,7 +4,7 @@
 use crate::Context;
 use netpipe_containers::EngineClient;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Target, escape_truncated};
+use netpipe_spec::{Target, escape_and_truncate};
 
 /// Warns about each record whose container has been renamed. A slow engine is skipped.
 pub fn warn_of_renamed_containers<'r>(
@@ -29,7 +29,7 @@ pub fn warn_of_renamed_containers<'r>(
         if let Some(new) = same.map(|one| &one.name).filter(|new| *new != name) {
             ctx.warn(format!(
                 "what is recorded of `{name}` is of the container that is now called `{}`",
-                escape_truncated(new)
+                escape_and_truncate(new)
             ));
         }
     }

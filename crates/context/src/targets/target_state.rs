@@ -88,7 +88,7 @@ pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Targ
         Target::Host => Ok(TargetState::Here(Box::new(
             ctx.resolve_target(&Target::Host, None)?,
         ))),
-        _ => query_netns_state(ctx, record),
+        _ => query_netns_target_state(ctx, record),
     }
 }
 
@@ -113,7 +113,10 @@ pub fn query_both_ends_before_locking(
 }
 
 /// Finds the target's state and locks the record's ends; none if the record is gone by then.
-pub fn query_and_lock(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<LockedAttachment>> {
+pub fn query_and_lock_attachment(
+    ctx: &Context,
+    seen: &AttachmentRecord,
+) -> Result<Option<LockedAttachment>> {
     let mut seen = seen.clone();
     loop {
         let target_state = query_both_ends_before_locking(ctx, &seen)?;
@@ -225,7 +228,7 @@ fn query_container_state(
         (found, _) => found,
     };
     if let Some(found) = found {
-        return query_existing_container(ctx, record, &mut engine, found);
+        return classify_running_or_stopped(ctx, record, &mut engine, found);
     }
     let heir = match directory {
         // Another engine may have a container of the same name.
@@ -251,7 +254,7 @@ fn reject_if_engine_lost_data(
     record: &AttachmentRecord,
     engine: &mut EngineClient,
 ) -> Result<()> {
-    let why = if has_container_process(ctx, record)? {
+    let why = if has_link_and_container_process(ctx, record)? {
         "its processes still run"
     } else if !ctx.origin.blocks_engine_api()
         && engine
@@ -272,7 +275,7 @@ fn reject_if_engine_lost_data(
 }
 
 /// Whether the link is there, beside a process in a control group that is named after the container.
-fn has_container_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+fn has_link_and_container_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(id) = record.container.as_deref() else {
         return Ok(false);
     };
@@ -286,7 +289,7 @@ fn has_container_process(ctx: &Context, record: &AttachmentRecord) -> Result<boo
     Ok(groups.is_some_and(|groups| groups.contains(id)))
 }
 
-fn query_existing_container(
+fn classify_running_or_stopped(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut EngineClient,
@@ -400,7 +403,7 @@ fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
 /// Whether others may take a record's addresses and ports. A namespace that is not found by its name may
 /// live on: a process holds it, or an engine calls netpipe among other mounts. Then only the loss of the
 /// link's end on the host proves the opposite.
-pub fn is_record_abandoned(
+pub fn may_reclaim_addresses_and_ports(
     ctx: &Context,
     record: &AttachmentRecord,
     state: &TargetState,
@@ -439,7 +442,7 @@ pub fn may_plugin_reuse_gone_targets_ips(ctx: &Context, record: &AttachmentRecor
     is_target_provably_gone(ctx, record, &query_for_record(ctx, record)?, true)
 }
 
-fn query_netns_state(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     match ctx.resolve_target(&record.owner.target, None) {
         Ok(place) => {
             let cookie = place.netns.cookie()?;

@@ -109,7 +109,7 @@ impl DnsServer {
     ) -> Option<QueryAction> {
         let (known, address) = (self.names.read_lock(), asker.address);
         let names = known.names_for_tenant(at.tenant())?;
-        let (account, container) = identify_client(&known, names, address, at);
+        let (account, container) = find_client_quota_key_and_container(&known, names, address, at);
         let policy = match &container {
             Some(container) => OutboundDnsPolicy::for_container(&known, container),
             None => OutboundDnsPolicy::for_client_address(&known, at.tenant(), address),
@@ -275,7 +275,7 @@ impl DnsServer {
 }
 
 /// The client's account, and its container if that is one of this host's.
-fn identify_client(
+fn find_client_quota_key_and_container(
     known: &CachedNamesAndAttachments,
     names: &NameTable,
     address: IpAddr,

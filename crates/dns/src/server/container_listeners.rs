@@ -162,7 +162,7 @@ async fn start_or_stop_listener(
     let end = end.and_then(|end| end.map(watch::register_async_fd).transpose());
     let end = end.or_fail_with(cannot)?;
     if !inside.served.contains_key(&cookie) {
-        let served = start_listener(server, cookie, sandbox.clone()).await?;
+        let served = listen_and_divert_docker_dns(server, cookie, sandbox.clone()).await?;
         inside.served.extend(served.map(|it| (cookie, it)));
     }
     let Some(served) = inside.served.get_mut(&cookie) else {
@@ -186,7 +186,7 @@ async fn start_or_stop_listener(
 }
 
 /// Returns none if the container has ended meanwhile.
-async fn start_listener(
+async fn listen_and_divert_docker_dns(
     server: &Arc<DnsServer>,
     cookie: u64,
     sandbox: ServersQueriedInsideNetns,

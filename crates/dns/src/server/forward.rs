@@ -329,13 +329,13 @@ fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
 
 type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Option<UpstreamResponse>> + Send + 'a>>;
 
-fn response_quality(told: Option<&UpstreamResponse>) -> Option<UpstreamResponseQuality> {
+fn upstream_response_quality(told: Option<&UpstreamResponse>) -> Option<UpstreamResponseQuality> {
     told.map(|(verdict, _)| *verdict)
 }
 
 /// Whether libc asks no further server after it.
 fn is_definitive_response(told: Option<&UpstreamResponse>) -> bool {
-    response_quality(told) >= Some(UpstreamResponseQuality::Absent)
+    upstream_response_quality(told) >= Some(UpstreamResponseQuality::Absent)
 }
 
 /// The answer of the earlier server, unless it leaves the question to the later ones.
@@ -344,7 +344,7 @@ fn choose_better_response(
     later: Option<UpstreamResponse>,
 ) -> Option<UpstreamResponse> {
     match is_definitive_response(earlier.as_ref())
-        || response_quality(earlier.as_ref()) >= response_quality(later.as_ref())
+        || upstream_response_quality(earlier.as_ref()) >= upstream_response_quality(later.as_ref())
     {
         true => earlier,
         false => later,
@@ -368,7 +368,7 @@ impl ForwardingAttempt<'_> {
         told: Option<UpstreamResponse>,
         server: IpAddr,
     ) -> Option<UpstreamResponse> {
-        if response_quality(told.as_ref()) == Some(UpstreamResponseQuality::Found)
+        if upstream_response_quality(told.as_ref()) == Some(UpstreamResponseQuality::Found)
             || !crate::is_port_53_bound_on_host(server)
         {
             return told;
@@ -385,7 +385,7 @@ impl ForwardingAttempt<'_> {
         )
         .await;
         let other = other.ok().flatten();
-        match response_quality(other.as_ref()) {
+        match upstream_response_quality(other.as_ref()) {
             Some(UpstreamResponseQuality::Found) => other,
             _ => choose_better_response(told, other),
         }
@@ -415,7 +415,7 @@ impl ForwardingAttempt<'_> {
                 Err(_) => tokio::select! {
                     biased;
                     told = &mut own => told,
-                    later = &mut later => return match response_quality(later.as_ref()) {
+                    later = &mut later => return match upstream_response_quality(later.as_ref()) {
                         Some(UpstreamResponseQuality::Found) => later,
                         None => own.await,
                         // The first may be slow, and the only one that knows the name.

@@ -78,7 +78,7 @@ struct DnsServer {
 }
 
 /// Serves until a request or a signal ends that. `identity` is the answer to [`DnsControlRequest::Identity`].
-pub fn run(
+pub fn run_dns_server(
     mut settings: ResolvedHostOptions,
     identity: Vec<u8>,
     interrupt: &Interrupt,

@@ -258,9 +258,9 @@ impl CachedNamesAndAttachments {
                 .iter_prefix(&prefix)
                 .for_each(|(key, value)| listed.add_store_record(key, &value));
         }
-        let prefix = keys::agents_prefix();
+        let prefix = keys::running_agents_prefix();
         let agents = contents.iter_prefix(&prefix);
-        let agents = agents.filter_map(|(key, _)| keys::parse_agent(key));
+        let agents = agents.filter_map(|(key, _)| keys::parse_agent_key_host(key));
         let mut known = write_lock(shared);
         listed.liveness = known.liveness.clone();
         listed

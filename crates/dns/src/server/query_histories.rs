@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 
 use super::name_cache::CachedNamesAndAttachments;
 use crate::lookup_report::ClientResolvedAndRefusedNames;
-use crate::outbound_policy::{build_resolved_ip_entries, domain_matches_query};
+use crate::outbound_policy::{build_allowed_answer_set_elements, domain_matches_query};
 use crate::{DnsQueryHistory, NamePolicyVerdict, OutboundDnsPolicy};
 use netpipe_base::lock_ignoring_poison;
 use netpipe_exec::dns::resolv_conf;
@@ -118,7 +118,7 @@ impl DnsQueryHistories {
             let resolved = history.resolved.iter();
             resolved
                 .flat_map(|((to, name), ())| {
-                    build_resolved_ip_entries(
+                    build_allowed_answer_set_elements(
                         list.domains()
                             .filter(|it| domain_matches_query(it, name.as_str())),
                         clients,

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use super::DnsServer;
 use super::forward::ClientUpstreamRoute;
 use crate::netns_upstreams::ServersQueriedInsideNetns;
-use crate::outbound_policy::{build_resolved_ip_entries, domain_matches_query};
+use crate::outbound_policy::{build_allowed_answer_set_elements, domain_matches_query};
 use crate::{
     ContainerDnsAttachments, DnsMessage, DnsQueryKind, NamePolicyVerdict, OutboundDnsPolicy,
     QueryAddressesAndTransport, UpstreamResponseQuality,
 };
 use netpipe_tenants::access::desired::ResolvedIpOrCnameTarget;
-use netpipe_tenants::access::read_host_lan;
+use netpipe_tenants::access::read_host_lan_addresses_by_netlink;
 
 /// A query that netpipe has no own answer for.
 pub(super) struct OutboundFilteredQuery {
@@ -64,7 +64,8 @@ impl OutboundFilteredQuery {
 /// Whether there are addresses, and all are in `lan`.
 fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
     !addresses.is_empty()
-        && read_host_lan().is_ok_and(|lan| addresses.iter().all(|ip| lan.contains(*ip)))
+        && read_host_lan_addresses_by_netlink()
+            .is_ok_and(|lan| addresses.iter().all(|ip| lan.contains(*ip)))
 }
 
 fn is_non_failure_response(answer: &[u8]) -> bool {
@@ -97,7 +98,7 @@ impl DnsServer {
                 .list
                 .domains()
                 .partition(|it| domain_matches_query(it, name));
-            let asked = build_resolved_ip_entries(
+            let asked = build_allowed_answer_set_elements(
                 others,
                 &exit.clients,
                 &[ResolvedIpOrCnameTarget::Name(name.clone())],
@@ -162,7 +163,7 @@ impl DnsServer {
                 .chain(names),
         );
         for (exit, domains) in policy.exits.iter().zip(&domains) {
-            let learnt = build_resolved_ip_entries(domains, &exit.clients, &told);
+            let learnt = build_allowed_answer_set_elements(domains, &exit.clients, &told);
             self.learner.write_entries(&exit.tenant, learnt).await?;
         }
         let known = self.names.read_lock();

@@ -170,7 +170,7 @@ impl RouterListeners {
         let mut outcome = Ok(());
         for gateway in wanted {
             if !gateways.contains_key(&gateway) {
-                match start_listener(server, tenant, &netns, gateway) {
+                match listen_on_router_gateway(server, tenant, &netns, gateway) {
                     Ok(task) => gateways.extend([(gateway, task)]),
                     Err(error) => outcome = Err(error),
                 }
@@ -182,7 +182,7 @@ impl RouterListeners {
     }
 }
 
-fn start_listener(
+fn listen_on_router_gateway(
     server: &Arc<DnsServer>,
     tenant: &TenantName,
     netns: &Netns,

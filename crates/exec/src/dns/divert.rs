@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 
 use crate::dns::port_redirect::{
     DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT, PRIORITY_FIRST, PRIORITY_LAST,
-    build_port_rewrite_rules,
+    build_port_rewrite_nft_rules,
 };
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_sys::conntrack;
@@ -89,14 +89,14 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
         let untracked = |end, port| [at(end, port), vec![NftExpr::NoTrack]].concat();
         sent.push(untracked(PacketSide::Destination, DNS_PORT));
         let answer = untracked(PacketSide::Source, NETPIPE_DNS_PORT);
-        sent.extend(build_port_rewrite_rules(
+        sent.extend(build_port_rewrite_nft_rules(
             &answer,
             transport,
             PacketSide::Source,
             DNS_PORT,
         ));
         let query = at(PacketSide::Destination, DNS_PORT);
-        received.extend(build_port_rewrite_rules(
+        received.extend(build_port_rewrite_nft_rules(
             &query,
             transport,
             PacketSide::Destination,

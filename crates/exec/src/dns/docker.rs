@@ -13,7 +13,7 @@ const NO_FALLBACK_TABLE: &str = "netpipe-no-fallback";
 /// Closes the server behind [`divert`]'s table. A NAT chain sees no untracked packet, and its drop fails a
 /// query at once.
 pub fn make_embedded_dns_fail_fast() -> Result<()> {
-    write_block_table(divert::build_query_nat_chain(
+    write_dns_blocking_nft_table(divert::build_query_nat_chain(
         PRIORITY_BEFORE_ENGINE_NAT,
         &NftExpr::Drop,
     ))
@@ -26,10 +26,10 @@ pub fn silently_drop_embedded_dns_queries() -> Result<()> {
         divert::build_forwarder_accept_rule(),
         vec![to_server, NftExpr::Translated, NftExpr::Drop],
     ];
-    write_block_table(NftChain::new_base("queries", NfHook::Input, 0, rules))
+    write_dns_blocking_nft_table(NftChain::new_base("queries", NfHook::Input, 0, rules))
 }
 
-fn write_block_table(chain: NftChain) -> Result<()> {
+fn write_dns_blocking_nft_table(chain: NftChain) -> Result<()> {
     let written =
         NftTable::new(NO_FALLBACK_TABLE, "netpipe".into(), vec![chain]).create_or_replace();
     written.or_fail_with(|| format!("cannot write the nftables table `{NO_FALLBACK_TABLE}`"))

@@ -49,7 +49,13 @@ impl DnsRedirectTable {
     /// Makes the table, or takes the former server's. `probe` is the question by which commands find the server.
     pub fn create_or_inherit(probe: &[u8]) -> Result<Self> {
         let cannot = || "cannot create the nftables table `netpipe-dns`".to_owned();
-        let create = || SocketOwnedTable::create("dns", &build_sets(), &build_chains(probe));
+        let create = || {
+            SocketOwnedTable::create(
+                "dns",
+                &build_server_and_client_nft_sets(),
+                &build_redirect_nft_chains(probe),
+            )
+        };
         let (socket, kept) = fd_store::claim_or_create_fd("h", create).or_fail_with(cannot)?;
         Ok(Self {
             _kept: kept,
@@ -74,14 +80,16 @@ impl DnsRedirectTable {
         for (from, to) in &wanted.askers {
             all.push(element(CLIENTS_SET, &[*from, *to]));
         }
-        let filled = self.table.replace_set_elements(&build_sets(), &all);
+        let filled = self
+            .table
+            .replace_set_elements(&build_server_and_client_nft_sets(), &all);
         filled.or_fail_with(|| "cannot change the nftables table `netpipe-dns`".into())?;
         self.now = wanted;
         Ok(())
     }
 }
 
-fn build_sets() -> Vec<NftSet> {
+fn build_server_and_client_nft_sets() -> Vec<NftSet> {
     let both = |family| {
         let set = |stem, key: &[NftDataType]| {
             NftSet::new(NftSet::name_with_family_suffix(stem, family), key, &[])
@@ -100,12 +108,12 @@ fn build_set_match(stem: &str, family: IpFamily, ends: &[PacketSide]) -> NftExpr
     NftExpr::In(NftSet::name_with_family_suffix(stem, family), key.collect())
 }
 
-fn build_chains(probe: &[u8]) -> [NftChain; 4] {
+fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
     let (mut keep, mut take, mut rest, mut back) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
         let asks = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
         let to_agent = |rule: &Vec<NftExpr>| {
-            build_port_rewrite_rules(rule, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
+            build_port_rewrite_nft_rules(rule, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
         };
         rest.push(vec![asks.clone(), NftExpr::HasSocket, NftExpr::Accept]);
         for family in IpFamily::ALL {
@@ -137,7 +145,7 @@ fn build_chains(probe: &[u8]) -> [NftChain; 4] {
                 NftExpr::Port(transport, PacketSide::Source, NETPIPE_DNS_PORT),
                 build_set_match(SERVERS_SET, family, &[PacketSide::Source]),
             ];
-            back.extend(build_port_rewrite_rules(
+            back.extend(build_port_rewrite_nft_rules(
                 &answer,
                 transport,
                 PacketSide::Source,
@@ -164,7 +172,7 @@ fn build_chains(probe: &[u8]) -> [NftChain; 4] {
 }
 
 /// The rules that rewrite a port. `matches` must test that port, so that only one of them applies.
-pub(super) fn build_port_rewrite_rules(
+pub(super) fn build_port_rewrite_nft_rules(
     matches: &[NftExpr],
     transport: L4Protocol,
     end: PacketSide,

@@ -22,7 +22,7 @@ use netpipe_registry::keys;
 use netpipe_registry::record::encode;
 use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_registry::trust::RemovedHosts;
-use netpipe_spec::{HexBytes32, escape_truncated, is_valid_name};
+use netpipe_spec::{HexBytes32, escape_and_truncate, is_valid_name};
 use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
 use netpipe_tenants::mesh::restore_pending::MeshStateFileContents;
 
@@ -145,8 +145,8 @@ fn filter_out_removed_responders(
             if let Some(other) = theirs.removed.0.get(accuser).filter(|_| key != accuser) {
                 return Err(Error::conflict(format!(
                     "the hosts `{}` and `{}` each say that the other was removed",
-                    escape_truncated(&record.name),
-                    escape_truncated(&other.name)
+                    escape_and_truncate(&record.name),
+                    escape_and_truncate(&other.name)
                 ))
                 .with_hint(
                     "block the one that you have removed in this host's firewall, and try again",

@@ -37,7 +37,7 @@ pub struct BackupSummary {
 }
 
 /// Writes a backup to `path`, and notes in the store that the administrator has one.
-pub fn save(ctx: &Context, path: &Path) -> Result<BackupSummary> {
+pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSummary> {
     file::require_safe_to_overwrite(path)?;
     let take = |admin: FabricAdminClient| {
         Ok((
@@ -73,7 +73,7 @@ pub fn save(ctx: &Context, path: &Path) -> Result<BackupSummary> {
 /// Whether a key is of use in a restored store. A token may be used up or revoked by then, and marks hold revisions
 /// of this store.
 fn should_back_up_key(key: &[u8]) -> bool {
-    !key.starts_with(&keys::tokens_prefix())
+    !key.starts_with(&keys::join_tokens_prefix())
         && !key.starts_with(&keys::all_hosts_marks_and_queries_prefix())
 }
 

@@ -28,7 +28,7 @@ use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, Vtep
 use netpipe_registry::host;
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_registry::trust::HostRemovalRecord;
-use netpipe_spec::{HexBytes32, escape_truncated};
+use netpipe_spec::{HexBytes32, escape_and_truncate};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
 
@@ -320,7 +320,7 @@ impl<'a> RestoreStagingDir<'a> {
             if answered.contains(name) {
                 return Err(Error::conflict(format!(
                     "the fabric's host `{}` runs, at {}",
-                    escape_truncated(name),
+                    escape_and_truncate(name),
                     vtep.address
                 ))
                 .with_hint("run this there, or give this host another name: --host-name NAME"));
@@ -372,8 +372,11 @@ impl<'a> RestoreStagingDir<'a> {
             Some(_) => self.host.state_dir(),
             None => self.directory.as_path(),
         };
-        let remote =
-            admin::manager_store_config(files, own, self.host.alone.records.shared_store_config())?;
+        let remote = admin::store_client_config_as_manager(
+            files,
+            own,
+            self.host.alone.records.shared_store_config(),
+        )?;
         let admin = FabricAdminClient::open(&remote, false)?;
         let (stored, agents) = (admin.read_hosts()?, host::list_running_agents(&admin.kv)?);
         // An interrupted restore leaves this host a manager without the CA's key.
@@ -517,9 +520,9 @@ fn choose_backup_or_newer_local_ca(
 /// A control port whose next two ports are free.
 fn find_free_port_range(local: IpAddr) -> Result<u16> {
     let attempt = || {
-        let first = listener::bind(local, 0).ok()?;
+        let first = listener::bind_control_port(local, 0).ok()?;
         let port = first.local_addr().ok()?.port();
-        listener::bind(local, port.checked_add(1)?)
+        listener::bind_control_port(local, port.checked_add(1)?)
             .ok()
             .map(|_| port - 1)
     };

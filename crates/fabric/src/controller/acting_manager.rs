@@ -9,14 +9,14 @@ use crate::admin::FabricAdminClient;
 use crate::controller::manager_candidates::UnreachableCandidates;
 use crate::controller::member_startup::{MemberStartupTimers, NewRaftMemberStartupLateness};
 use crate::controller::role_planner::{self, HostRoleState, RaftMemberStatus, RoleStep};
-use crate::member_process::peer_url;
+use crate::member_process::raft_peer_url;
 use crate::protocol::{self, ControlChannel, ControlRequest};
 use netpipe_base::Result;
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::{decode, encode};
 use netpipe_store::{Compare, Kv as _, Op, Txn};
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 
 /// A manager counts as lost this long after its agent's lease has ended. This leaves time for a reboot.
 const MANAGER_LOST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -83,7 +83,7 @@ impl HostOutageAndStartupTimers {
             return Ok(true);
         }
         self.notify_unreachable_hosts(state_dir, &fabric, &records);
-        let step = role_planner::plan_next_step(&hosts, members.as_deref());
+        let step = role_planner::plan_next_manager_or_voter_change(&hosts, members.as_deref());
         let may_replace = !matches!(step, Some(RoleStep::RemoveMember(_)));
         if admin.reconcile_ca(state_dir, own, &records, may_replace)? {
             return Ok(true);
@@ -137,7 +137,7 @@ impl HostOutageAndStartupTimers {
                 member_fails: vtep.member_fails,
                 is_overdue: is_live && start == NewRaftMemberStartupLateness::Overdue,
                 member: node.member,
-                url: peer_url(fabric, vtep.address),
+                url: raft_peer_url(fabric, vtep.address),
             });
         }
         hosts.sort_by_key(|host| host.number);
@@ -185,7 +185,7 @@ fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts,
     all.find(|(node, _)| node.member == Some(id))
         .is_some_and(|(_, vtep)| {
             let accepts = |port| {
-                ping::probe_tcp_port(SocketAddr::new(vtep.address, port))
+                reachability::probe_tcp_port(SocketAddr::new(vtep.address, port))
                     == TcpProbeResult::Accepted
             };
             accepts(fabric.control_port) && accepts(fabric.client_port())

@@ -22,7 +22,7 @@ impl Controller {
             return files.renew_due_certificates(&authority, own);
         }
         drop(files);
-        if !pki::needs_renewal(FabricFileName::Certificate, state_dir, None) {
+        if !pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
             return Ok(());
         }
         let renewed = protocol::call_known_managers::<CertRenewalResponse>(

@@ -43,7 +43,7 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
     ] {
         // The administrator may have changed the copy instead, as to add the next CA.
         let is_newer =
-            |path: &&Path| read_change_time(path) >= read_change_time(&copy.path(state_dir));
+            |path: &&Path| read_file_ctime(path) >= read_file_ctime(&copy.path(state_dir));
         if let Some(text) = source
             .as_deref()
             .filter(is_newer)
@@ -79,7 +79,7 @@ fn read_root_owned_file(path: &Path) -> Option<String> {
     is_trusted.then(|| read_to_string(file))?.ok()
 }
 
-fn read_change_time(path: &Path) -> Option<(i64, i64)> {
+fn read_file_ctime(path: &Path) -> Option<(i64, i64)> {
     path.metadata().ok().map(|it| (it.ctime(), it.ctime_nsec()))
 }
 

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use netpipe_registry::fabric::{FabricHosts, FabricRecord};
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 
 /// How long a host is passed over after a refusal, which a restart of its controller causes too, and after silence,
 /// which takes long to find.
@@ -35,7 +35,7 @@ impl UnreachableCandidates {
         let mut all_accept = true;
         for (name, (_, vtep)) in names.iter().filter_map(|it| hosts.0.get_key_value(it)) {
             let to = SocketAddr::new(vtep.address, fabric.control_port);
-            let pause = match ping::probe_tcp_port(to) {
+            let pause = match reachability::probe_tcp_port(to) {
                 TcpProbeResult::Accepted => {
                     self.0.remove(name);
                     continue;

@@ -74,7 +74,7 @@ impl LocalMemberHealth {
     }
 }
 
-fn probe_voters(state_dir: &Path, own: &FabricMembership) -> RespondingVoters {
+fn probe_own_then_other_voters(state_dir: &Path, own: &FabricMembership) -> RespondingVoters {
     let answers = |ip| own.probe_store_member(state_dir, FabricFileName::Certificate, ip);
     if answers(own.loopback_address()) {
         RespondingVoters::Own
@@ -135,7 +135,7 @@ impl Controller {
                 }
             }
         }
-        if member_process::has_data(&self.state_dir) {
+        if member_process::has_raft_member_data(&self.state_dir) {
             self.start_member(own, &[])
         } else {
             Ok(())
@@ -149,7 +149,10 @@ impl Controller {
         } else if health.checked.get_or_insert_with(Instant::now).elapsed()
             >= MANAGER_ROUND_INTERVAL
         {
-            health.record_read_probe(probe_voters(&self.state_dir, own), Instant::now());
+            health.record_read_probe(
+                probe_own_then_other_voters(&self.state_dir, own),
+                Instant::now(),
+            );
             health.checked = None;
         }
     }

@@ -89,14 +89,14 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         .remote
         .filter(|_| own.etcd.is_some() && settings.membership.is_some());
     let (wake, woken) = mpsc::sync_channel(1);
-    let listener = listener::bind(own.local, own.fabric.control_port)?;
+    let listener = listener::bind_control_port(own.local, own.fabric.control_port)?;
     let waker = wake.clone();
     let handler = ControlRequestHandler {
         state_dir: state_dir.clone(),
         etcd: etcd.clone(),
         wake: Box::new(move || _ = waker.try_send(())),
     };
-    listener::serve(listener, move |tcp| handler.serve_connection(tcp));
+    listener::spawn_rate_limited_accept_loop(listener, move |tcp| handler.serve_connection(tcp));
     spawn_route_file_and_clock_watchers(&state_dir, &own, interrupt.clone(), wake.clone())?;
     let hosts = mesh::read_saved_mesh(&state_dir)
         .map(|mesh| mesh.hosts)
@@ -118,7 +118,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         hearing: nat_reachability::NatPeerProber::default(),
         timers: acting_manager::HostOutageAndStartupTimers::default(),
     };
-    if member_process::has_data(&controller.state_dir) {
+    if member_process::has_raft_member_data(&controller.state_dir) {
         controller.discover_newer_store(&own, &BTreeSet::new(), FAILURE_RETRY_INTERVAL);
     }
     let mut logged = Vec::new();
@@ -232,7 +232,8 @@ impl Controller {
             errors.push(error);
             FAILURE_RETRY_INTERVAL
         });
-        let is_member_down = self.member.is_none() && member_process::has_data(&self.state_dir);
+        let is_member_down =
+            self.member.is_none() && member_process::has_raft_member_data(&self.state_dir);
         if errors.is_empty() && !is_member_down {
             (pause, errors)
         } else {
@@ -349,7 +350,7 @@ impl Controller {
         let is_stale = fabric.epoch() < own.fabric.epoch()
             && own.etcd.is_none()
             && !own.fabric.managers.contains(&own.address)
-            && member_process::has_data(&self.state_dir);
+            && member_process::has_raft_member_data(&self.state_dir);
         self.update_membership(own, |own| {
             own.adopt_newer_fabric_record(fabric);
             own.is_member_superseded |= is_stale;
@@ -407,7 +408,8 @@ impl Controller {
 
     fn open_admin(&mut self, own: &FabricMembership) -> Result<FabricAdminClient> {
         let open = || {
-            let remote = admin::manager_store_config(&self.state_dir, own, self.etcd.as_ref())?;
+            let remote =
+                admin::store_client_config_as_manager(&self.state_dir, own, self.etcd.as_ref())?;
             FabricAdminClient::open(&remote, own.etcd.is_none())
         };
         self.admin.take().map_or_else(open, Ok)
@@ -471,7 +473,7 @@ impl Controller {
         let admin = self.open_admin(own)?;
         if let Some(id) = node
             .member
-            .filter(|_| self.member.is_none() && !member_process::has_data(&state_dir))
+            .filter(|_| self.member.is_none() && !member_process::has_raft_member_data(&state_dir))
         {
             self.join_or_remove_empty_member(&admin, own, id)?;
         }
@@ -491,7 +493,7 @@ impl Controller {
             }
         };
         // A backup waits until the voters have settled.
-        let remote = admin::manager_store_config(&state_dir, own, self.etcd.as_ref())?;
+        let remote = admin::store_client_config_as_manager(&state_dir, own, self.etcd.as_ref())?;
         let (etcd, daily) = (Some(&remote), &mut self.daily);
         if !is_busy
             && let Err(error) = daily.back_up_and_prune(&admin, etcd, &state_dir, own, &self.hosts)
@@ -512,14 +514,14 @@ impl Controller {
             return Ok(None);
         };
         let agents = view.agents.take().map_or_else(
-            || self.start_prefix_watch(&view.remote, name, keys::agents_prefix()),
+            || self.start_prefix_watch(&view.remote, name, keys::running_agents_prefix()),
             Ok,
         )?;
-        let prefix = keys::agents_prefix();
+        let prefix = keys::running_agents_prefix();
         let names = || {
             agents.read_contents(|all| {
                 all.iter_prefix(&prefix)
-                    .filter_map(|(key, _)| keys::parse_agent(key))
+                    .filter_map(|(key, _)| keys::parse_agent_key_host(key))
                     .collect()
             })
         };

@@ -47,7 +47,7 @@ impl NatPeerProber {
         let store =
             store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
         let hub = store.map_or(Ok(None), |store| {
-            router::find_netns(&names::fabric_hub_netns_name(store))
+            router::open_named_netns_if_exists(&names::fabric_hub_netns_name(store))
         })?;
         let answering =
             hub.map(|hub| wireguard_sync::ping_peers_in_tunnel_without_relay(&hub, &watched));

@@ -177,7 +177,8 @@ impl ControlRequestHandler {
             .filter(|_| !removed_hosts::is_this_host_removed(&self.state_dir));
         let authority =
             authority.ok_or_else(|| Error::unreachable("it is not a manager of the fabric"))?;
-        let remote = admin::manager_store_config(&self.state_dir, own, self.etcd.as_ref())?;
+        let remote =
+            admin::store_client_config_as_manager(&self.state_dir, own, self.etcd.as_ref())?;
         let admin = FabricAdminClient::open(&remote, own.etcd.is_none())?;
         Ok(ManagerSession {
             authority,
@@ -254,7 +255,7 @@ impl ManagerSession {
         let applicant = JoiningHost {
             name: &hello.name,
             key,
-            token: Some(keys::token_key(HexBytes32::sha256(&hello.secret))),
+            token: Some(keys::join_token_key(HexBytes32::sha256(&hello.secret))),
         };
         let mut admitted = None;
         let mut welcome = || {

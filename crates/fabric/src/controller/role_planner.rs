@@ -45,7 +45,7 @@ pub enum RoleStep {
 }
 
 /// The next step, or `None` if there is nothing to do for now. `members` is `None` in an external etcd.
-pub fn plan_next_step(
+pub fn plan_next_manager_or_voter_change(
     hosts: &[HostRoleState],
     members: Option<&[RaftMemberStatus]>,
 ) -> Option<RoleStep> {
@@ -55,7 +55,7 @@ pub fn plan_next_step(
         members.is_none() || member_of(host).is_some_and(|member| member.votes)
     };
     let managers: Vec<_> = hosts.iter().filter(|host| host.is_manager).collect();
-    if let Some(step) = plan_member_sync_step(hosts, all) {
+    if let Some(step) = plan_raft_member_correction(hosts, all) {
         return Some(step);
     }
     let eligible = hosts.iter().filter(|host| host.is_eligible);
@@ -135,7 +135,7 @@ pub fn plan_next_step(
 }
 
 /// The next step that makes the members match the managers' records.
-fn plan_member_sync_step(
+fn plan_raft_member_correction(
     hosts: &[HostRoleState],
     members: &[RaftMemberStatus],
 ) -> Option<RoleStep> {
@@ -227,7 +227,9 @@ mod tests {
                     voters.iter().filter(|member| is_live(member)).count() > voters.len() / 2,
                     "no majority"
                 );
-                let Some(step) = plan_next_step(&self.hosts, Some(&self.members)) else {
+                let Some(step) =
+                    plan_next_manager_or_voter_change(&self.hosts, Some(&self.members))
+                else {
                     let mut urls: Vec<_> =
                         voters.iter().map(|member| member.url.as_str()).collect();
                     urls.sort_unstable();

@@ -8,7 +8,7 @@ use netpipe_registry::host_address::HostLinkId;
 use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::Segment;
 use netpipe_registry::{AddressConflict, host_removal};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 /// The entries of the wanted addresses, without those that an earlier release has left over.
 pub(super) fn find_owners_and_prune_stale(
@@ -121,7 +121,7 @@ pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     }
     Ok(match ctx.registry()?.attachment(owner)? {
         Some(record) => match try_read_target_state(ctx, &record)? {
-            Some(state) => target_state::is_record_abandoned(ctx, &record, &state)?,
+            Some(state) => target_state::may_reclaim_addresses_and_ports(ctx, &record, &state)?,
             None => false,
         },
         None => true,
@@ -183,7 +183,7 @@ fn host_link_ip_held_by_other_error(taken: AddressConflict) -> Error {
     let (place, gone) = match *host == taken.host {
         true => (String::new(), None),
         false => (
-            format!(" on host `{}`", escape_truncated(host)),
+            format!(" on host `{}`", escape_and_truncate(host)),
             Some(host_removal::host_del_hint(host)),
         ),
     };

@@ -26,7 +26,7 @@ type OwnersBySegment = BTreeMap<Segment, BTreeMap<IpAddr, Vec<AddressRecord>>>;
 /// The conflicts of these attachments, and of the host's own links.
 pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<DuplicateAddress>> {
     let registry = ctx.registry()?;
-    let segments = collect_local_owners(ctx, records)?;
+    let segments = collect_local_ip_owners_by_segment(ctx, records)?;
     let networks = registry.readable_networks()?;
     let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
     for (segment, here) in segments {
@@ -60,7 +60,10 @@ pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<Duplicat
 }
 
 /// The addresses of this host by its records, and those that its links have in the kernel alone.
-fn collect_local_owners(ctx: &Context, records: &[&AttachmentRecord]) -> Result<OwnersBySegment> {
+fn collect_local_ip_owners_by_segment(
+    ctx: &Context,
+    records: &[&AttachmentRecord],
+) -> Result<OwnersBySegment> {
     let registry = ctx.registry()?;
     let mut netlink = ctx.open_host_netlink()?;
     let mut listed = registry.host_addresses()?;

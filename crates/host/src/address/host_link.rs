@@ -39,7 +39,7 @@ pub fn reclaim_and_check_addresses(
     };
     let asked_by = match stage {
         HostLinkIpAssignmentStage::Planned => Vec::new(),
-        _ => find_probe_links(ctx, &mut host, &wanted, found, ports)?,
+        _ => find_links_to_probe_for_duplicates(ctx, &mut host, &wanted, found, ports)?,
     };
     let asked_by = &asked_by;
     reclaim_probe_and_check_free(ctx, &mut host, &AddressConflictQuery { asked_by, ..wanted })
@@ -60,7 +60,7 @@ pub fn free_stale_claims_and_check_link_ips(
 
 /// The links behind which a machine may have one of the addresses. Another host's entry for one is
 /// a reason to ask too: only a probe shows for sure whether the two links are connected.
-fn find_probe_links(
+fn find_links_to_probe_for_duplicates(
     ctx: &Context,
     host: &mut NetlinkSocket,
     wanted: &AddressConflictQuery<'_>,
@@ -87,7 +87,7 @@ fn find_probe_links(
                 taken.held.holder.iter().any(|link| is_far(&link.host))
                     || taken.held.owner.iter().any(|owner| is_far(&owner.host))
             });
-        if is_elsewhere || neighbour_probe::has_external_ports(ctx, host, &bridge)? {
+        if is_elsewhere || neighbour_probe::has_ports_to_unrecorded_hosts(ctx, host, &bridge)? {
             all.push(bridge);
         }
     }

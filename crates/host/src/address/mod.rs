@@ -8,9 +8,9 @@
 mod conflicts;
 pub mod duplicates;
 pub mod host_link;
+pub mod ip_and_mac_in_use;
 pub mod migration;
 pub mod neighbour_probe;
-pub mod unrecorded_use;
 
 pub use conflicts::is_owner_gone;
 
@@ -122,7 +122,7 @@ pub fn reclaim_check_and_queue_probes(
     if !matches!(wanted.taker, AddressRequesterKind::Attachment(_)) {
         conflicts::reject_or_reclaim_used_ips(ctx, wanted)?;
     }
-    unrecorded_use::reject_host_or_gateway_ip(ctx, host, wanted)?;
+    ip_and_mac_in_use::reject_host_or_gateway_ip(ctx, host, wanted)?;
     reject_gateway_addresses(wanted)?;
     neighbour_probe::reject_used_or_queue_probes(ctx, wanted)
 }
@@ -138,7 +138,7 @@ pub fn reclaim_probe_and_check_free(
         if ctx.probes.fail_and_schedule_if_pending().is_ok() {
             return Ok(());
         }
-        neighbour_probe::send_probes(ctx)?;
+        neighbour_probe::send_queued_address_probes(ctx)?;
     }
 }
 

@@ -29,7 +29,7 @@ const MAX_PROBE_ROUNDS: u32 = 4;
 const MAX_IN_USE_ADDRESSES: usize = 512;
 
 /// Sends the due probes, in one batch per link. Returns whether there were any.
-pub fn send_probes(ctx: &Context) -> Result<bool> {
+pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     ctx.probes.open.take();
     let mut open = ctx.probes.due.take();
     let any = !open.is_empty();
@@ -113,7 +113,7 @@ pub fn may_reach_unrecorded_hosts(
     host: &mut NetlinkSocket,
     link: &Link,
 ) -> Result<bool> {
-    Ok(!link.is_bridge() || has_external_ports(ctx, host, link)?)
+    Ok(!link.is_bridge() || has_ports_to_unrecorded_hosts(ctx, host, link)?)
 }
 
 /// The host's link in one of these subnets.
@@ -239,7 +239,7 @@ pub fn find_probe_link<'l>(
         AttachPoint::OnNic(nic) => nic.parent_link(),
         AttachPoint::Nic(LinkKind::Phys, link) => Some(link),
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
-            if is_host_in_vlan(vlan, link) && has_external_ports(ctx, host, link)? =>
+            if is_host_in_vlan(vlan, link) && has_ports_to_unrecorded_hosts(ctx, host, link)? =>
         {
             Some(link)
         }
@@ -259,7 +259,11 @@ pub fn is_host_in_vlan(vlan: Option<&PortVlanMode>, bridge: &Link) -> bool {
 }
 
 /// Whether a bridge has ports that lead to machines of which this store has no record.
-pub fn has_external_ports(ctx: &Context, host: &mut NetlinkSocket, bridge: &Link) -> Result<bool> {
+pub fn has_ports_to_unrecorded_hosts(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    bridge: &Link,
+) -> Result<bool> {
     if let Some(known) = ctx.probes.bridges.borrow().get(&bridge.index) {
         return Ok(*known);
     }

@@ -61,7 +61,7 @@ pub(super) fn reclaim_and_check_addresses(
 
 /// A bridge's addresses, except those of link scope; none if it is missing.
 pub fn list_current(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
-    Ok(read_addresses(ctx, name)?
+    Ok(read_non_link_local_addresses(ctx, name)?
         .iter()
         .map(|held| held.ip)
         .collect())
@@ -69,14 +69,14 @@ pub fn list_current(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
 
 /// The same without those that the host has from DHCP or a router, which no option can name.
 pub(super) fn list_static(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
-    let all = read_addresses(ctx, name)?.into_iter();
+    let all = read_non_link_local_addresses(ctx, name)?.into_iter();
     Ok(all
         .filter(|held| !held.temporary)
         .map(|held| held.ip)
         .collect())
 }
 
-fn read_addresses(ctx: &Context, name: &IfName) -> Result<Vec<InterfaceAddress>> {
+fn read_non_link_local_addresses(ctx: &Context, name: &IfName) -> Result<Vec<InterfaceAddress>> {
     let mut netlink = ctx.open_host_netlink()?;
     let index = links::find(&mut netlink, name)?.map(|link| link.index);
     let mut all = links::list_addresses(&mut netlink)?;
@@ -115,7 +115,11 @@ pub(crate) fn plan_promote_secondaries_reset(name: &IfName, leaving: &[IpNetwork
 }
 
 /// Removes addresses from the record and then from the bridge, under the bridge's lock.
-pub fn remove(ctx: &Context, name: &IfName, leaving: &[IpNetwork]) -> Result<()> {
+pub fn remove_from_record_and_bridge(
+    ctx: &Context,
+    name: &IfName,
+    leaving: &[IpNetwork],
+) -> Result<()> {
     if leaving.is_empty() {
         return Ok(());
     }

@@ -20,8 +20,8 @@ pub fn record_then_create<T>(
     make: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let before = find(ctx, &wanted.name)?;
-    let mut record = draft_record(ctx, &wanted.name, is_new, before.as_ref());
-    let asked = build_settings(ctx, wanted)?;
+    let mut record = clone_or_build_bridge_record(ctx, &wanted.name, is_new, before.as_ref());
+    let asked = desired_to_recorded_config(ctx, wanted)?;
     record.made = Some(match record.made.filter(|_| !is_new) {
         Some(earlier) => earlier.merged_with(asked),
         None => asked,
@@ -37,14 +37,14 @@ pub fn unrecord_then_remove_addresses(
     remove: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let before = find(ctx, name)?;
-    let mut record = draft_record(ctx, name, false, before.as_ref());
+    let mut record = clone_or_build_bridge_record(ctx, name, false, before.as_ref());
     if let Some(made) = &mut record.made {
         made.addresses.retain(|ip| !leaving.contains(ip));
     }
     write_record_then_apply(ctx, before.as_ref(), &record, remove)
 }
 
-pub(super) fn draft_record(
+pub(super) fn clone_or_build_bridge_record(
     ctx: &Context,
     name: &IfName,
     is_new: bool,
@@ -58,7 +58,7 @@ pub(super) fn draft_record(
     record
 }
 
-pub(super) fn build_settings(
+pub(super) fn desired_to_recorded_config(
     ctx: &Context,
     wanted: &DesiredBridgeConfig,
 ) -> Result<RecordedBridgeConfig> {
@@ -107,7 +107,7 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
 }
 
 /// Changes a bridge's recorded options, if it has any. The caller holds the bridge's lock.
-pub fn update_options(
+pub fn update_recorded_options(
     ctx: &Context,
     name: &IfName,
     change: impl FnOnce(&mut RecordedBridgeConfig),

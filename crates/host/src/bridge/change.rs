@@ -31,15 +31,15 @@ pub struct PlannedBridgeChange {
 
 /// Creates a bridge, or changes it so that it has only these options. It keeps its owner, the gateways of networks,
 /// and the NICs of `bridge port add`. The caller holds no lock.
-pub fn apply_exact_options(
+pub fn create_or_reconfigure_bridge(
     ctx: &Context,
     wanted: &DesiredBridgeConfig,
 ) -> Result<BridgeAddOutcome> {
-    apply_exact_options_then(ctx, wanted, || Ok(()))
+    create_or_reconfigure_bridge_then(ctx, wanted, || Ok(()))
 }
 
 /// The same with further work, whose failure undoes the change of an existing bridge.
-pub fn apply_exact_options_then(
+pub fn create_or_reconfigure_bridge_then(
     ctx: &Context,
     wanted: &DesiredBridgeConfig,
     further_work: impl FnOnce() -> Result<()>,
@@ -59,7 +59,8 @@ pub fn apply_exact_options_then(
         .before
         .as_ref()
         .is_none_or(|record| !record.records_bridge_itself());
-    let mut record = bridge_record::draft_record(ctx, name, is_new, change.before.as_ref());
+    let mut record =
+        bridge_record::clone_or_build_bridge_record(ctx, name, is_new, change.before.as_ref());
     record.made = Some(change.after.clone());
     let new_addresses = addresses::find_new_addresses(ctx, wanted, &change.steps)?;
     ctx.registry()?
@@ -76,7 +77,9 @@ pub fn apply_exact_options_then(
             )
         })
         .and_then(|()| executor.run_steps(first_steps))
-        .and_then(|()| recorded_vlans::apply_and_check_loops(ctx, &mut executor, name, false))
+        .and_then(|()| {
+            recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, &mut executor, name, false)
+        })
         .and_then(|()| change.check_no_bridge_loop(ctx, name));
     // After a failure the lock stays, so that nothing builds on what is about to be undone.
     let lock = outcome.is_err().then_some(lock);
@@ -85,7 +88,7 @@ pub fn apply_exact_options_then(
         .and_then(|()| further_work())
         .and_then(|()| ctx.lock_bridge(name))
         .and_then(|_lock| executor.run_steps(removals))
-        .and_then(|()| change_steps::commit_change(ctx, name, &change.after));
+        .and_then(|()| change_steps::record_change_as_complete(ctx, name, &change.after));
 
     if let Err(error) = outcome {
         ctx.interrupt.clear_received_signal();
@@ -137,7 +140,7 @@ fn create_or_complete_bridge(
     super::add(ctx, wanted)
 }
 
-/// Plans [`apply_exact_options`]; none if the bridge is missing, or has only these options.
+/// Plans [`create_or_reconfigure_bridge`]; none if the bridge is missing, or has only these options.
 pub fn reclaim_ips_and_plan_change(
     ctx: &Context,
     wanted: &DesiredBridgeConfig,
@@ -150,7 +153,7 @@ pub fn reclaim_ips_and_plan_change(
         };
         require_same_host_netns(ctx, &present.boot_id, present.host_cookie)?;
 
-        let asked = bridge_record::build_settings(ctx, wanted)?;
+        let asked = bridge_record::desired_to_recorded_config(ctx, wanted)?;
         let replaced = find_settings_lost_by_change(ctx, name, &present, &asked)?;
         let reasons = describe_differences_from_request(&present, &asked, &replaced);
         if reasons.is_empty() {
@@ -163,7 +166,7 @@ pub fn reclaim_ips_and_plan_change(
             ..asked
         };
 
-        let steps = change_steps::plan_steps(ctx, name, &after)?;
+        let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
         validate_new_settings(ctx, name, &present, &after)?;
         addresses::reclaim_and_check_addresses(
             ctx,
@@ -174,7 +177,7 @@ pub fn reclaim_ips_and_plan_change(
 
         let mut commands = steps_to_shell_commands(&steps, "");
         if let Some(earlier) = earlier_mtu {
-            let mut more = dry_run_mtu_changes(ctx, name, &after, earlier)?;
+            let mut more = dry_run_attachment_mtu_changes(ctx, name, &after, earlier)?;
             more.retain(|command| !commands.contains(command));
             commands.extend(more);
         }
@@ -196,13 +199,16 @@ pub fn warn_of_kept_options(ctx: &Context, wanted: &DesiredBridgeConfig) -> Resu
     super::warn_that_omitted_settings_stay(
         ctx,
         &format!("bridge `{}`", wanted.name),
-        &list_kept_options(&made, wanted),
+        &describe_options_not_in_request(&made, wanted),
     );
     Ok(())
 }
 
 /// The recorded options that a request does not name.
-pub fn list_kept_options(made: &RecordedBridgeConfig, wanted: &DesiredBridgeConfig) -> Vec<String> {
+pub fn describe_options_not_in_request(
+    made: &RecordedBridgeConfig,
+    wanted: &DesiredBridgeConfig,
+) -> Vec<String> {
     let addresses = made
         .addresses
         .iter()
@@ -256,7 +262,10 @@ fn read_recorded_settings_and_stp(
         Some(made) => made,
         None => RecordedBridgeConfig {
             compose: wanted.compose,
-            ..bridge_record::build_settings(ctx, &DesiredBridgeConfig::with_defaults(name))?
+            ..bridge_record::desired_to_recorded_config(
+                ctx,
+                &DesiredBridgeConfig::with_defaults(name),
+            )?
         },
     };
     present.stp |= runs_stp && !wanted.stp;
@@ -275,7 +284,7 @@ fn find_settings_lost_by_change(
     replaced.vlan_filtering =
         asked.vlans.is_none() && (replaced.vlan_filtering || present.vlans.is_some());
 
-    let nics = port::list_records(ctx, name)?;
+    let nics = port::list_nic_port_records_of_bridge(ctx, name)?;
     replaced.ports.extend_from_slice(&present.ports);
     replaced.ports.retain(|port| {
         !asked.ports.contains(port) && nics.iter().all(|record| record.nic != *port)
@@ -432,7 +441,7 @@ fn validate_new_settings(
 }
 
 /// The commands by which the attachments follow. It refuses an MTU that one of them cannot have.
-fn dry_run_mtu_changes(
+fn dry_run_attachment_mtu_changes(
     ctx: &Context,
     name: &IfName,
     after: &RecordedBridgeConfig,
@@ -484,7 +493,7 @@ impl PlannedBridgeChange {
             return Ok(());
         };
         if !replaced.ports.is_empty() {
-            repair::restore_missing_parts(ctx, name)?;
+            repair::restore_bridge_from_record(ctx, name)?;
         }
         replaced.mtu.and(failed_mtu).map_or(Ok(()), |failed| {
             mtu::update_bridge_and_port_mtus(ctx, name, failed)
@@ -496,7 +505,7 @@ impl PlannedBridgeChange {
 mod tests {
     use super::{
         BridgeSettingsPendingRemoval, DesiredBridgeConfig, RecordedBridgeConfig,
-        describe_differences_from_request, list_kept_options,
+        describe_differences_from_request, describe_options_not_in_request,
     };
 
     fn parse_settings(fields: &str) -> RecordedBridgeConfig {
@@ -511,7 +520,7 @@ mod tests {
             ..DesiredBridgeConfig::with_defaults(&"br0".parse().unwrap())
         };
         assert_eq!(
-            list_kept_options(&made, &wanted),
+            describe_options_not_in_request(&made, &wanted),
             ["the port `eth0`", "the MTU 1400"]
         );
     }

@@ -26,7 +26,7 @@ pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
 ///
 /// # Errors
 /// A conflict if the bridge is not netpipe's.
-pub(super) fn plan_steps(
+pub(super) fn plan_bridge_reconfiguration(
     ctx: &Context,
     name: &IfName,
     made: &RecordedBridgeConfig,
@@ -63,9 +63,9 @@ pub(super) fn plan_steps(
         macs: mac.zip(link.mac),
     };
     let mut steps = if made.ovs {
-        plan_ovs_steps(ctx, &target)?
+        plan_ovs_bridge_change(ctx, &target)?
     } else {
-        plan_linux_steps(ctx, &target)?
+        plan_linux_bridge_change(ctx, &target)?
     };
 
     // Neighbours would go on sending to the old MAC, or to an address's earlier owner.
@@ -106,7 +106,7 @@ struct DesiredBridge<'a> {
     macs: Option<(Mac, Mac)>,
 }
 
-fn plan_linux_steps(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
+fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
     let name = &target.parts.name;
     let DesiredBridge { made, replaced, .. } = target;
     let mut found = linux_bridge::require_bridge(ctx, name)?;
@@ -167,7 +167,7 @@ fn plan_linux_steps(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Ste
     Ok(steps)
 }
 
-fn plan_ovs_steps(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
+fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
     use OvsBridgeSetting::{Mac, Mtu, Stp};
     let name = &target.parts.name;
     let DesiredBridge { made, replaced, .. } = target;
@@ -226,7 +226,10 @@ fn plan_ovs_steps(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>
 }
 
 /// Runs the steps that a killed change has left, and returns its settings.
-pub(super) fn resume_change(ctx: &Context, name: &IfName) -> Result<Option<RecordedBridgeConfig>> {
+pub(super) fn resume_interrupted_change(
+    ctx: &Context,
+    name: &IfName,
+) -> Result<Option<RecordedBridgeConfig>> {
     let _lock = ctx.lock_bridge(name)?;
     let Some(made) = bridge_record::find(ctx, name)?
         .filter(is_change_in_progress)
@@ -236,10 +239,10 @@ pub(super) fn resume_change(ctx: &Context, name: &IfName) -> Result<Option<Recor
     };
     require_same_host_netns(ctx, &made.boot_id, made.host_cookie)?;
 
-    super::apply_bridge_steps(
+    super::run_steps_and_restore_port_vlans(
         ctx,
         name,
-        &plan_steps(ctx, name, &made)?,
+        &plan_bridge_reconfiguration(ctx, name, &made)?,
         !made.ports.is_empty(),
     )?;
     Ok(Some(made))
@@ -257,7 +260,7 @@ pub(super) fn update_attachment_mtus(
 }
 
 /// Records that the change is complete.
-pub(super) fn commit_change(
+pub(super) fn record_change_as_complete(
     ctx: &Context,
     name: &IfName,
     made: &RecordedBridgeConfig,
@@ -268,10 +271,10 @@ pub(super) fn commit_change(
     let _lock = ctx.lock_bridge(name)?;
 
     for nic in &replaced.ports {
-        recorded_vlans::remove_port(ctx, name, nic)?;
+        recorded_vlans::delete_recorded_vlans_of_port(ctx, name, nic)?;
     }
     if replaced.mtu.is_some() {
         mtu::clear_bridge_mtu_in_tunnel_records(ctx, name)?;
     }
-    bridge_record::update_options(ctx, name, |now| now.replaces = None)
+    bridge_record::update_recorded_options(ctx, name, |now| now.replaces = None)
 }

@@ -48,7 +48,7 @@ pub fn configure_host_as_gateway(
     }
     enable_forwarding_then(ctx, gateways, || {
         add_bridge_addresses(ctx, name, missing)?;
-        addresses::remove(ctx, name, &leaving)
+        addresses::remove_from_record_and_bridge(ctx, name, &leaving)
     })
 }
 

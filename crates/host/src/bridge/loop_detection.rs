@@ -4,7 +4,7 @@ use super::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::may_be_internal_port;
-use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, VlanId, VlanSet, escape_truncated};
+use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, VlanId, VlanSet, escape_and_truncate};
 use netpipe_sys::link::{self, BR_STATE_DISABLED, BR_STATE_FORWARDING, Link};
 use netpipe_sys::segment_probe::{self, ProbeLinkAndVlanTag};
 use netpipe_sys::signal::Interrupt;
@@ -73,7 +73,7 @@ pub(super) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()
     match ports.find(|port| port.port_state == Some(BR_STATE_BLOCKING)) {
         Some(port) => Err(Error::conflict(format!(
             "without STP, its blocked port `{}` would close a loop",
-            escape_truncated(&port.name)
+            escape_and_truncate(&port.name)
         ))
         .with_hint("keep --stp, or take that port out first")),
         None => Ok(()),
@@ -185,7 +185,8 @@ impl LiveBridge {
             all.iter()
                 .map(|(port, vlan)| self.probe_egress(port, *vlan)),
         );
-        let (port, vlan) = all[segment_probe::probe_for_loop(&outlets, expects_storm, interrupt)?];
+        let (port, vlan) =
+            all[segment_probe::probe_for_broadcast_loop(&outlets, expects_storm, interrupt)?];
         let by = port.link.as_ref().map(|it| format!(" by `{}`", it.name));
         let vlan = vlan.map(|id| format!(" in VLAN {id}")).unwrap_or_default();
         let (name, by) = (&self.link.name, by.unwrap_or_default());

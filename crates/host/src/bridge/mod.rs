@@ -122,7 +122,7 @@ pub fn add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<BridgeAddOutco
                 &new,
                 HostLinkIpAssignmentStage::Recorded,
             )?;
-            apply_bridge_steps(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
+            run_steps_and_restore_port_vlans(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
         })?;
         crate::direct_route::enable_forwarding_on_new_link(ctx, &wanted.name);
         warn_of_network_managers(ctx, wanted, mark.is_none());
@@ -137,7 +137,7 @@ pub fn add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<BridgeAddOutco
 }
 
 /// Runs steps and restores the ports' VLANs, atomically. If they `connect` something to the bridge, a loop undoes them.
-pub(crate) fn apply_bridge_steps(
+pub(crate) fn run_steps_and_restore_port_vlans(
     ctx: &Context,
     bridge: &IfName,
     steps: &[Step],
@@ -146,9 +146,9 @@ pub(crate) fn apply_bridge_steps(
     let mut netlink = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
     let probes = connect && !steps.is_empty();
-    let done = executor
-        .run_steps(steps)
-        .and_then(|()| recorded_vlans::apply_and_check_loops(ctx, &mut executor, bridge, probes));
+    let done = executor.run_steps(steps).and_then(|()| {
+        recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, &mut executor, bridge, probes)
+    });
     keep_or_roll_back_steps(executor, done, || Ok(()))
 }
 
@@ -159,7 +159,7 @@ fn warn_of_network_managers(ctx: &Context, wanted: &DesiredBridgeConfig, is_new:
         network_manager::VETH_LINK_PATTERN,
     ];
     let own = is_new
-        .then(|| network_manager::find_catch_all_config(&own))
+        .then(|| network_manager::advice_for_catch_all_network_file(&own))
         .flatten();
     let ports = wanted.ports.iter();
     let ports =
@@ -260,7 +260,7 @@ pub(crate) fn warn_that_omitted_settings_stay(ctx: &Context, object: &str, kept:
 pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
     Error::conflict(format!("`{port}` is a port of another device already")).with_hint(format!(
         "take it out first: {}",
-        port::port_removal_hint(ctx, port.as_str())
+        port::format_port_removal_command(ctx, port.as_str())
     ))
 }
 
@@ -445,7 +445,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
             return delete_record_of_replaced_bridge(ctx, name);
         }
         require_no_tunnel_ports(ctx, name)?;
-        reject_unrecorded_attachments(ctx, found)?;
+        reject_unrecorded_container_ports(ctx, found)?;
         // Foreign ports are released, not deleted.
         steps.extend(found.ports.iter().filter_map(|port| {
             let port: IfName = port.name.parse().ok()?;
@@ -461,7 +461,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     let was_made = bridge_record::delete_record_then_bridge(ctx, name, || {
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     })?;
-    port::delete_records_of_bridge(ctx, name)?;
+    port::delete_nic_port_records_of_bridge(ctx, name)?;
     Ok(was_made || found.is_some())
 }
 
@@ -499,7 +499,7 @@ fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
 
 /// Refuses a bridge with ports that carry another store's mark, or lead into containers although the
 /// caller has found no record of them.
-fn reject_unrecorded_attachments(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
+fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
     let own = format_owner_mark(Some(ctx.store_id()?), "");
     let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());
     if !marks.any(|alias| alias.starts_with(OWNER_MARK_PREFIX) && !alias.starts_with(&own)) {
@@ -510,7 +510,7 @@ fn reject_unrecorded_attachments(ctx: &Context, bridge: &LinuxBridge) -> Result<
         };
         return Err(Error::conflict(format!(
             "its port `{}` leads into a container, and has no record",
-            netpipe_spec::escape_truncated(&port.name)
+            netpipe_spec::escape_and_truncate(&port.name)
         ))
         .with_hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"));
     }

@@ -371,7 +371,7 @@ pub(super) fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) 
 
 /// Sets the MTU of both ends of an attachment. The record changes last, so a repeat after a crash finds it again.
 pub(crate) fn set_attachment_mtu(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
-    let Some(locked) = target_state::query_and_lock(ctx, seen)? else {
+    let Some(locked) = target_state::query_and_lock_attachment(ctx, seen)? else {
         return Ok(());
     };
     let record = &locked.record;

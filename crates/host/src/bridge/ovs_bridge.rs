@@ -17,7 +17,7 @@ use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::record::{
     AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK, auto_bridge_owner_mark,
 };
-use netpipe_spec::{IfName, OvsDatapath, escape_truncated, has_ovs_prefix};
+use netpipe_spec::{IfName, OvsDatapath, escape_and_truncate, has_ovs_prefix};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -122,7 +122,7 @@ fn is_new_port(
         Some((bridge, _)) => {
             return Err(Error::conflict(format!(
                 "`{port}` is a port of the Open vSwitch bridge `{}` already",
-                escape_truncated(&bridge)
+                escape_and_truncate(&bridge)
             ))
             .with_hint(format!("take it out first: ovs-vsctl del-port {port}")));
         }
@@ -181,7 +181,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
             .with_hint(format!("remove it yourself: ovs-vsctl del-br {name}")));
     }
     for (port, (owner, _)) in found.bridge.ports_except_local().zip(&found.owners) {
-        let shown = escape_truncated(&port.name);
+        let shown = escape_and_truncate(&port.name);
         if matches!(owner, OvsPortOwner::Attachment(..)) {
             return Err(Error::conflict(format!(
                 "attachments of another state directory use it: port `{shown}` is {owner}"

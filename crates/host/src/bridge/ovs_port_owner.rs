@@ -3,7 +3,7 @@
 use std::fmt;
 
 use netpipe_lookup::attach_point::is_bridge_owner_mark;
-use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, escape_truncated};
+use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, escape_and_truncate};
 use netpipe_sys::ovsdb::{OvsBridgeRow, OvsPortRow};
 
 /// The mark of a port from `netpipe bridge add --port`, which is removed with its bridge.
@@ -81,16 +81,20 @@ fn parse_pipework_port_name(name: &str) -> Option<OvsPortOwner> {
 impl fmt::Display for OvsPortOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Attachment(_, owner) => write!(f, "netpipe: {}", escape_truncated(owner)),
+            Self::Attachment(_, owner) => write!(f, "netpipe: {}", escape_and_truncate(owner)),
             Self::Netpipe => f.write_str("netpipe"),
             Self::OvsDocker { container, ifname } => write!(
                 f,
                 "ovs-docker: {} of container {}",
-                escape_truncated(ifname),
-                escape_truncated(container)
+                escape_and_truncate(ifname),
+                escape_and_truncate(container)
             ),
             Self::Pipework { pid, ifname } => {
-                write!(f, "pipework: {} of process {pid}", escape_truncated(ifname))
+                write!(
+                    f,
+                    "pipework: {} of process {pid}",
+                    escape_and_truncate(ifname)
+                )
             }
             Self::Unknown => f.write_str("-"),
         }

@@ -10,7 +10,7 @@ use netpipe_registry::bridge::{BridgeRecord, RecordedPortVlans};
 use netpipe_spec::{IfName, VlanEdits};
 
 /// The bridge's record, and the same with other edits for one port.
-pub(crate) fn build_edited_record(
+pub(crate) fn bridge_record_with_port_vlan_edits(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -102,7 +102,7 @@ pub(crate) fn plan_port_vlans(
 }
 
 /// Gives the ports that have just joined their VLANs. With `probes`, fails if the bridge has a loop then.
-pub(crate) fn apply_and_check_loops(
+pub(crate) fn apply_port_vlans_and_probe_for_loop(
     ctx: &Context,
     executor: &mut Executor<'_>,
     bridge: &IfName,
@@ -118,7 +118,12 @@ pub(crate) fn apply_and_check_loops(
 }
 
 /// Drops the record of a port that has left the bridge.
-pub(crate) fn remove_port(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<()> {
-    let (before, after) = build_edited_record(ctx, bridge, port, VlanEdits::default())?;
+pub(crate) fn delete_recorded_vlans_of_port(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+) -> Result<()> {
+    let (before, after) =
+        bridge_record_with_port_vlan_edits(ctx, bridge, port, VlanEdits::default())?;
     bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, || Ok(()))
 }

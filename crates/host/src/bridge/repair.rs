@@ -57,7 +57,7 @@ fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if let Some(made) = record.made.as_ref().filter(|made| made.replaces.is_some()) {
         return Ok(steps_to_shell_commands(
-            &change_steps::plan_steps(ctx, &record.name, made)?,
+            &change_steps::plan_bridge_reconfiguration(ctx, &record.name, made)?,
             "",
         ));
     }
@@ -71,17 +71,17 @@ pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 /// Recreates a recorded bridge, or its missing parts.
 pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
     let _change = ctx.lock_link_changes()?;
-    let unfinished = change_steps::resume_change(ctx, name)?;
-    let restored = restore_missing_parts(ctx, name);
+    let unfinished = change_steps::resume_interrupted_change(ctx, name)?;
+    let restored = restore_bridge_from_record(ctx, name);
     if let Some(made) = unfinished {
         change_steps::update_attachment_mtus(ctx, name, &made)?;
-        change_steps::commit_change(ctx, name, &made)?;
+        change_steps::record_change_as_complete(ctx, name, &made)?;
     }
     restored
 }
 
 /// Takes no target's lock, unlike the end of a change.
-pub(super) fn restore_missing_parts(ctx: &Context, name: &IfName) -> Result<()> {
+pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result<()> {
     let lock = ctx.lock_bridge(name)?;
     let Some(before) = bridge_record::find(ctx, name)? else {
         return Err(Error::failed("it was removed meanwhile"));
@@ -89,10 +89,10 @@ pub(super) fn restore_missing_parts(ctx: &Context, name: &IfName) -> Result<()> 
     let mut lack = plan_repair(ctx, &before)?;
     lack.skip_addresses_in_use(ctx, name)?;
     let (boot_id, host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
-    bridge_record::update_options(ctx, name, |made| {
+    bridge_record::update_recorded_options(ctx, name, |made| {
         (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
     })?;
-    bridge::apply_bridge_steps(ctx, name, &lack.steps, false)?;
+    bridge::run_steps_and_restore_port_vlans(ctx, name, &lack.steps, false)?;
     drop(lock);
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
     if lack.is_bridge_missing() && before.made.is_some_and(|made| made.compose) {
@@ -112,7 +112,7 @@ pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     if bridge_record::find(ctx, name)?.is_none_or(|record| record.made.is_none()) {
         return Ok(false);
     }
-    let repaired = restore_missing_parts(ctx, name);
+    let repaired = restore_bridge_from_record(ctx, name);
     if let Err(error) = &repaired {
         ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
     }
@@ -231,7 +231,7 @@ fn find_restorable_ports(
     if made.ports.is_empty() {
         return Ok((ports, lost));
     }
-    let recorded = port::list_records(ctx, name)?;
+    let recorded = port::list_nic_port_records_of_bridge(ctx, name)?;
     let mut netlink = ctx.open_host_netlink()?;
     let bridge = links::find(&mut netlink, name)?;
     for port in &made.ports {

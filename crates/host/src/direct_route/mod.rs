@@ -11,7 +11,7 @@ use forwarding::RouteUplinkAndSavedSysctls;
 use ipnetwork::IpNetwork;
 use preconditions::HostRoutingSnapshot;
 
-use crate::lifecycle::{self, RecordedPortRouteOrTunnel, install_resource};
+use crate::lifecycle::{self, RecordedPortRouteOrTunnel, install_port_route_or_tunnel};
 use crate::nat_undo::NatUndoState;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -64,7 +64,8 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, Di
     let mut netlink = ctx.open_host_netlink()?;
     if let Some(known) = find_record(ctx, request.subnet)?
         && let Some(known) =
-            lifecycle::recover_after_crash(ctx, &mut netlink, &known)?.into_remaining_record()
+            lifecycle::finish_or_undo_interrupted_record(ctx, &mut netlink, &known)?
+                .into_remaining_record()
     {
         check_matches_request(request, &known)?;
         let steps = plan_add(&known, &HostRoutingSnapshot::read(ctx, &mut netlink)?)?;
@@ -87,7 +88,7 @@ fn record_and_install_route(
     let mut record = preconditions::build_route_record(ctx, request, &facts)?;
     record.lifecycle.restoring = earlier.is_some();
     let steps = plan_add(&record, &facts)?;
-    install_resource(ctx, netlink, earlier, &record, &steps)
+    install_port_route_or_tunnel(ctx, netlink, earlier, &record, &steps)
 }
 
 fn check_matches_request(request: &DirectRouteRequest, known: &DirectRouteRecord) -> Result<()> {
@@ -230,7 +231,8 @@ pub fn delete_route_to_host_subnet(ctx: &Context, subnet: IpNetwork) -> Result<b
             return Ok(false);
         };
         ctx.interrupt.fail_if_interrupted()?;
-        lifecycle::remove_resource(ctx, &mut ctx.open_host_netlink()?, &record).map(|()| true)
+        lifecycle::remove_port_route_or_tunnel(ctx, &mut ctx.open_host_netlink()?, &record)
+            .map(|()| true)
     })
 }
 

@@ -36,7 +36,7 @@ impl HostRoutingSnapshot {
         let cannot = || "cannot look up links, addresses and routes".to_owned();
         let bridges = ctx
             .registry()?
-            .list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+            .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
         let bridges = bridges.into_iter().flatten().filter(|it| it.made.is_some());
         Ok(Self {
             bridges: bridges.map(|bridge| bridge.name).collect(),

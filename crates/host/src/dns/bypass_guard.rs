@@ -73,7 +73,7 @@ pub fn release_docker_dns_block_of_link(record: &AttachmentRecord, netns: &Netns
 }
 
 /// Compares a namespace's table with a link's list. If they differ, returns whether the server should be closed.
-pub fn find_drift(
+pub fn find_docker_dns_block_drift(
     ctx: &Context,
     record: &AttachmentRecord,
     found: &DockerDnsRejectTableState,
@@ -106,7 +106,7 @@ fn preallow_resolved_ips_of_acl_domains(
 }
 
 /// Follows a recorded change of a link's own list, around the `router`'s. Returns when the DNS server knows of it.
-pub fn apply_access_list_change(
+pub fn apply_attachment_acl_and_dns_block(
     ctx: &Context,
     record: &AttachmentRecord,
     router: impl FnOnce() -> Result<()>,
@@ -127,7 +127,7 @@ pub fn apply_access_list_change(
 }
 
 /// The same for a network's list. The agents of other hosts repair their own containers.
-pub fn apply_network_access_change(
+pub fn apply_network_acl_and_dns_block(
     ctx: &Context,
     name: &NetworkName,
     network: &NetworkSpec,
@@ -149,7 +149,7 @@ pub fn apply_network_access_change(
 }
 
 /// Follows a recorded change of a tenant's exit in its containers on this host.
-pub fn apply_tenant_exit_change(ctx: &Context, tenant: &TenantName) -> Result<()> {
+pub fn sync_dns_block_after_exit_change(ctx: &Context, tenant: &TenantName) -> Result<()> {
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| record.tenant.as_ref() == Some(tenant));
     sync_docker_dns_block_and_resolv_conf(ctx, &records)

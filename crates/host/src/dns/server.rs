@@ -120,7 +120,7 @@ fn find_server_ip_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Op
 }
 
 /// netpipe's address, if the attachment can reach it, or has to use it once the server runs.
-pub fn choose_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
+pub fn find_usable_netpipe_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let server = find_server_ip_for_attachment(ctx, record)?;
     let place = ctx.resolve_target(&record.owner.target, None).ok()?;
     (probe_from_container(ctx, record, server, &place.netns) || needs_netpipe_dns(ctx, record))

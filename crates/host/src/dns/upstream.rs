@@ -50,8 +50,9 @@ impl UpstreamDnsConfig {
         let mut netlink = NetlinkSocket::open().ok();
         let mut is_elsewhere = |ip| {
             let netlink = netlink.as_mut();
-            netlink
-                .is_some_and(|it| !route_get::find_route(it, ip, None).is_ok_and(|way| way.is_own))
+            netlink.is_some_and(|it| {
+                !route_get::lookup_route_to_ip(it, ip, None).is_ok_and(|way| way.is_own)
+            })
         };
         found.servers.retain(|server| match server.ip() {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => false,

@@ -32,7 +32,7 @@ pub fn file_name(path: &Path) -> &str {
 }
 
 /// Whether systemd runs a service. A manager's files in /run outlive it.
-pub fn is_service_running(service: &str) -> bool {
+pub fn is_systemd_service_running(service: &str) -> bool {
     fs::symlink_metadata(format!("/run/systemd/units/invocation:{service}.service")).is_ok()
 }
 

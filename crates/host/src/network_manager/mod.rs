@@ -11,7 +11,7 @@ use std::path::Path;
 
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::link::Link;
-pub use networkd::find_catch_all_config;
+pub use networkd::advice_for_catch_all_network_file;
 
 /// The names and kinds of the host's ends of veth pairs, and of its shims.
 pub const VETH_LINK_PATTERN: (&str, &str) = ("np????????????", "veth");
@@ -163,7 +163,7 @@ impl LinkManagerConfig {
             return Vec::new();
         }
         if let Some(entry) = self.netplan_id() {
-            return netplan::format_bridge_commands(entry, wanted);
+            return netplan::format_bridge_setup_commands(entry, wanted);
         }
         match self {
             Self::Networkd(network) => network.format_bridge_commands(wanted),

@@ -47,7 +47,7 @@ fn format_clear_addressing_command(entry: &str) -> String {
     ])
 }
 
-pub fn format_bridge_commands(
+pub fn format_bridge_setup_commands(
     entry: &str,
     wanted: &ProposedManagerBridgeConfig<'_>,
 ) -> Vec<String> {

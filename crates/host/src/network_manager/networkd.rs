@@ -29,7 +29,7 @@ pub struct NetworkdConfig {
 }
 
 pub fn detect_management(link: &Link) -> LinkManagementState {
-    if !config_files::is_service_running(SERVICE_NAME) {
+    if !config_files::is_systemd_service_running(SERVICE_NAME) {
         return LinkManagementState::Free;
     }
     let state = IniFile::read(format!("/run/systemd/netif/links/{}", link.index));
@@ -141,9 +141,9 @@ pub fn format_unmanage_commands<'a>(
 
 /// Finds files by which networkd would manage links of netpipe's without naming them. Each link is
 /// given by its name, with `?` for any digit, and its kind. It need not exist.
-pub fn find_catch_all_config(links: &[(&str, &str)]) -> Option<NetworkManagerAdvice> {
+pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<NetworkManagerAdvice> {
     if links.is_empty()
-        || !config_files::is_service_running(SERVICE_NAME)
+        || !config_files::is_systemd_service_running(SERVICE_NAME)
         || !config_files::is_in_init_netns()
     {
         return None;

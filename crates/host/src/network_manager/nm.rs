@@ -15,7 +15,7 @@ pub struct NmProfile {
 }
 
 pub fn detect_management(link: &Link) -> LinkManagementState {
-    if !config_files::is_service_running("NetworkManager") {
+    if !config_files::is_systemd_service_running("NetworkManager") {
         return LinkManagementState::Free;
     }
     let state = IniFile::read(format!("/run/NetworkManager/devices/{}", link.index));

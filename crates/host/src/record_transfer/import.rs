@@ -65,7 +65,7 @@ impl ImportUndoLog {
 
 /// What [`plan_merge`] needs to know of the destination.
 pub fn read_destination_records(kv: &dyn Kv, own: &KeyValueMap) -> Result<KeyValueMap> {
-    let (_, stored) = read_records_with_revisions(kv, own)?;
+    let (_, stored) = read_destination_with_revisions(kv, own)?;
     Ok(stored
         .into_iter()
         .map(|(key, (_, value))| (key, value))
@@ -73,7 +73,7 @@ pub fn read_destination_records(kv: &dyn Kv, own: &KeyValueMap) -> Result<KeyVal
 }
 
 /// Reads all networks and the keys in `own`. Also returns the revision at which the networks were read.
-fn read_records_with_revisions(
+fn read_destination_with_revisions(
     kv: &dyn Kv,
     own: &KeyValueMap,
 ) -> Result<(Revision, VersionedKeyValues)> {
@@ -94,7 +94,7 @@ pub fn import_records(
     log: &mut ImportUndoLog,
 ) -> Result<()> {
     'again: for _ in 0..MAX_CAS_ATTEMPTS {
-        let (mut revision, stored) = read_records_with_revisions(kv, own)?;
+        let (mut revision, stored) = read_destination_with_revisions(kv, own)?;
         let values = stored
             .iter()
             .map(|(key, (_, value))| (key.clone(), value.clone()));

@@ -9,7 +9,7 @@ use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
 use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
-use netpipe_spec::{NetworkName, escape_truncated};
+use netpipe_spec::{NetworkName, escape_and_truncate};
 
 /// The maximum number of conflicts that an error lists.
 const MAX_LISTED_CONFLICTS: usize = 20;
@@ -82,14 +82,20 @@ pub fn plan_merge(
         if !is_transferable_key(host, key) {
             return Err(Error::usage(format!(
                 "`{}` is not a key of this host",
-                escape_truncated(&String::from_utf8_lossy(key))
+                escape_and_truncate(&String::from_utf8_lossy(key))
             )));
         }
         let existing = stored.get(key);
         if let Some(existing) =
             existing.filter(|_| key.starts_with(&keys::services_ports_and_drains_prefix()))
         {
-            let both = services::build_merged_value(key, value, existing, place, &mut conflicts)?;
+            let both = services::merge_service_or_ports_record(
+                key,
+                value,
+                existing,
+                place,
+                &mut conflicts,
+            )?;
             written.extend((both != *existing).then(|| (key.clone(), both)));
             continue;
         }
@@ -160,7 +166,7 @@ fn merge_network_into_list(
             "its tenant has another exit in {place}"
         )));
     }
-    allocation::reject_network_conflict(
+    allocation::reject_subnet_or_vlan_conflict(
         &record.spec,
         all.iter().map(|(name, network)| (name, &network.spec)),
     )?;

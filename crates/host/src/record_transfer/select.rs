@@ -11,7 +11,7 @@ use netpipe_registry::record::{AddressRecord, decode};
 
 /// Keeps the host's own records, the services of its backends, and the networks that it uses or had `before` it
 /// joined, with their reservations.
-pub fn filter_to_own_records(
+pub fn retain_records_of_leaving_host(
     pairs: &mut KeyValueMap,
     host: &str,
     all_networks: bool,
@@ -22,7 +22,7 @@ pub fn filter_to_own_records(
             .ok()
             .filter(|_| keys::parse_network_and_ip(key).is_some())
     };
-    let of_services = services::filter_to_own_services(pairs, all_networks)?;
+    let of_services = services::retain_services_of_leaving_host(pairs, all_networks)?;
     let own = pairs.iter().filter(|(key, value)| {
         holder(key, value).is_some_and(|address| address.has_owner_on_host(host))
     });

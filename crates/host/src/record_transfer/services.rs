@@ -16,19 +16,19 @@ pub fn find_first_service_name<'k>(
     all: impl IntoIterator<Item = &'k Vec<u8>>,
 ) -> Option<ServiceName> {
     let mut all = all.into_iter();
-    all.find_map(|key| Some(keys::parse_service(key)?.1))
+    all.find_map(|key| Some(keys::parse_tenant_and_service_name(key)?.1))
 }
 
 /// The value to import for a key about services that `place` has too. Services of one tenant and name become one
 /// if they have the same addresses, and the ports of both are joined. Each difference is added to `conflicts`.
-pub(super) fn build_merged_value(
+pub(super) fn merge_service_or_ports_record(
     key: &[u8],
     own: &[u8],
     stored: &[u8],
     place: &str,
     conflicts: &mut Vec<String>,
 ) -> Result<Vec<u8>> {
-    if let Some((tenant, name)) = keys::parse_service(key) {
+    if let Some((tenant, name)) = keys::parse_tenant_and_service_name(key) {
         let own: ServiceRecord = decode(key, own)?;
         let other: ServiceRecord = decode(key, stored)?;
         if own != other {
@@ -77,7 +77,7 @@ fn describe_port_conflict(
 
 /// Reduces the services among a leaving host's `pairs` to those of its own backends, unless it `takes_all`. Returns the
 /// keys of the networks that have their addresses. No host stays drained: this one is all that its services have now.
-pub(super) fn filter_to_own_services(
+pub(super) fn retain_services_of_leaving_host(
     pairs: &mut KeyValueMap,
     takes_all: bool,
 ) -> Result<Vec<Vec<u8>>> {
@@ -91,7 +91,7 @@ pub(super) fn filter_to_own_services(
     let ports =
         ports.and_then(|value| decode::<FabricPortsRecord>(&keys::fabric_ports_key(), value).ok());
     let services = pairs.iter().filter_map(|(key, value)| {
-        let id = keys::parse_service(key).filter(is_kept)?;
+        let id = keys::parse_tenant_and_service_name(key).filter(is_kept)?;
         Some((id, decode::<ServiceRecord>(key, value).ok()?))
     });
     let services = Vec::from_iter(services);
@@ -149,7 +149,7 @@ mod tests {
             encode_fabric_ports("api:443:443 ftp:20:21"),
         );
         let mut conflicts = Vec::new();
-        let both = build_merged_value(
+        let both = merge_service_or_ports_record(
             &key,
             &encode_fabric_ports("api:443:443 web:80:80"),
             &stored,
@@ -161,7 +161,7 @@ mod tests {
             encode_fabric_ports("api:443:443 ftp:20:21 web:80:80")
         );
         assert!(conflicts.is_empty());
-        build_merged_value(
+        merge_service_or_ports_record(
             &key,
             &encode_fabric_ports("ssh:21:22"),
             &stored,

@@ -63,7 +63,7 @@ impl DockerRuntimeEntry {
     }
 }
 
-pub(super) fn has_runtime(text: &str) -> bool {
+pub(super) fn has_netpipe_runtime(text: &str) -> bool {
     parse(text).is_ok_and(|all| {
         all.get(RUNTIMES_KEY)
             .is_some_and(|it| it[RUNTIME_NAME].is_object())

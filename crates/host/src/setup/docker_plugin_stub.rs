@@ -10,7 +10,7 @@ use super::{SetupFileStep, SetupPaths};
 use netpipe_base::Result;
 use netpipe_containers::engine_status;
 use netpipe_context::Context;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 /// The colon makes the address no URL; Docker would try to reach any other text.
 const STUB_JSON: &str =
@@ -67,7 +67,7 @@ fn describe_dependent_networks(ctx: &Context) -> Option<String> {
     if let Some(names) =
         engine.and_then(|mut it| it.list_networks_using_plugin("netpipe", &ctx.interrupt))
     {
-        let names: Vec<_> = names.iter().map(|name| escape_truncated(name)).collect();
+        let names: Vec<_> = names.iter().map(|name| escape_and_truncate(name)).collect();
         return (!names.is_empty()).then(|| names.join(" "));
     }
     let word = b"\"netpipe\"";

@@ -19,7 +19,7 @@ pub mod units;
 
 pub use cdi_devices::sync_cdi_and_podman_networks_or_warn;
 pub use docker_daemon_json::{DockerRuntimeEntry, RUNTIME_NAME};
-pub use paths::{SetupPaths, read_configured_program};
+pub use paths::{SetupPaths, read_program_path_from_hook_or_unit};
 pub use plan::{SetupPlan, ensure_settings_file_and_cdi_symlink};
 pub use snapshot::SetupRollbackSnapshot;
 

@@ -91,7 +91,7 @@ fn find_oci_hooks_dir(root: &Path) -> PathBuf {
 }
 
 /// The program that one of setup's files names; none if the file does not exist.
-pub fn read_configured_program(path: &Path) -> Result<Option<PathBuf>> {
+pub fn read_program_path_from_hook_or_unit(path: &Path) -> Result<Option<PathBuf>> {
     let Some(text) = read_if_exists(path)? else {
         return Ok(None);
     };
@@ -116,13 +116,13 @@ pub fn read_configured_program(path: &Path) -> Result<Option<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
-    use super::read_configured_program;
+    use super::read_program_path_from_hook_or_unit;
 
     #[test]
     fn every_file_names_its_program() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
-        assert_eq!(read_configured_program(&path).unwrap(), None);
+        assert_eq!(read_program_path_from_hook_or_unit(&path).unwrap(), None);
         for (text, program) in [
             (
                 "[Service]\nExecStart=/a/netpipe agent\n",
@@ -137,7 +137,7 @@ mod tests {
             ("", None),
         ] {
             std::fs::write(&path, text).unwrap();
-            let found = read_configured_program(&path).ok().flatten();
+            let found = read_program_path_from_hook_or_unit(&path).ok().flatten();
             assert_eq!(found.as_deref(), program.map(AsRef::as_ref), "{text}");
         }
     }

@@ -20,7 +20,7 @@ use netpipe_containers::engine_socket;
 use netpipe_context::settings_file::{self, KvServeSettings, SettingsFile};
 use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAccessMode, agent};
 use netpipe_registry::host;
-use netpipe_spec::{NetworkName, escape_truncated};
+use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_sys::signal::Interrupt;
 
@@ -104,8 +104,10 @@ impl SetupPlan {
         steps.extend(docker_plugin_stub::plan_removal(&places));
         let daemon = places.docker_daemon_json();
         if adds_runtime
-            || read_if_exists(&daemon)
-                .is_ok_and(|it| it.as_deref().is_some_and(docker_daemon_json::has_runtime))
+            || read_if_exists(&daemon).is_ok_and(|it| {
+                it.as_deref()
+                    .is_some_and(docker_daemon_json::has_netpipe_runtime)
+            })
         {
             let with = DockerRuntimeEntry::new(&program, &words)
                 .render_daemon_json(read_if_exists(&daemon)?);
@@ -429,7 +431,7 @@ fn list_dropped_store_settings(
     match &old.remote.kv_prefix {
         Some(prefix) if gone.contains(&"kv-prefix") && !is_told => Err(Error::usage(format!(
             "the former store has the prefix `{}`, and the new one is given none",
-            escape_truncated(prefix)
+            escape_and_truncate(prefix)
         ))
         .with_hint("pass --kv-prefix too; '' is for none")),
         _ => Ok(gone),

@@ -37,7 +37,7 @@ pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
         let unasked = (!starting::has_netpipe_labels(&bundle, &id)).then_some(&*id);
         match add_hook_to_bundle(&bundle.join("config.json"), &options, unasked) {
             Err(error) if unasked.is_none() => return error,
-            Err(error) => syslog::warn(&error.to_string()),
+            Err(error) => syslog::send_warning(&error.to_string()),
             Ok(()) => {}
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::record_transfer::import::{ImportUndoLog, import_records, read_destination_records};
 use crate::record_transfer::merge::{is_transferable_key, plan_merge};
-use crate::record_transfer::select::filter_to_own_records;
+use crate::record_transfer::select::retain_records_of_leaving_host;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::settings_file::{KvServeSettings, SettingsFile};
 use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
@@ -16,7 +16,7 @@ use netpipe_registry::host_claim::{HostNameClaimant, StoredHostRegistration};
 use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::record::{AddressRecord, decode};
 use netpipe_registry::{host, host_republish, keys};
-use netpipe_spec::{NetworkName, escape_truncated, join_with_commas};
+use netpipe_spec::{NetworkName, escape_and_truncate, join_with_commas};
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_store::{KeyValue, Kv, LocalKv, Op, Txn};
 use netpipe_sys::boot;
@@ -163,7 +163,7 @@ impl StoreMove {
         let mut names = host::list_host_names(self.former.records.kv()?)?;
         names.retain(|name| *name == self.former.host || !self.former.records.is_shared());
         if let Some(name) = names.first().filter(|_| !names.contains(&ctx.host)) {
-            let name = escape_truncated(name);
+            let name = escape_and_truncate(name);
             return Err(Error::conflict(format!(
                 "this host's records have the name `{name}`, not `{}`",
                 ctx.host
@@ -386,7 +386,7 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
                 .get(&keys::host_moved_to_other_store_key(&name))?
                 .is_some();
     }
-    filter_to_own_records(&mut records, &former.host, is_last, &BTreeSet::new())?;
+    retain_records_of_leaving_host(&mut records, &former.host, is_last, &BTreeSet::new())?;
     Ok(records)
 }
 

@@ -53,13 +53,13 @@ impl PeerAndVlanChange {
         Ok(Self {
             before: before.clone(),
             outdated: before.clone(),
-            after: reconcile::build_refreshed_record(ctx, netlink, &after)?,
+            after: reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?,
             warnings,
         })
     }
 
     pub fn plan_steps(&self, ctx: &Context) -> Result<Vec<Step>> {
-        let rest = reconcile::plan_steps(
+        let rest = reconcile::plan_converge_to_record(
             ctx,
             &mut ctx.open_host_netlink()?,
             &self.outdated,
@@ -135,7 +135,7 @@ impl PeerAndVlanChange {
                 return Ok(());
             }
             let (ctx, netlink) = (&ctx.to_uninterruptible(), &mut ctx.open_host_netlink()?);
-            let deleted = reconcile::plan_steps(ctx, netlink, before, before)?;
+            let deleted = reconcile::plan_converge_to_record(ctx, netlink, before, before)?;
             run_steps_or_roll_back(ctx, netlink, &deleted)
         };
         keep_or_roll_back_steps(executor, done, restore)

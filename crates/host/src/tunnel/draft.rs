@@ -112,8 +112,8 @@ pub fn reclaim_ips_and_plan_tunnel(
         ..TunnelKernelState::default()
     };
     let steps = match ovs {
-        true => ovs_tunnel::plan_steps(ctx, &record, &record, anew)?,
-        false => plan::converge_steps(
+        true => ovs_tunnel::plan_create_or_update_ports(ctx, &record, &record, anew)?,
+        false => plan::converge_all_links_steps(
             &record,
             &record,
             &vec![have; record.per_link_records().len()],
@@ -186,7 +186,7 @@ fn routed_traffic_firewall_warnings(spec: &TunnelSpec) -> Vec<String> {
 
 /// Refuses a request that contradicts the record. Options that are not given keep their values.
 pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
-    reject_differing_options(&describe_differences(
+    reject_differing_options(&describe_differing_tunnel_options(
         record,
         &record_with_requested_options(record, spec),
     ))
@@ -244,7 +244,10 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
 }
 
 /// One sentence for each setting that differs, apart from the further peers.
-pub(super) fn describe_differences(record: &TunnelRecord, wanted: &TunnelRecord) -> Vec<String> {
+pub(super) fn describe_differing_tunnel_options(
+    record: &TunnelRecord,
+    wanted: &TunnelRecord,
+) -> Vec<String> {
     let list = |all: &[IpNetwork]| {
         let mut all: Vec<String> = all.iter().map(ToString::to_string).collect();
         all.sort();

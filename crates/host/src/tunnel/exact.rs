@@ -17,7 +17,7 @@ use netpipe_spec::{TunnelSpec, VlanEdits};
 
 /// A checked change of a tunnel.
 #[derive(Debug)]
-pub struct NewTunnelRecordWithReasons {
+pub struct CheckedTunnelUpdate {
     after: TunnelRecord,
     warnings: Vec<String>,
     /// How the tunnel differs from the request.
@@ -25,7 +25,7 @@ pub struct NewTunnelRecordWithReasons {
 }
 
 /// Creates a tunnel, or changes it so that it has only these options, all or nothing. The caller holds no lock.
-pub fn apply_exact_options(
+pub fn create_or_reconfigure_tunnel(
     ctx: &Context,
     request: &TunnelSpec,
     write_guards: WriteFirewallGuardsFn,
@@ -67,12 +67,12 @@ pub fn apply_exact_options(
     Ok(TunnelAddOutcome { record, made: true })
 }
 
-/// Plans [`apply_exact_options`] for a recorded tunnel; none if it has only these options.
+/// Plans [`create_or_reconfigure_tunnel`] for a recorded tunnel; none if it has only these options.
 pub fn build_new_record_if_options_differ(
     ctx: &Context,
     before: &TunnelRecord,
     request: &TunnelSpec,
-) -> Result<Option<NewTunnelRecordWithReasons>> {
+) -> Result<Option<CheckedTunnelUpdate>> {
     let (mut spec, ovs) = validate_spec_and_detect_ovs(ctx, request)?;
     let contradicts = draft::check_matches_request(before, &spec).is_err();
     // A request that says nothing of VLANs leaves those of `vlan add` alone.
@@ -96,13 +96,13 @@ pub fn build_new_record_if_options_differ(
         Err(_)
             if !contradicts
                 && amend::with_requested_peers_and_vlans(before, &spec) == *before
-                && list_kept_options(before, &spec).is_empty() =>
+                && list_omitted_options_that_stay(before, &spec).is_empty() =>
         {
             return Ok(None);
         }
         fresh => fresh?,
     };
-    let mut after = build_merged_record(before, fresh.record);
+    let mut after = merge_old_record_into_requested(before, fresh.record);
     let reasons = describe_changes(before, &after);
     if reasons.is_empty() {
         return Ok(None);
@@ -122,15 +122,15 @@ pub fn build_new_record_if_options_differ(
     if contradicts && let Some(topology) = ctx.origin.topology_name() {
         after.topology = Some(topology.clone());
     }
-    Ok(Some(NewTunnelRecordWithReasons {
-        after: reconcile::build_refreshed_record(ctx, netlink, &after)?,
+    Ok(Some(CheckedTunnelUpdate {
+        after: reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?,
         warnings: fresh.warnings,
         reasons,
     }))
 }
 
 /// The settings of a `fresh` tunnel, with the owners of the present one, and those of its choices that still hold.
-fn build_merged_record(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelRecord {
+fn merge_old_record_into_requested(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelRecord {
     let mut after = TunnelRecord {
         state: before.state,
         topology: before.topology.clone(),
@@ -208,7 +208,7 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
     if !reasons.is_empty() {
         rest.encap.remote = before.encap.remote;
     }
-    reasons.extend(draft::describe_differences(before, &rest));
+    reasons.extend(draft::describe_differing_tunnel_options(before, &rest));
     if before.vlans != after.vlans && before.vlans.as_trunk() == after.vlans.as_trunk() {
         reasons.push(format!("its VLANs are {}", before.vlans.added));
     }
@@ -225,14 +225,17 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
     reasons
 }
 
-impl NewTunnelRecordWithReasons {
+impl CheckedTunnelUpdate {
     /// The change as commands.
     pub fn dry_run_commands(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
         let after = &self.after;
         self.warnings
             .iter()
             .for_each(|text| ctx.warn_once(text.clone()));
-        let mut all = steps_to_shell_commands(&link_changes::plan_steps(ctx, before, after)?, "");
+        let mut all = steps_to_shell_commands(
+            &link_changes::plan_links_from_old_to_new_record(ctx, before, after)?,
+            "",
+        );
 
         for bridge in transition::list_bridges_with_mtu_change(before, after) {
             let Some(mut limits) = BridgeAndPortMtus::read(ctx, bridge)? else {
@@ -257,7 +260,7 @@ impl NewTunnelRecordWithReasons {
 
 /// Warns about the options that the tunnel has kept although a plain `tunnel add` did not name them.
 pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
-    let mut kept = list_kept_options(record, spec);
+    let mut kept = list_omitted_options_that_stay(record, spec);
     if spec.mtu.is_none()
         && record.asked_mtu.is_none()
         && let Some(path) = mtu::find_lowest_mtu_path(&mut ctx.open_host_netlink()?, record)
@@ -270,7 +273,7 @@ pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelS
     Ok(())
 }
 
-fn list_kept_options(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
+fn list_omitted_options_that_stay(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
     let peers = record
         .remotes()
         .filter(|host| spec.group != Some(*host) && spec.remotes().all(|named| named != *host));

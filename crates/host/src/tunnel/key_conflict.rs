@@ -7,7 +7,7 @@ use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_registry::record::format_owner_mark;
 use netpipe_registry::tunnel::{TunnelRecord, parse_name_from_mark};
-use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, TunnelEncapParams, escape_truncated};
+use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, TunnelEncapParams, escape_and_truncate};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::other_netns;
@@ -122,8 +122,8 @@ pub fn add_key_used_in_other_netns_hint(
     match find_in_other_netns(&record.encap) {
         Some((place, name)) => error.with_hint(format!(
             "it is `{}` in the namespace `{}`, which was made on this host and moved there",
-            escape_truncated(&name),
-            escape_truncated(&place.to_string_lossy())
+            escape_and_truncate(&name),
+            escape_and_truncate(&place.to_string_lossy())
         )),
         None => error.with_hint("see `ip -d link` here and in the containers"),
     }

@@ -25,7 +25,7 @@ impl TunnelLinkState {
     }
 }
 
-pub(super) fn plan_steps(
+pub(super) fn plan_links_from_old_to_new_record(
     ctx: &Context,
     before: &TunnelRecord,
     after: &TunnelRecord,
@@ -55,9 +55,9 @@ pub(super) fn plan_steps(
     }
 
     steps.extend(if after.ovs {
-        ovs_tunnel::plan_steps(ctx, before, after, is_moved)?
+        ovs_tunnel::plan_create_or_update_ports(ctx, before, after, is_moved)?
     } else {
-        let mut found = read_links(ctx, before, after)?;
+        let mut found = read_old_and_new_link_states(ctx, before, after)?;
         let mut handover = Vec::new();
         if !can_rename_links_while_up(after) {
             handover.extend(
@@ -66,7 +66,11 @@ pub(super) fn plan_steps(
                     .flatten(),
             );
         }
-        [handover, plan_kernel_steps(before, after, found)].concat()
+        [
+            handover,
+            plan_kernel_tunnel_link_changes(before, after, found),
+        ]
+        .concat()
     });
     if let Some(remote) = after.encap.remote.filter(|_| is_promoted)
         && before.chosen_local.is_some() == after.chosen_local.is_some()
@@ -123,7 +127,7 @@ pub(super) fn plan_unused_bridge_deletion(
 }
 
 /// The links of `after` in their order, and then those that only `before` has.
-fn read_links(
+fn read_old_and_new_link_states(
     ctx: &Context,
     before: &TunnelRecord,
     after: &TunnelRecord,
@@ -142,7 +146,7 @@ fn read_links(
             routes: [&before.routes[..], &after.routes].concat(),
             ..link
         };
-        let have = underlay::read_tunnel_state(netlink, &record)?;
+        let have = underlay::read_first_tunnel_link_state(netlink, &record)?;
         found.push(TunnelLinkState { record, have });
     }
     Ok(found)
@@ -209,7 +213,7 @@ fn plan_gre_link_taking_over_peer(
 }
 
 /// A link stays with its peer, even if it gets another name, so that peer loses no packet.
-fn plan_kernel_steps(
+fn plan_kernel_tunnel_link_changes(
     before: &TunnelRecord,
     after: &TunnelRecord,
     mut found: Vec<TunnelLinkState>,
@@ -247,7 +251,7 @@ fn plan_kernel_steps(
         }
         match find_place(&link).filter(|_| is_reusable) {
             Some(place) => {
-                edits.extend(plan_rename(&mut link, &wanted[place]));
+                edits.extend(plan_mesh_link_rename(&mut link, &wanted[place]));
                 states[place] = link.have;
             }
             None => steps.push(plan::delete_link_step(&link.record)),
@@ -262,7 +266,7 @@ fn plan_kernel_steps(
             .retain(|host| Some(*host) != before.encap.remote || !after.peers.contains(host));
     }
 
-    let additions = plan::converge_steps(before, after, &states);
+    let additions = plan::converge_all_links_steps(before, after, &states);
     match states
         .first()
         .filter(|have| plan::link_matches_record(after, have))
@@ -336,7 +340,7 @@ fn plan_remote_address_change(have: &mut TunnelKernelState, after: &TunnelRecord
 }
 
 /// Plans the step, and enters its effect in `link`.
-fn plan_rename(link: &mut TunnelLinkState, wanted: &TunnelRecord) -> Option<Step> {
+fn plan_mesh_link_rename(link: &mut TunnelLinkState, wanted: &TunnelRecord) -> Option<Step> {
     let found = &mut link.have.tunnel.as_mut()?.link;
     if link.record.name == wanted.name {
         return None;
@@ -361,7 +365,7 @@ fn plan_rename(link: &mut TunnelLinkState, wanted: &TunnelRecord) -> Option<Step
 mod tests {
     use super::{
         Step, TunnelKernelState, TunnelLinkState, TunnelRecord, plan_gre_link_taking_over_peer,
-        plan_kernel_steps,
+        plan_kernel_tunnel_link_changes,
     };
     use netpipe_spec::{PortVlans, VlanId};
     use netpipe_sys::link::Link;
@@ -409,7 +413,7 @@ mod tests {
     fn list_steps(kind: &str, before: &[u8], present: &[u8], after: &[u8]) -> Vec<String> {
         let [before, present, after] =
             [before, present, after].map(|hosts| build_record(kind, hosts));
-        let steps = plan_kernel_steps(&before, &after, build_links(&present));
+        let steps = plan_kernel_tunnel_link_changes(&before, &after, build_links(&present));
         let names = steps.iter().filter_map(|step| match step {
             Step::Tunnel(step) => Some(format!("{step:?}").split([' ', '(']).next()?.into()),
             _ => None,

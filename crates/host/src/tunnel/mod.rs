@@ -18,7 +18,7 @@ pub use peer::{
     PeerRemovalCommandLine, add as add_peer, delete as delete_peer,
     format_peer_removals_for_other_hosts, list as list_peers,
 };
-pub use reconcile::{adopt_unrecorded, find_drift, list_unrecorded, remove_unrecorded};
+pub use reconcile::{adopt_unrecorded, delete_own_unrecorded_tunnel, find_drift, list_unrecorded};
 
 use crate::bridge::{self, ovs_bridge};
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel as _, WriteFirewallGuardsFn};
@@ -98,7 +98,7 @@ pub fn add(
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
     let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
-    transition::resume_change(ctx, &spec.name, write_guards)?;
+    transition::await_or_finish_pending_change(ctx, &spec.name, write_guards)?;
     if let Some(name) = &spec.bridge {
         bridge::repair::recreate_if_missing(ctx, name)?;
     }
@@ -118,7 +118,7 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
     }
     let own = [(spec.name.as_str(), record.encap.link_kind())];
     if let Some(advice) =
-        crate::network_manager::find_catch_all_config(&own).filter(|_| !record.ovs)
+        crate::network_manager::advice_for_catch_all_network_file(&own).filter(|_| !record.ovs)
     {
         ctx.warn(advice.to_string());
     }
@@ -168,7 +168,7 @@ fn lock_and_add(
     )
     .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &drafted.record, error))?;
     if let Some(name) = &record.bridge {
-        bridge::recorded_vlans::remove_port(ctx, name, &record.name)?;
+        bridge::recorded_vlans::delete_recorded_vlans_of_port(ctx, name, &record.name)?;
     }
     drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
     Ok(TunnelAddOutcome { record, made: true })
@@ -204,12 +204,12 @@ pub fn dry_run_add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<S
 }
 
 /// netpipe's tunnels on this host, with those of [`ovs_tunnel::list_unrecorded`] if Open vSwitch answers.
-pub fn list_records(ctx: &Context) -> Result<Vec<TunnelRecord>> {
+pub fn list_recorded_and_unrecorded_ovs(ctx: &Context) -> Result<Vec<TunnelRecord>> {
     let unrecorded = ovs_tunnel::list_unrecorded(ctx).unwrap_or_default();
     Ok([ctx.registry()?.tunnels()?, unrecorded].concat())
 }
 
-/// One of [`list_records`].
+/// One of [`list_recorded_and_unrecorded_ovs`].
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     match ctx.registry()?.tunnel(name)? {
         None => Ok(ovs_tunnel::list_unrecorded(ctx)?
@@ -259,7 +259,7 @@ pub fn resume_interrupted_command(
         port_mtu::raise_attachment_mtus(ctx, record);
     }
     if record.replaces.is_some() {
-        transition::resume_change(ctx, &record.name, write_guards)?;
+        transition::await_or_finish_pending_change(ctx, &record.name, write_guards)?;
     }
     Ok(())
 }
@@ -288,7 +288,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
             .tunnel(name)?
             .filter(|record| record.removing)
         {
-            lifecycle::remove_resource(ctx, netlink, &record)?;
+            lifecycle::remove_port_route_or_tunnel(ctx, netlink, &record)?;
         }
 
         if let Some(bridge) = &record.bridge {
@@ -393,7 +393,7 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
     Ok(all)
 }
 
-pub fn require_list_entry(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
+pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
     // Here an unreadable record is an error, not a warning.
     ctx.registry()?.tunnel(name)?;
     let found = list_recorded_and_foreign(ctx)?

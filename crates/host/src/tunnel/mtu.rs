@@ -9,7 +9,7 @@ use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::VLAN_TAG_BYTES;
 use netpipe_lookup::underlay::{self, UnderlayInterface};
 use netpipe_registry::tunnel::{TunnelRecord, is_tunnel_mark};
-use netpipe_spec::{IPV6_MIN_MTU, Mtu, TunnelKind, escape_truncated};
+use netpipe_spec::{IPV6_MIN_MTU, Mtu, TunnelKind, escape_and_truncate};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb;
@@ -164,7 +164,7 @@ fn larger_port_mtu_warning(
         port.mtu > mtu && !is_own(&port.name) && !port.alias.as_deref().is_some_and(is_tunnel_mark)
     });
     let wider: Vec<_> = wider
-        .map(|port| format!("`{}`", escape_truncated(&port.name)))
+        .map(|port| format!("`{}`", escape_and_truncate(&port.name)))
         .collect();
     let advice = format!("the tunnel drops their longer packets: give them the MTU {mtu}");
     Ok(match (wider.is_empty(), bridge.mtu > mtu) {

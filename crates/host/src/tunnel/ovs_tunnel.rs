@@ -8,7 +8,7 @@ use crate::bridge::ovs_port_owner::TUNNEL_OWNER_MARK;
 use crate::bridge::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_lookup::ovs::{self, OvsBridge, parse_tunnel_kind};
+use netpipe_lookup::ovs::{self, OvsBridge, interface_type_to_tunnel_kind};
 use netpipe_lookup::underlay;
 use netpipe_plan::link_kind::bridge::disable_accept_ra_step;
 use netpipe_plan::link_kind::ovs as plan;
@@ -17,7 +17,7 @@ use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{
     IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, TunnelEncapParams, TunnelKind, TunnelSpec,
-    VlanId, escape_truncated,
+    VlanId, escape_and_truncate,
 };
 use netpipe_sys::ovsdb::{self, OvsPortConfig, OvsPortRow};
 use netpipe_sys::sysctl;
@@ -50,8 +50,8 @@ pub(super) fn list_ports_of_tunnel(
     Ok(all)
 }
 
-/// As `plan::tunnel::converge_steps`. With `anew`, the tunnel's present ports are ignored.
-pub(super) fn plan_steps(
+/// As `plan::tunnel::converge_all_links_steps`. With `anew`, the tunnel's present ports are ignored.
+pub(super) fn plan_create_or_update_ports(
     ctx: &Context,
     earlier: &TunnelRecord,
     record: &TunnelRecord,
@@ -205,10 +205,11 @@ pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result
         kind: Some(LinkKind::Ovs),
         name: name.clone(),
     };
-    ovs::resolve_bridge(&mut netlink, &link, found, &ctx.ovs_connect_options())?.map_err(|_| {
-        Error::conflict(format!("`{name}` is not an Open vSwitch bridge"))
-            .with_hint("see `netpipe bridge list`")
-    })
+    ovs::resolve_link_spec_as_bridge(&mut netlink, &link, found, &ctx.ovs_connect_options())?
+        .map_err(|_| {
+            Error::conflict(format!("`{name}` is not an Open vSwitch bridge"))
+                .with_hint("see `netpipe bridge list`")
+        })
 }
 
 /// The port of one link, without its VLANs.
@@ -258,10 +259,10 @@ fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
 }
 
 fn port_name_in_use_error(bridge: &str, found: &OvsPortRow) -> Error {
-    let name = escape_truncated(&found.name);
+    let name = escape_and_truncate(&found.name);
     let taken = Error::conflict(format!(
         "`{name}` is a port of the Open vSwitch bridge `{}`, and not this tunnel",
-        escape_truncated(bridge)
+        escape_and_truncate(bridge)
     ));
     match found.owner_mark() == Some(TUNNEL_OWNER_MARK) {
         true => taken.with_hint(format!("remove it first: netpipe tunnel del {name}")),
@@ -373,7 +374,7 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
             let Some(interface) = port.first_interface().filter(|one| one.is_tunnel()) else {
                 continue;
             };
-            let Some(kind) = parse_tunnel_kind(&interface.kind) else {
+            let Some(kind) = interface_type_to_tunnel_kind(&interface.kind) else {
                 continue;
             };
             all.push(OvsTunnelPort {

@@ -32,7 +32,7 @@ pub fn add(
 ) -> Result<bool> {
     with_error_context(&format!("cannot add the peer {host} to `{name}`"), || {
         check_tunnel_endpoint("the peer", host, "specify another host's address")?;
-        transition::resume_change(ctx, name, write_guards)?;
+        transition::await_or_finish_pending_change(ctx, name, write_guards)?;
         let added = amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
             record
                 .encap

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::{build_minimal_record, key_conflict, lock_bridge_if_any, ovs_tunnel};
 use crate::address_drift;
-use crate::bridge::recorded_vlans::apply_and_check_loops;
+use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::messages::describe_drift_fixed_by_step;
@@ -24,15 +24,15 @@ use netpipe_sys::tunnel::{self, KernelTunnel};
 use netpipe_sys::{bridge_vlan, fdb};
 
 /// The steps that bring the host to `record`, and take away what only `earlier` has set up on its links.
-pub(super) fn plan_steps(
+pub(super) fn plan_converge_to_record(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     earlier: &TunnelRecord,
     record: &TunnelRecord,
 ) -> Result<Vec<Step>> {
     match record.ovs {
-        true => ovs_tunnel::plan_steps(ctx, earlier, record, false),
-        false => Ok(plan::converge_steps(
+        true => ovs_tunnel::plan_create_or_update_ports(ctx, earlier, record, false),
+        false => Ok(plan::converge_all_links_steps(
             earlier,
             record,
             &underlay::read_kernel_state_per_tunnel_link(netlink, record)?,
@@ -63,7 +63,7 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     if lines.is_empty() {
         let routes =
             address_drift::plan_missing_subnet_routes(&mut netlink, name, &record.addresses)?;
-        let mut steps = plan_steps(ctx, &mut netlink, record, record)?;
+        let mut steps = plan_converge_to_record(ctx, &mut netlink, record, record)?;
         steps.retain(|step| !matches!(step, Step::Lan(HostIpConfigStep::SetAdmin { .. })));
         lines.extend(
             steps
@@ -143,7 +143,7 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
 }
 
 /// Deletes the link if it still has no record, and returns whether it did.
-pub fn remove_unrecorded(ctx: &Context, name: &IfName) -> Result<bool> {
+pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
     let _lock = ctx.lock_tunnel(name)?;
     let cannot = || format!("cannot look up the link `{name}`");
     let mut netlink = ctx.open_host_netlink()?;
@@ -256,9 +256,9 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         executor: &mut Executor<'_>,
         is_new: bool,
     ) -> Result<()> {
-        self.bridge
-            .iter()
-            .try_for_each(|bridge| apply_and_check_loops(ctx, executor, bridge, is_new))
+        self.bridge.iter().try_for_each(|bridge| {
+            apply_port_vlans_and_probe_for_loop(ctx, executor, bridge, is_new)
+        })
     }
 
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
@@ -270,7 +270,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         {
             record.encap.local = Some(to);
         }
-        plan_steps(ctx, netlink, &record, &record)
+        plan_converge_to_record(ctx, netlink, &record, &record)
     }
 
     fn plan_deletion(&self, ctx: &Context, _netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
@@ -279,11 +279,11 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
         let _bridge = self.lock_for_removal(ctx)?;
-        let record = build_refreshed_record(ctx, netlink, self)?;
+        let record = record_with_current_boot_and_local_ip(ctx, netlink, self)?;
         if record != *self {
             ctx.registry()?.update_record(self, &record)?;
         }
-        let steps = plan_steps(ctx, netlink, &record, &record)?;
+        let steps = plan_converge_to_record(ctx, netlink, &record, &record)?;
         run_steps_or_roll_back(ctx, netlink, &steps)
             .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &record, error))?;
         if let Some(why) = describe_broken_links(ctx, netlink, &record)?.pop() {
@@ -322,14 +322,14 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
         return Ok(None);
     };
     Ok(
-        lifecycle::recover_after_crash(ctx, &mut ctx.open_host_netlink()?, &record)?
+        lifecycle::finish_or_undo_interrupted_record(ctx, &mut ctx.open_host_netlink()?, &record)?
             .into_remaining_record(),
     )
 }
 
 /// The record from which its links are recreated: with this boot's id, the host's address, and the
 /// bridge's current MTU, which removing the tunnel restores.
-pub(super) fn build_refreshed_record(
+pub(super) fn record_with_current_boot_and_local_ip(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -377,5 +377,5 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
         Some(name) => ctx.registry()?.link_is_used_on_machine(name)?,
         None => false,
     };
-    Ok(plan::teardown_steps(record, used))
+    Ok(plan::delete_links_and_bridge_steps(record, used))
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::{context_with_tunnel_ovs_db, key_conflict, link_changes, ovs_tunnel, reconcile};
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
-use crate::bridge::recorded_vlans::{self, apply_and_check_loops};
+use crate::bridge::recorded_vlans::{self, apply_port_vlans_and_probe_for_loop};
 use crate::bridge::{addresses, bridge_record, mtu, repair, vlan_filtering};
 use crate::lifecycle::{self, WriteFirewallGuardsFn};
 use netpipe_base::{Error, Result};
@@ -70,7 +70,7 @@ pub(super) fn change_tunnel(
 }
 
 /// Waits for a running change. Finishes a killed one, or undoes it if it fails. The caller holds no lock.
-pub(super) fn resume_change(
+pub(super) fn await_or_finish_pending_change(
     ctx: &Context,
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
@@ -218,7 +218,7 @@ impl TunnelTransition<'_> {
                 || before.encap.id != after.encap.id
                 || before.port_vlans() != after.port_vlans()
                 || after.remotes().any(|host| !before.has_remote(host)));
-        let mut steps = link_changes::plan_steps(ctx, before, after)?;
+        let mut steps = link_changes::plan_links_from_old_to_new_record(ctx, before, after)?;
         if self.run == TransitionMode::Resumed && !after.ovs {
             steps.extend(addresses::plan_promote_secondaries_reset(
                 &after.name,
@@ -230,9 +230,11 @@ impl TunnelTransition<'_> {
         let outcome = executor
             .run_steps(&steps)
             .and_then(|()| match &after.bridge {
-                Some(bridge) => apply_and_check_loops(ctx, &mut executor, bridge, may_close_loop),
+                Some(bridge) => {
+                    apply_port_vlans_and_probe_for_loop(ctx, &mut executor, bridge, may_close_loop)
+                }
                 // The kernel deletes a link's routes with its last IPv4 address.
-                None => executor.run_steps(&reconcile::plan_steps(
+                None => executor.run_steps(&reconcile::plan_converge_to_record(
                     ctx,
                     &mut ctx.open_host_netlink()?,
                     after,
@@ -287,7 +289,7 @@ impl TunnelTransition<'_> {
         }
 
         if let Some(bridge) = &after.bridge {
-            recorded_vlans::remove_port(ctx, bridge, &after.name)?;
+            recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge, &after.name)?;
         }
         let mut resized = list_bridges_with_mtu_change(before, after).into_iter();
         resized.try_for_each(|bridge| mtu::clear_bridge_mtu_in_tunnel_records(ctx, bridge))

@@ -36,7 +36,7 @@ pub(super) fn check_peers_and_vlans(
     let is_new = |host: &IpAddr| before.is_none_or(|it| !it.has_remote(*host));
     let mut warnings = Vec::new();
     for peer in record.peers.iter().filter(|peer| is_new(peer)) {
-        warnings.extend(check_peer(netlink, record, *peer)?);
+        warnings.extend(check_peer_address_and_route(netlink, record, *peer)?);
     }
     for link in record.per_link_records().iter().filter(|_| !record.ovs) {
         if before.is_none() || link.encap.remote.iter().any(is_new) {
@@ -75,7 +75,7 @@ pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<Strin
     })
 }
 
-fn check_peer(
+fn check_peer_address_and_route(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
     peer: IpAddr,

@@ -68,7 +68,7 @@ pub fn change_port_vlans(
             return ovs_trunk::require_vlans_as_requested(ctx, bridge, port, vlans, how)
                 .map(|()| Vec::new());
         }
-        update_port_and_record(ctx, bridge, port, dry_run, |edits| {
+        apply_and_record_port_vlan_edits(ctx, bridge, port, dry_run, |edits| {
             let mut after = edits.clone();
             match way {
                 VlanOp::Add if is_ovs => {
@@ -105,7 +105,7 @@ pub fn replace_port_vlans(
     };
     let doing = format!("cannot set the VLANs of `{name}` of `{bridge}`");
     with_error_context(&doing, || {
-        update_port_and_record(ctx, bridge, name, dry_run, derive)
+        apply_and_record_port_vlan_edits(ctx, bridge, name, dry_run, derive)
     })
 }
 
@@ -138,7 +138,7 @@ fn find_tunnel_for_port(
 
 /// Changes a port and its record under their locks. `derive` gets the recorded edits, which are
 /// reverted with whatever it adds to them, and returns the new ones.
-fn update_port_and_record(
+fn apply_and_record_port_vlan_edits(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -172,11 +172,12 @@ fn update_port_and_record(
     let had = outdated.added.all_vlans();
     let edits = derive(&mut outdated)?;
     let grows = !edits.added.all_vlans().is_subset(&had);
-    let (before, after) = recorded_vlans::build_edited_record(ctx, bridge, port, edits.clone())?;
+    let (before, after) =
+        recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, port, edits.clone())?;
     steps = recorded_vlans::plan_port_vlans(ctx, &after, Some((port, &outdated)))?;
     if !dry_run {
         bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, || {
-            bridge::apply_bridge_steps(ctx, bridge, &steps, grows)
+            bridge::run_steps_and_restore_port_vlans(ctx, bridge, &steps, grows)
         })?;
         drop(lock);
         if let Err(error) = amend::apply_lower_link_mtu_for_vlan_tag(ctx, bridge, port, edits) {
@@ -393,7 +394,7 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
 
 /// The VLANs that a reboot would erase, by bridge and port: netpipe restores these ports, and has
 /// no record of the VLANs.
-pub fn list_unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
+pub fn list_unrecorded_port_vlans(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
     let (registry, netlink) = (ctx.registry()?, &mut ctx.open_host_netlink()?);
     let tunnels = registry
         .tunnels()?
@@ -402,7 +403,7 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>
     let mut ports = Vec::from_iter(tunnels.filter_map(|it| Some((it.bridge?, it.name))));
     let nics = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
     ports.extend(nics.into_iter().flatten().map(|it| (it.bridge, it.nic)));
-    let bridges = registry.list_records(&keys::bridges_prefix(&ctx.host))?;
+    let bridges = registry.list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
     for BridgeRecord { name, made, .. } in bridges.into_iter().flatten() {
         let own = made.iter().flat_map(|it| it.ports.iter().chain([&name]));
         ports.extend(own.map(|port| (name.clone(), port.clone())));

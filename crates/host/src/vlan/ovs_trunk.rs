@@ -28,7 +28,7 @@ pub(super) fn require_vlans_as_requested(
         Error::not_found(format!("`{port}` is no port of `{bridge}`"))
             .with_hint(format!("see `netpipe bridge show {bridge}`"))
     })?;
-    format_missing_port_settings(&found, vlans, wanted).map_or(Ok(()), |settings| {
+    format_needed_vsctl_vlan_settings(&found, vlans, wanted).map_or(Ok(()), |settings| {
         Err(
             Error::conflict("netpipe does not change the trunks of Open vSwitch").with_hint(
                 format!("do it yourself: ovs-vsctl set port {port} {settings}"),
@@ -38,7 +38,7 @@ pub(super) fn require_vlans_as_requested(
 }
 
 /// The settings that a port lacks (`vlan_mode` in ovs-vswitchd.conf.db(5)).
-fn format_missing_port_settings(
+fn format_needed_vsctl_vlan_settings(
     port: &OvsPortRow,
     vlans: &VlanSet,
     wanted: DesiredVlanTagging,

@@ -19,7 +19,7 @@ use netpipe_fabric::{FabricAdminClient, FabricPreflightConfig, JoinToken};
 use netpipe_host::setup::systemd;
 use netpipe_observe::health;
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_spec::{FabricTransport, escape_truncated, join_with_commas};
+use netpipe_spec::{FabricTransport, escape_and_truncate, join_with_commas};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
 
@@ -113,7 +113,7 @@ impl FabricAddCommand<'_> {
             .hosts
             .iter()
             .filter(|it| it.action == HostDeployOutcome::Added);
-        let added = join_with_commas(added.map(|it| escape_truncated(&it.host)));
+        let added = join_with_commas(added.map(|it| escape_and_truncate(&it.host)));
         if !added.is_empty() {
             error = error.with_hint(format!("added: {added}"));
         }
@@ -185,7 +185,12 @@ impl FabricAddCommand<'_> {
         let new = hosts.iter_mut().filter_map(|(it, method)| {
             (method.is_some() && it.facts.fabric.is_none()).then_some(it)
         });
-        connectivity::check_new_hosts(&ctx, &mut requirements, new.collect(), self.advertise)?;
+        connectivity::check_new_hosts_can_reach_fabric(
+            &ctx,
+            &mut requirements,
+            new.collect(),
+            self.advertise,
+        )?;
         Ok((hosts, requirements))
     }
 
@@ -285,7 +290,7 @@ impl FabricAddCommand<'_> {
             Ok(()) => error,
             Err(why) => error.with_hint(format!(
                 "the fabric may still list the host ({why}); to remove it: netpipe host del {} --force",
-                escape_truncated(&name)
+                escape_and_truncate(&name)
             )),
         })
     }

@@ -6,7 +6,7 @@ use super::binaries::InstallMethod;
 use super::host_facts::{DEFAULT_PROGRAM_PATH, DeployHostFacts};
 use super::release::VERSION;
 use netpipe_base::{Error, Result};
-use netpipe_spec::{HexBytes32, escape_truncated};
+use netpipe_spec::{HexBytes32, escape_and_truncate};
 
 /// The fabric as this host knows it.
 #[derive(Default)]
@@ -34,7 +34,7 @@ impl KnownFabricHosts {
         facts: &DeployHostFacts,
         earlier: &[(&str, &DeployHostFacts)],
     ) -> Result<bool> {
-        let name = escape_truncated(&facts.name);
+        let name = escape_and_truncate(&facts.name);
         let rename = "rename one of the two, for example with `hostnamectl set-hostname NAME`";
         if facts.machine == self.machine {
             return Err(Error::usage("it is this host").with_hint("list only the other hosts"));
@@ -77,7 +77,7 @@ impl KnownFabricHosts {
         if facts.name == name && self.contains_host(facts) {
             return Ok(());
         }
-        let (name, found) = (escape_truncated(name), escape_truncated(&facts.name));
+        let (name, found) = (escape_and_truncate(name), escape_and_truncate(&facts.name));
         Err(Error::conflict(format!(
             "the destination is another machine, named `{found}`"
         ))
@@ -94,7 +94,7 @@ pub fn reject_downgrade(version: &str) -> Result<()> {
     if numbers(version) <= numbers(VERSION) {
         return Ok(());
     }
-    let version = escape_truncated(version);
+    let version = escape_and_truncate(version);
     let why = format!("it has netpipe {version}, which is newer than {VERSION}");
     Err(Error::conflict(why).with_hint(format!("install netpipe {version} on this host first")))
 }
@@ -133,7 +133,7 @@ fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result
     } else if installed.version == VERSION {
         Ok(InstallMethod::Keep(path))
     } else {
-        let version = escape_truncated(&installed.version);
+        let version = escape_and_truncate(&installed.version);
         Err(
             Error::conflict(format!("it has netpipe {version} from a Debian package")).with_hint(
                 format!("pass the package of {VERSION} with --from, or install that package there"),

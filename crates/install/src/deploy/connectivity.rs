@@ -81,7 +81,7 @@ fn unreachable_manager_hint(
 }
 
 /// Fails if a new host certainly could not join, with the rules that all hosts' firewalls lack.
-pub fn check_new_hosts(
+pub fn check_new_hosts_can_reach_fabric(
     ctx: &Context,
     needs: &mut FabricPreflightConfig,
     mut new: Vec<&mut InstallerSession>,

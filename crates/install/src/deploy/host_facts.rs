@@ -11,7 +11,9 @@ use super::deb_package;
 use super::release::find_raft_member_binary;
 use netpipe_base::{Result, file};
 use netpipe_context::{Context, agent};
-use netpipe_host::setup::{SetupPaths, read_configured_program, runc_wrapper, systemd, units};
+use netpipe_host::setup::{
+    SetupPaths, read_program_path_from_hook_or_unit, runc_wrapper, systemd, units,
+};
 use netpipe_observe::finding::{Finding, FindingId};
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_spec::HexBytes32;
@@ -81,7 +83,7 @@ impl InstalledProgram {
     /// The program that the agent's unit starts, or else the package's, or else the one in the usual place.
     fn find(ctx: &Context, staged: &Path) -> Option<Self> {
         let unit = SetupPaths::for_this_host().effective_unit_file(units::AGENT_UNIT);
-        let in_unit = read_configured_program(&unit).ok().flatten();
+        let in_unit = read_program_path_from_hook_or_unit(&unit).ok().flatten();
         let usual = [deb_package::PROGRAM_PATH, DEFAULT_PROGRAM_PATH].map(PathBuf::from);
         let mut places = in_unit.into_iter().chain(usual);
         let path = places.find_map(|path| path.canonicalize().ok())?;

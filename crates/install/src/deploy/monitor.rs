@@ -11,7 +11,7 @@ use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
 use netpipe_fabric::not_in_fabric_error;
 use netpipe_host::setup::SetupPaths;
 use netpipe_observe::fabric::{
-    FabricHostRole, FabricStatus, probe_and_collect_status, wait_for_settled_status,
+    FabricHostRole, FabricStatus, probe_hosts_and_collect_status, wait_for_settled_status,
 };
 use netpipe_observe::finding::{Finding, FindingCode, FindingId};
 use netpipe_observe::health::{HealthCheckScope, HealthReport, ProblemDebouncer};
@@ -177,5 +177,5 @@ impl FabricMonitor<'_> {
 
 fn collect_fabric_status(ctx: &Context) -> Result<FabricStatus> {
     let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
-    probe_and_collect_status(ctx, own, None, Duration::ZERO)
+    probe_hosts_and_collect_status(ctx, own, None, Duration::ZERO)
 }

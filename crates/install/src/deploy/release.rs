@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use netpipe_base::{Error, Result, ResultExt as _, file};
 use netpipe_host::setup::runc_wrapper;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -166,7 +166,7 @@ impl AvailableReleases {
         );
         let found = self.given.get(wanted);
         found.or((wanted == own).then_some(&self.own)).ok_or_else(|| {
-            let wanted = escape_truncated(wanted);
+            let wanted = escape_and_truncate(wanted);
             let hint = match &*wanted {
                 "amd64" | "arm64" => format!(
                     "pass the release file for it: --from netpipe-{VERSION}-linux-{wanted}.tar.gz"

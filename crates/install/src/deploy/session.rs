@@ -19,7 +19,7 @@ use super::release::{AvailableReleases, ReleaseBinaries, VERSION};
 use super::ssh_destination::SshDestination;
 use super::sudo_password;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::sudo_user;
 use netpipe_sys::wait_notice::print;
@@ -240,7 +240,7 @@ impl RemoteShell {
             }
             Some(other) => format!(
                 "{source} has version {}, and this program has {VERSION}",
-                escape_truncated(other)
+                escape_and_truncate(other)
             ),
             None => format!(
                 "the programs of {source} do not run there: {}",

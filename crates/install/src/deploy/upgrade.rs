@@ -16,7 +16,7 @@ use super::{HostDeployOutcome, checks};
 use netpipe_base::{Error, Result};
 use netpipe_context::HostGlobalOptions;
 use netpipe_registry::host;
-use netpipe_spec::{escape_truncated, join_with_commas};
+use netpipe_spec::{escape_and_truncate, join_with_commas};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
 
@@ -47,7 +47,7 @@ struct CheckedHost {
 }
 
 fn cannot_upgrade_error_prefixer(name: &str) -> impl Fn(Error) -> Error {
-    move |error| error.with_prefix(&format!("cannot upgrade `{}`", escape_truncated(name)))
+    move |error| error.with_prefix(&format!("cannot upgrade `{}`", escape_and_truncate(name)))
 }
 
 /// The destination of a host: the given one, else the saved one, else its address. `user` applies unless the given
@@ -89,7 +89,7 @@ impl FabricUpgradeCommand<'_> {
                 Err(mut error) => {
                     let (done, rest) = names.split_at(report.len());
                     let list = |names: &[String]| {
-                        join_with_commas(names.iter().map(|name| escape_truncated(name)))
+                        join_with_commas(names.iter().map(|name| escape_and_truncate(name)))
                     };
                     if !done.is_empty() {
                         error = error.with_hint(format!("upgraded: {}", list(done)));
@@ -116,7 +116,7 @@ impl FabricUpgradeCommand<'_> {
         if let Some(name) = self.destinations.keys().find(|name| !is_known(name)) {
             let why = format!(
                 "--ssh specifies `{}`, which is not a host of the fabric",
-                escape_truncated(name)
+                escape_and_truncate(name)
             );
             return Err(Error::not_found(why).with_hint("see `netpipe fabric status`"));
         }
@@ -139,7 +139,7 @@ impl FabricUpgradeCommand<'_> {
                     cannot_upgrade_error_prefixer(name)(Error::usage("it is behind NAT"))
                         .with_hint(format!(
                             "specify its destination: --ssh {}=USER@HOST",
-                            escape_truncated(name)
+                            escape_and_truncate(name)
                         )),
                 ),
                 found => Ok((host.name, found)),
@@ -161,7 +161,7 @@ impl FabricUpgradeCommand<'_> {
         }
         let check = |name: &str, destination: Option<&SshDestination>| {
             let opened = InstallerSession::open(
-                &escape_truncated(name),
+                &escape_and_truncate(name),
                 destination,
                 self.releases,
                 self.interrupt,
@@ -229,7 +229,7 @@ impl FabricUpgradeCommand<'_> {
         } else {
             "has its earlier programs again"
         };
-        Err(session.undo(error, &format!("`{}` {undone}", escape_truncated(name))))
+        Err(session.undo(error, &format!("`{}` {undone}", escape_and_truncate(name))))
     }
 }
 

@@ -8,7 +8,7 @@ use netpipe_containers::engine_socket;
 use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_context::{Context, agent};
 use netpipe_plugins::docker::mirrored_network;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 pub(super) struct DockerNetworkToRemove {
     socket: PathBuf,
@@ -18,12 +18,12 @@ pub(super) struct DockerNetworkToRemove {
 
 impl fmt::Display for DockerNetworkToRemove {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Docker's network {}", escape_truncated(&self.name))?;
+        write!(f, "Docker's network {}", escape_and_truncate(&self.name))?;
         if !self.containers.is_empty() {
             let names: Vec<_> = self
                 .containers
                 .iter()
-                .map(|name| escape_truncated(name))
+                .map(|name| escape_and_truncate(name))
                 .collect();
             write!(f, ", which disconnects {}", names.join(", "))?;
         }
@@ -98,7 +98,7 @@ pub(super) fn remove_netpipe_networks(ctx: &Context) -> Result<()> {
         }
         let doing = format!(
             "cannot remove Docker's network `{}`",
-            escape_truncated(name)
+            escape_and_truncate(name)
         );
         let removed = engine.remove_network(name, &ctx.interrupt);
         removed.map_err(|error| error.with_prefix(&doing))?;

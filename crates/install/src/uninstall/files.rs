@@ -80,7 +80,7 @@ fn has_raft_member_data(path: &Path) -> bool {
         || entries.any(|entry| entry.file_name().to_string_lossy().starts_with("member-"))
 }
 
-pub(super) fn remove_settings(path: &Path) -> Result<()> {
+pub(super) fn remove_settings_file(path: &Path) -> Result<()> {
     if path.exists() {
         fs::remove_file(path).or_file_error("remove", path)?;
     }

@@ -19,7 +19,7 @@ use netpipe_context::settings_file::{self, SettingsFile};
 use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAccessMode, agent};
 use netpipe_host::setup::{SetupFileStep, SetupPaths, SetupPlan, systemd};
 use netpipe_plugins::docker::mirrored_network;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
@@ -70,7 +70,7 @@ impl Uninstaller {
         let ctx = self.open_context(StoreAccessMode::Report, &interrupt)?;
         let mut all = Vec::new();
         if ctx.membership.is_some() {
-            if mesh::read_hosts(&ctx)?.0.len() > 1 {
+            if mesh::read_fabric_hosts(&ctx)?.0.len() > 1 {
                 all.push("this host from its fabric, whose other hosts keep their networks".into());
             } else {
                 all.push("the whole fabric, since this is its last host".into());
@@ -123,11 +123,11 @@ impl Uninstaller {
         // Docker needs the agent to remove its networks, and Podman its plugin.
         let ctx = self.open_context(StoreAccessMode::Claim, interrupt)?;
         let suspended = mirrored_network::lock_to_suspend_mirroring(&ctx)?;
-        let removed =
-            docker::remove_netpipe_networks(&ctx).and_then(|()| network_objects::remove_all(&ctx));
+        let removed = docker::remove_netpipe_networks(&ctx)
+            .and_then(|()| network_objects::remove_all_netpipe_objects(&ctx));
         reported(&ctx, removed)?;
         if ctx.records.is_shared() {
-            let host = escape_truncated(&ctx.host);
+            let host = escape_and_truncate(&ctx.host);
             warn(&format!(
                 "the shared store still lists this host; on another host, run: netpipe host del {host}"
             ));
@@ -155,8 +155,8 @@ impl Uninstaller {
             ..self.options.to_settings_without_fabric()?
         };
         let ctx = alone.build_context(StoreAccessMode::Claim, interrupt.clone())?;
-        let removed =
-            network_objects::remove_all(&ctx).and_then(|()| network_objects::remove_orphans(&ctx));
+        let removed = network_objects::remove_all_netpipe_objects(&ctx)
+            .and_then(|()| network_objects::remove_orphans(&ctx));
         reported(&ctx, removed)?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
@@ -165,7 +165,7 @@ impl Uninstaller {
             files::remove_backups(&state_dir)?;
         }
         files::remove_state_and_journals(&state_dir, &journals, warn)?;
-        files::remove_settings(&settings)?;
+        files::remove_settings_file(&settings)?;
         Ok(plan.steps)
     }
 

@@ -16,7 +16,7 @@ use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::port::NicPortRecord;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName, PERMANENT_BRIDGE_OWNER_MARK};
-use netpipe_spec::{IfName, NetworkName, escape_truncated};
+use netpipe_spec::{IfName, NetworkName, escape_and_truncate};
 use netpipe_store::{Op, Txn};
 use netpipe_tenants::ipam::network;
 
@@ -79,7 +79,7 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
 fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
     let recorded = ctx
         .registry()?
-        .list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+        .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     let recorded = recorded
         .into_iter()
         .flatten()
@@ -101,7 +101,7 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
     Ok(all)
 }
 
-pub(super) fn remove_all(ctx: &Context) -> Result<()> {
+pub(super) fn remove_all_netpipe_objects(ctx: &Context) -> Result<()> {
     for object in list_in_removal_order(ctx)? {
         ctx.interrupt.fail_if_interrupted()?;
         match object {
@@ -137,7 +137,7 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         podman.arg(name).arg(&network.container);
         let ended = podman.stdin(Stdio::null()).output();
         if !ended.is_ok_and(|ended| ended.status.success()) {
-            let name = escape_truncated(name);
+            let name = escape_and_truncate(name);
             ctx.warn(format!(
                 "Podman has not disconnected `{target}` from `{name}`: remove that container"
             ));
@@ -157,7 +157,8 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
 
 /// Removes everything that has netpipe's mark and no record.
 pub(super) fn remove_orphans(ctx: &Context) -> Result<()> {
-    let pruned = netpipe_reconcile::gc(ctx, true, |_, _| Ok(()), |_, _| {})?;
+    let pruned =
+        netpipe_reconcile::prune_objects_and_remove_orphans(ctx, true, |_, _| Ok(()), |_, _| {})?;
     // A record that cannot be read must not prevent the removal for good.
     pruned
         .errors

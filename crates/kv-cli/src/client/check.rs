@@ -128,7 +128,7 @@ impl CheckPerfArgs {
         {
             true => Ok(()),
             false => {
-                let prefix = netpipe_spec::escape_truncated(&self.prefix);
+                let prefix = netpipe_spec::escape_and_truncate(&self.prefix);
                 Err(Error::conflict(format!("prefix `{prefix}` has keys"))
                     .with_hint(format!("delete them: netpipe kv del --prefix {prefix}")))
             }

@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 #[derive(Debug)]
 pub struct SpawnedCommand {
@@ -29,7 +29,7 @@ impl SpawnedCommand {
         (program, arguments): (&OsString, &[OsString]),
         variables: &[(&str, OsString)],
     ) -> Result<Self> {
-        let name = escape_truncated(&program.to_string_lossy());
+        let name = escape_and_truncate(&program.to_string_lossy());
         let mut command = Command::new(program);
         command.args(arguments).envs(variables.iter().cloned());
         let child = command.spawn().map_err(|cause| {

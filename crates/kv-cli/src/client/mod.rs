@@ -236,7 +236,8 @@ fn args_with_local_member_endpoint(
         false => return Ok(connect),
     };
     let runs = UnixStream::connect(&socket).is_ok();
-    let Some(mut access) = local_member::load_client_config(&socket).filter(|_| runs || is_taken)
+    let Some(mut access) =
+        local_member::client_config_for_member_socket(&socket).filter(|_| runs || is_taken)
     else {
         return Ok(connect);
     };

@@ -11,7 +11,7 @@ use super::connect::KvConnectionArgs;
 use super::store::server_required_error;
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_store::etcd::{EtcdConnection, KvClientConfig, was_not_sent};
 use netpipe_store::proto::etcdserverpb::MemberListRequest;
 use netpipe_sys::watch;
@@ -266,7 +266,7 @@ impl KvServerConnection {
     pub fn status_to_error(&self, status: &Status) -> Error {
         let text = match status.message() {
             "" => status.code().description().to_owned(),
-            text => escape_truncated(text),
+            text => escape_and_truncate(text),
         };
         match status.code() {
             Code::InvalidArgument if text.contains("user name is empty") => {

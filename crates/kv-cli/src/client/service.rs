@@ -413,13 +413,13 @@ impl ServiceRegisterArgs {
             id: 0,
         };
         let lease = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
-        write_announcement(remote, &self.name, &self.address, lease).await?;
+        put_service_address_with_lease(remote, &self.name, &self.address, lease).await?;
         Ok(lease)
     }
 }
 
 /// Announces an address under a lease, as etcd's naming/endpoints has it.
-async fn write_announcement(
+async fn put_service_address_with_lease(
     remote: &KvServerConnection,
     service: &str,
     address: &str,

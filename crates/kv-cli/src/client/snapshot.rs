@@ -181,7 +181,7 @@ struct SnapshotFileStatus {
 impl SnapshotFileStatus {
     fn read_from_file(path: &Path) -> Result<Self> {
         let database = BoltReader::open(path)?;
-        bolt::verify_checksum(path)?;
+        bolt::verify_snapshot_sha256_if_present(path)?;
         let mut hash = !0;
         let (mut revision, mut keys, mut is_history) = (0, 0, false);
         database.for_each_row(&mut |found| {

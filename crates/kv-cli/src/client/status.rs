@@ -9,7 +9,7 @@ use super::prelude::*;
 use super::remote::EndpointConnectResult;
 use super::value_format::format_byte_size;
 use netpipe_base::ErrorKind;
-use netpipe_store::etcd::find_tls_hint;
+use netpipe_store::etcd::hint_for_tls_error_text;
 use netpipe_store::format_free_space_commands;
 
 /// Show the health of the store's members, and suggest fixes
@@ -267,7 +267,7 @@ impl ClusterHealthReport {
                 )),
                 Err(StatusQueryError::Silent(why)) => {
                     let start = "start it; if its disk is lost, remove it and add it again";
-                    let remedy = find_tls_hint(why).unwrap_or(start);
+                    let remedy = hint_for_tls_error_text(why).unwrap_or(start);
                     self.wrong.push(format!("{name} does not answer: {remedy} ({why})"));
                 }
                 Ok(told) => {

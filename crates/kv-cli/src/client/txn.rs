@@ -11,7 +11,7 @@ use super::get::KvGetArgs;
 use super::prelude::*;
 use super::put::KvPutArgs;
 use super::store::LocalOrRemoteStore;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_spec::options::format_clap_error;
 use netpipe_store::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use netpipe_store::proto::etcdserverpb::request_op::Request;
@@ -166,7 +166,11 @@ enum TxnOperation {
 fn parse_request_line(line: &str) -> Result<RequestOp> {
     let wrong = |why: String| {
         let hint = "a line is `put KEY VALUE`, `get KEY` or `del KEY`, with their options";
-        Error::usage(format!("cannot read `{}`: {why}", escape_truncated(line))).with_hint(hint)
+        Error::usage(format!(
+            "cannot read `{}`: {why}",
+            escape_and_truncate(line)
+        ))
+        .with_hint(hint)
     };
     let words =
         split_quoted_args(line).ok_or_else(|| wrong("a quoted word is malformed".into()))?;
@@ -242,7 +246,7 @@ fn parse_compare_line(line: &str) -> Result<Compare> {
     let wrong = || {
         Error::usage(format!(
             "cannot read the condition `{}`",
-            escape_truncated(line)
+            escape_and_truncate(line)
         ))
         .with_hint("conditions look like mod(\"key\") > \"3\" and value(\"key\") = \"text\"")
     };

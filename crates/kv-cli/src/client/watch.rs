@@ -22,7 +22,7 @@ use super::session::TerminationSignals;
 use super::txn::split_quoted_args;
 use super::value_format::{build_key_range, format_go_quoted, os_string_into_bytes};
 use netpipe_base::file::{AtomicFile, Durability, FileMode};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_spec::options::format_clap_error;
 use netpipe_store::etcd::{
     is_auth_token_error_text, new_channel_with_first_request, request_requiring_leader,
@@ -197,7 +197,7 @@ async fn run_interactive_watches(
             _ => {
                 let text = format!(
                     "`{}` is neither `watch` nor `progress`",
-                    escape_truncated(&line)
+                    escape_and_truncate(&line)
                 );
                 printer.out.print_warning(&text);
             }
@@ -371,7 +371,7 @@ fn advance_resume_revision(
             match (answer.compact_revision, answer.cancel_reason.as_str()) {
                 (0, reason) => Error::failed(format!(
                     "the server ended the watch: {}",
-                    escape_truncated(reason)
+                    escape_and_truncate(reason)
                 )),
                 (compacted, _) => {
                     let text = "etcdserver: mvcc: required revision has been compacted";

@@ -112,7 +112,7 @@ fn encode_revision_key(revision: i64) -> Vec<u8> {
 }
 
 /// The buckets after some puts and deletes, and the keys that are left.
-fn generate_random_history(draw: &mut ValueGenerator<'_>) -> (Buckets, BucketRows) {
+fn generate_random_etcd_buckets(draw: &mut ValueGenerator<'_>) -> (Buckets, BucketRows) {
     let (mut changes, mut left) = (BucketRows::new(), BucketRows::new());
     let last = 1 + draw.gen_below(12) as i64;
     for revision in 2..=last {
@@ -168,7 +168,7 @@ fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
 #[test]
 fn restore_keeps_live_keys_or_fails_cleanly() {
     netpipe_fuzz::fuzz_generated(16, &|draw| {
-        let (mut buckets, left) = generate_random_history(draw);
+        let (mut buckets, left) = generate_random_etcd_buckets(draw);
         if draw.gen_below(4) == 0 {
             return assert_eq!(restore_and_read_keys(&buckets).unwrap(), left);
         }

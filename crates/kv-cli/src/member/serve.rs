@@ -12,7 +12,9 @@ use netpipe_console::{GlobalOptions, logging};
 use netpipe_context::{records::membership::FabricFileName, settings_file::KvServeSettings};
 use netpipe_kv_server::config::{FlagDefaultsProfile, MemberConfig, RawFlags};
 use netpipe_kv_server::serve;
-use netpipe_store::server_flags::{FLAGS, FlagValueKind, ServerFlagDefinition, find_flag};
+use netpipe_store::server_flags::{
+    FLAGS, FlagValueKind, ServerFlagDefinition, find_flag_definition,
+};
 use netpipe_sys::boot;
 
 /// The name under which the program is an etcd.
@@ -90,7 +92,7 @@ fn merge_flags_over_settings(given: RawFlags, member: KvServeSettings) -> RawFla
         return given;
     }
     let flags = member.into_iter();
-    let flags = flags.filter_map(|(name, value)| Some((find_flag(name)?.name, value)));
+    let flags = flags.filter_map(|(name, value)| Some((find_flag_definition(name)?.name, value)));
     flags.chain(given).collect()
 }
 
@@ -105,7 +107,7 @@ fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
         let Some(rest) = name.strip_prefix("ETCD_") else {
             continue;
         };
-        match find_flag(&rest.to_lowercase().replace('_', "-"))
+        match find_flag_definition(&rest.to_lowercase().replace('_', "-"))
             .filter(|f| f.env_var_name() == *name)
         {
             Some(flag) => drop(given.insert(flag.name, value.into())),
@@ -270,7 +272,7 @@ fn normalize_flag_spelling(word: &OsStr, as_etcd: bool) -> Option<OsString> {
     let double = text.strip_prefix('-');
     let flag = double.or_else(|| as_etcd.then_some(text))?;
     let name = flag.split('=').next().unwrap_or_default();
-    let known = find_flag(name)?;
+    let known = find_flag_definition(name)?;
     let rest = flag.strip_prefix(name)?;
     let name = match name.strip_prefix("experimental-") {
         Some(_) => known.name,

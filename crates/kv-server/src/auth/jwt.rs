@@ -15,7 +15,7 @@ use super::command::UserIdentity;
 use super::jwt_keys::JwtKey;
 use crate::EtcdError;
 use crate::error::EtcdResult;
-use netpipe_base::{Error, Result, ResultExt as _, duration, escape_truncated, unix_now_secs};
+use netpipe_base::{Error, Result, ResultExt as _, duration, escape_and_truncate, unix_now_secs};
 
 /// How long a token lives (etcd: `DefaultTTL`).
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
@@ -61,11 +61,11 @@ impl JwtTokenProvider {
         for word in words {
             let option = word.split_once('=').filter(|(_, v)| !v.contains('='));
             let (name, value) = option
-                .ok_or_else(|| wrong(format!("unknown option `{}`", escape_truncated(word))))?;
+                .ok_or_else(|| wrong(format!("unknown option `{}`", escape_and_truncate(word))))?;
             if options.insert(name, value).is_some() {
                 return Err(wrong(format!(
                     "`{}` is given twice",
-                    escape_truncated(name)
+                    escape_and_truncate(name)
                 )));
             }
         }
@@ -74,7 +74,7 @@ impl JwtTokenProvider {
             "jwt" => Self::new(&options).map(|signer| Some(Arc::new(signer))),
             _ => Err(wrong(format!(
                 "there is no kind `{}`",
-                escape_truncated(kind)
+                escape_and_truncate(kind)
             ))),
         }
     }
@@ -90,7 +90,7 @@ impl JwtTokenProvider {
         let ttl = match option("ttl") {
             None => DEFAULT_JWT_TTL,
             Some(text) => duration::parse(text).ok_or_else(|| {
-                let text = escape_truncated(text);
+                let text = escape_and_truncate(text);
                 Error::usage(format!("--auth-token: the ttl `{text}` is not a duration"))
             })?,
         };

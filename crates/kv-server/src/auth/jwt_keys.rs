@@ -8,7 +8,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPubl
 use webpki::EndEntityCert;
 use yasna::models::ObjectIdentifier;
 
-use netpipe_base::{Error, Result, escape_truncated};
+use netpipe_base::{Error, Result, escape_and_truncate};
 
 /// A key, with the one way in which it signs.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl JwtKey {
                 &s::ECDSA_P384_SHA384_FIXED,
             ),
             _ => {
-                return Err(Error::usage(format!("there is no sign-method `{}`", escape_truncated(method)))
+                return Err(Error::usage(format!("there is no sign-method `{}`", escape_and_truncate(method)))
                     .with_hint("it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256 and ES384"));
             }
         };

@@ -10,11 +10,11 @@ struct KeyBound(Vec<u8>);
 
 impl KeyBound {
     fn compare(&self, other: &[u8]) -> Ordering {
-        compare_bounds(&self.0, other)
+        compare_bounds_empty_as_infinity(&self.0, other)
     }
 }
 
-fn compare_bounds(left: &[u8], right: &[u8]) -> Ordering {
+fn compare_bounds_empty_as_infinity(left: &[u8], right: &[u8]) -> Ordering {
     match (left.is_empty(), right.is_empty()) {
         (true, true) => Ordering::Equal,
         (true, false) => Ordering::Greater,
@@ -51,7 +51,7 @@ impl KeyRangeSet {
             .into_iter()
             .map(|(key, end)| key_range_to_interval(key, end))
             .collect();
-        sorted.sort_by(|left, right| compare_bounds(&left.0, &right.0));
+        sorted.sort_by(|left, right| compare_bounds_empty_as_infinity(&left.0, &right.0));
         let mut merged: Vec<(KeyBound, KeyBound)> = Vec::new();
         for (begin, end) in sorted {
             match merged.last_mut() {

@@ -26,7 +26,7 @@ pub fn encode_enabled_and_revision(enabled: bool, revision: u64) -> Vec<u8> {
     value
 }
 
-pub(super) fn encode_settings_row(state: &AuthState) -> RowUpdate {
+pub(super) fn encode_enabled_and_revision_row(state: &AuthState) -> RowUpdate {
     let value = encode_enabled_and_revision(state.enabled, state.revision);
     (SETTINGS_KEY.to_vec(), Some(value))
 }
@@ -63,7 +63,7 @@ impl AuthState {
         let users = self.users.keys().map(|name| encode_user_row(self, name));
         let roles = self.roles.keys().map(|name| encode_role_row(self, name));
         roles
-            .chain([encode_settings_row(self)])
+            .chain([encode_enabled_and_revision_row(self)])
             .chain(users)
             .filter_map(|(key, value)| Some((key, value?)))
             .collect()

@@ -113,7 +113,7 @@ impl AuthState {
         }
         self.enabled = true;
         Ok(IssuedTokenAndAuthRowUpdates {
-            rows: vec![rows::encode_settings_row(self)],
+            rows: vec![rows::encode_enabled_and_revision_row(self)],
             token: None,
         })
     }
@@ -315,7 +315,7 @@ impl AuthState {
             token: None,
             rows: users
                 .chain(roles)
-                .chain([rows::encode_settings_row(self)])
+                .chain([rows::encode_enabled_and_revision_row(self)])
                 .collect(),
         }
     }

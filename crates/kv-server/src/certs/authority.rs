@@ -28,7 +28,7 @@ const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
 const CA_FILE_STEM: &str = "ca";
 
 /// Makes a certificate good from now on, for so many days; returns the last, as `2027-11-23`.
-pub(super) fn set_validity(params: &mut CertificateParams, days: u32) -> String {
+pub(super) fn set_cert_validity_period(params: &mut CertificateParams, days: u32) -> String {
     let now = since_epoch();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(CLOCK_SKEW_ALLOWANCE);
@@ -72,7 +72,7 @@ impl ClusterCa {
         let name = format!("netpipe CA {}", generate_token_prefix()?);
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = build_ca_params(&name);
-        let until = set_validity(&mut params, CA_VALIDITY_DAYS);
+        let until = set_cert_validity_period(&mut params, CA_VALIDITY_DAYS);
         let cert = params.self_signed(&key).map_err(failed)?;
         directory.write_key(CA_FILE_STEM, &key.serialize_pem())?;
         directory.write_cert(CA_FILE_STEM, &cert.pem())?;

@@ -20,7 +20,7 @@ use serde::Serialize;
 use authority::ClusterCa;
 use files::CertDirectory;
 
-use netpipe_base::{Error, Result, escape_truncated};
+use netpipe_base::{Error, Result, escape_and_truncate};
 
 /// The user whom the certificate of clients names, if none is asked for: the one who may do
 /// everything.
@@ -144,7 +144,7 @@ fn build_leaf_specs(users: &[String]) -> Result<Vec<LeafCertSpec>> {
             if user.is_empty() || user.len() > MAX_COMMON_NAME_LEN || !user.chars().all(fits) {
                 return Err(Error::usage(format!(
                     "cannot create a certificate for the user `{}`",
-                    escape_truncated(user)
+                    escape_and_truncate(user)
                 ))
                 .with_hint("a name has at most 64 letters, digits, `.`, `_`, `-` and `@`"));
             }
@@ -185,7 +185,7 @@ fn parse_dns_name(host: &str) -> Result<rcgen::string::Ia5String> {
     let wrong = || {
         Error::usage(format!(
             "`{}` is not a host name or address",
-            escape_truncated(host)
+            escape_and_truncate(host)
         ))
         .with_hint("specify --host as 10.0.0.1, fd00::1 or db1.example.net, without a port")
     };
@@ -204,7 +204,7 @@ impl LeafCertSpec {
         let key = KeyPair::generate().map_err(|cause| self.creation_error(cause))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = build_distinguished_name(&self.name);
-        let until = authority::set_validity(&mut params, days);
+        let until = authority::set_cert_validity_period(&mut params, days);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -275,7 +275,7 @@ pub fn ensure_self_signed(
     let mut params = CertificateParams::default();
     params.distinguished_name = build_distinguished_name("netpipe");
     params.subject_alt_names = self::build_subject_alt_names(hosts)?;
-    authority::set_validity(&mut params, days);
+    authority::set_cert_validity_period(&mut params, days);
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,

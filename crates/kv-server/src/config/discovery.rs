@@ -204,7 +204,7 @@ impl ClusterDiscoveryClient {
             }
             if found.kvs.len() >= size {
                 let told = found.kvs.iter().take(size);
-                return parse_registrations(told.map(|kv| kv.value.as_slice()));
+                return parse_registered_member_urls(told.map(|kv| kv.value.as_slice()));
             }
             eprintln!(
                 "{} of {size} members are there; waiting for the others",
@@ -266,7 +266,9 @@ async fn wait_for_prefix_event(connection: &EtcdConnection, prefix: &str, revisi
 }
 
 /// Reads what each member has told of itself: `NAME=URL[,NAME=URL]…`.
-fn parse_registrations<'a>(told: impl Iterator<Item = &'a [u8]>) -> Result<PeerUrlsByName> {
+fn parse_registered_member_urls<'a>(
+    told: impl Iterator<Item = &'a [u8]>,
+) -> Result<PeerUrlsByName> {
     let mut cluster = PeerUrlsByName::new();
     for text in told {
         let text =

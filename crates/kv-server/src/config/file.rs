@@ -4,7 +4,7 @@
 use saphyr_parser::{Event, Parser};
 
 use super::RawFlags;
-use netpipe_base::{Error, Result, escape_truncated};
+use netpipe_base::{Error, Result, escape_and_truncate};
 use netpipe_store::server_flags::{self, FlagValueKind};
 
 pub const MAX_CONFIG_FILE_BYTES: u64 = 1 << 20;
@@ -20,7 +20,7 @@ const DURATION_KEYS: [&str; 7] = [
     "corrupt-check-time",
 ];
 
-pub fn parse(text: &str) -> Result<RawFlags> {
+pub fn parse_etcd_yaml_to_flags(text: &str) -> Result<RawFlags> {
     // A byte-order mark is no part of the document.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut reader = ConfigFileParser::default();
@@ -53,7 +53,7 @@ impl ConfigFileParser {
                 if self.groups.len() > 1 || self.list.is_some() {
                     return Err(Error::usage(format!(
                         "`{}` has no sections",
-                        escape_truncated(&group)
+                        escape_and_truncate(&group)
                     )));
                 }
                 self.groups.push(group);
@@ -89,7 +89,8 @@ impl ConfigFileParser {
             ("" | "client-transport-security", _) => key.clone(),
             _ => return Err(unknown_key_error(group)),
         };
-        let flag = server_flags::find_flag(&name).ok_or_else(|| unknown_key_error(&key))?;
+        let flag =
+            server_flags::find_flag_definition(&name).ok_or_else(|| unknown_key_error(&key))?;
         let value = match value {
             "~" | "null" => "",
             value if DURATION_KEYS.contains(&flag.name) && value.parse::<u64>().is_ok() => {
@@ -112,17 +113,17 @@ impl ConfigFileParser {
 fn unknown_key_error(key: &str) -> Error {
     Error::usage(format!(
         "unknown key `{}` for an etcd configuration file",
-        escape_truncated(key)
+        escape_and_truncate(key)
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::parse;
+    use super::parse_etcd_yaml_to_flags;
 
     #[test]
     fn a_file_says_what_flags_say() {
-        let given = parse(
+        let given = parse_etcd_yaml_to_flags(
             "# a comment\nname: 'a'\nsnapshot-count: 5000\nlisten-client-urls: http://127.0.0.1:1\n\
              corrupt-check-time: 1000000000\ncipher-suites: [x, y]\nwal-dir:\n\
              client-transport-security:\n  cert-file: c.pem\n  client-cert-auth: yes\n\
@@ -150,7 +151,7 @@ mod tests {
             "name: [",
             "x-security:\n  a: b",
         ] {
-            assert!(parse(text).is_err(), "{text}");
+            assert!(parse_etcd_yaml_to_flags(text).is_err(), "{text}");
         }
     }
 }

@@ -10,7 +10,7 @@ use super::{
     RawFlags, url,
 };
 use crate::tls::TlsVersionsAndCiphers;
-use netpipe_base::{Error, Result, duration, escape_truncated};
+use netpipe_base::{Error, Result, duration, escape_and_truncate};
 use netpipe_store::server_flags;
 
 /// The values, with etcd's where none was given.
@@ -25,14 +25,17 @@ impl RawFlagValueParser<'_> {
     }
 
     pub(super) fn value_or_default(&self, name: &str) -> &str {
-        let default = || server_flags::find_flag(name).map_or("", |flag| flag.default);
+        let default = || server_flags::find_flag_definition(name).map_or("", |flag| flag.default);
         self.explicit_value(name).unwrap_or_else(default)
     }
 
     fn invalid_value_error(name: &str, value: &str, why: &str) -> Error {
-        let shown_as = server_flags::find_flag(name)
+        let shown_as = server_flags::find_flag_definition(name)
             .map_or_else(|| name.to_owned(), |flag| flag.display_name().to_owned());
-        Error::usage(format!("--{shown_as}: `{}` {why}", escape_truncated(value)))
+        Error::usage(format!(
+            "--{shown_as}: `{}` {why}",
+            escape_and_truncate(value)
+        ))
     }
 
     pub(super) fn parse_number<T: FromStr>(&self, name: &str) -> Result<T> {
@@ -72,7 +75,7 @@ impl RawFlagValueParser<'_> {
     }
 
     pub(super) fn parse_client_urls(&self, name: &str, tls: bool) -> Result<Vec<MemberUrl>> {
-        url::parse_client_urls(self.value_or_default(name), tls)
+        url::parse_tcp_and_unix_urls(self.value_or_default(name), tls)
     }
 
     /// The URLs that clients are told; a socket is one only if there is nothing for other hosts.
@@ -82,7 +85,7 @@ impl RawFlagValueParser<'_> {
         tls: &MemberTlsConfig,
     ) -> Result<Vec<MemberUrl>> {
         if let Some(urls) = self.explicit_value("advertise-client-urls") {
-            return url::parse_client_urls(urls, tls.is_enabled());
+            return url::parse_tcp_and_unix_urls(urls, tls.is_enabled());
         }
         let mut urls = listens.to_vec();
         urls.retain(|url| url.socket_path().is_none());

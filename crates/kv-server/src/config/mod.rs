@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use url::MemberUrl;
-pub(super) use url::parse_client_urls;
+pub(super) use url::parse_tcp_and_unix_urls;
 
 use super::auth::JwtTokenProvider;
 use super::tls::TlsVersionsAndCiphers;
@@ -153,7 +153,8 @@ impl MemberConfig {
         let bytes = netpipe_base::file::read_first_bytes(path, file::MAX_CONFIG_FILE_BYTES)
             .or_fail_with(cannot)?;
         let text = String::from_utf8(bytes).or_fail_with(cannot)?;
-        let mut given = file::parse(&text).map_err(|error| error.with_prefix(&cannot()))?;
+        let mut given =
+            file::parse_etcd_yaml_to_flags(&text).map_err(|error| error.with_prefix(&cannot()))?;
         given.remove("config-file");
         Self::parse_flags_and_discover(&given, style)
     }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-use netpipe_base::{Error, escape_truncated};
+use netpipe_base::{Error, escape_and_truncate};
 
 /// `http://HOST:PORT` or `https://HOST:PORT`; for clients also the path of a socket, `unix:///PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -66,7 +66,7 @@ impl FromStr for MemberUrl {
         let wrong = || {
             Error::usage(format!(
                 "`{}` is not a member's URL",
-                escape_truncated(text)
+                escape_and_truncate(text)
             ))
             .with_hint("write it as http://HOST:PORT or https://HOST:PORT")
         };
@@ -101,7 +101,7 @@ impl FromStr for MemberUrl {
 }
 
 /// The same list where clients connect: there may be sockets in it.
-pub fn parse_client_urls(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error> {
+pub fn parse_tcp_and_unix_urls(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error> {
     let (sockets, others): (Vec<_>, Vec<_>) = text
         .split(',')
         .map(str::trim)
@@ -112,7 +112,7 @@ pub fn parse_client_urls(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error>
             || path.len() > MAX_SOCKET_PATH_BYTES
             || path.contains(char::is_control)
         {
-            let wrong = format!("`{}` is not the URL of a socket", escape_truncated(word));
+            let wrong = format!("`{}` is not the URL of a socket", escape_and_truncate(word));
             return Err(
                 Error::usage(wrong).with_hint("write unix:///PATH, as in unix:///run/etcd.sock")
             );

@@ -159,7 +159,7 @@ impl Appender {
             spare,
             self.current.number + 1,
         ));
-        let bytes = record::encode(LogRecordKind::Known, &known.with_new_salt())?;
+        let bytes = record::encode_without_checksum(LogRecordKind::Known, &known.with_new_salt())?;
         self.tail = FIRST_RECORD_OFFSET + bytes.len() as u64;
         self.segments.insert(segment.number, segment.clone());
         self.current = segment.clone();

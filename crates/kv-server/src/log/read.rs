@@ -95,7 +95,7 @@ impl SegmentReadSpan {
             let seed = self.segment.checksum_seed(place.offset.into());
             let entry = bytes
                 .get(at..)
-                .and_then(|bytes| record::parse(bytes, place.segment, seed))
+                .and_then(|bytes| record::parse_and_verify_checksum(bytes, place.segment, seed))
                 .filter(|record| record.kind == LogRecordKind::Entry)
                 .and_then(|record| postcard::from_bytes(record.body).ok());
             entries.push(entry.ok_or_else(|| self.corrupt_entry_error(files, *place))?);

@@ -69,7 +69,10 @@ pub(super) fn pack_segment_and_offset(segment: u32, offset: u64) -> u64 {
 }
 
 /// Makes a record whose checksum is still to be filled in.
-pub(super) fn encode(kind: LogRecordKind, value: &impl Serialize) -> io::Result<Vec<u8>> {
+pub(super) fn encode_without_checksum(
+    kind: LogRecordKind,
+    value: &impl Serialize,
+) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(512);
     bytes.resize(HEADER_BYTES, 0);
     let mut bytes = postcard::to_extend(value, bytes).map_err(io::Error::other)?;
@@ -110,7 +113,11 @@ pub(super) fn fill_header_and_checksum(
 }
 
 /// Reads the record that bytes begin with, if there is one, of that segment, and it is whole.
-pub(super) fn parse(bytes: &[u8], segment: u32, seed: u64) -> Option<LogRecord<'_>> {
+pub(super) fn parse_and_verify_checksum(
+    bytes: &[u8],
+    segment: u32,
+    seed: u64,
+) -> Option<LogRecord<'_>> {
     if *bytes.get(24..)?.first_chunk()? != segment.to_be_bytes() {
         return None;
     }
@@ -146,26 +153,38 @@ mod tests {
 
     #[test]
     fn a_record_is_whole_or_not_one() {
-        let mut bytes = encode(LogRecordKind::Vote, &"some words").unwrap();
+        let mut bytes = encode_without_checksum(LogRecordKind::Vote, &"some words").unwrap();
         let (sum, len) = fill_header_and_checksum(&mut bytes, 7, 8, 9, 10).unwrap();
         assert_eq!(len, bytes.len());
-        let found = parse(&bytes, 9, 10).unwrap();
+        let found = parse_and_verify_checksum(&bytes, 9, 10).unwrap();
         assert_eq!((found.sum, found.before, found.durable), (sum, 7, 8));
         assert_eq!((found.kind, found.len), (LogRecordKind::Vote, len));
         assert_eq!(
             postcard::from_bytes::<String>(found.body).unwrap(),
             "some words"
         );
-        assert!(parse(&bytes, 8, 10).is_none(), "of another segment");
-        assert!(parse(&bytes, 9, 11).is_none(), "of another place");
+        assert!(
+            parse_and_verify_checksum(&bytes, 8, 10).is_none(),
+            "of another segment"
+        );
+        assert!(
+            parse_and_verify_checksum(&bytes, 9, 11).is_none(),
+            "of another place"
+        );
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(parse(&flipped, 9, 10).is_none(), "bit {bit}");
+            assert!(
+                parse_and_verify_checksum(&flipped, 9, 10).is_none(),
+                "bit {bit}"
+            );
         }
         for cut in 0..bytes.len() {
-            assert!(parse(&bytes[..cut], 9, 10).is_none(), "cut at {cut}");
+            assert!(
+                parse_and_verify_checksum(&bytes[..cut], 9, 10).is_none(),
+                "cut at {cut}"
+            );
         }
-        assert!(parse(&[0; 64], 0, 0).is_none());
+        assert!(parse_and_verify_checksum(&[0; 64], 0, 0).is_none());
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn replay_or_create_log(
     state.appender.spares = reuse_or_delete_preallocated(files, &names, settings.segment);
     // So that nothing which is behind the end, and which may have been whole once, ever follows
     // what is written now.
-    let known = record::encode(LogRecordKind::Known, &state.known.with_new_salt());
+    let known = record::encode_without_checksum(LogRecordKind::Known, &state.known.with_new_salt());
     known
         .and_then(|bytes| {
             if let Some(size) = state
@@ -73,7 +73,7 @@ fn create_first_segment(files: &dyn LogFileSystem, spare: String, size: u64) -> 
     let name = spare.clone();
     let segment =
         LogSegment::from_preallocated(PreallocatedSegment::create(files, spare, size)?, 1);
-    let mut known = record::encode(
+    let mut known = record::encode_without_checksum(
         LogRecordKind::Known,
         &LogMetadata::default().with_new_salt(),
     )?;
@@ -308,7 +308,7 @@ fn parse_record_at<'b>(
     segment: &LogSegment,
     offset: usize,
 ) -> Option<LogRecord<'b>> {
-    record::parse(
+    record::parse_and_verify_checksum(
         bytes.get(offset..)?,
         segment.number,
         segment.checksum_seed(offset as u64),

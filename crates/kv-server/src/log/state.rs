@@ -136,7 +136,7 @@ impl RaftLogState {
         kind: LogRecordKind,
         value: &impl Serialize,
     ) -> io::Result<()> {
-        let bytes = record::encode(kind, value)?;
+        let bytes = record::encode_without_checksum(kind, value)?;
         self.dirty = true;
         self.appender
             .queue_record(kind, &bytes, &self.known)
@@ -204,7 +204,7 @@ impl RaftLogState {
     pub(super) fn take_pending_flush(&mut self) -> FlushBatchWithWaiters {
         if std::mem::take(&mut self.hint) {
             let committed = self.known.committed;
-            if let Ok(bytes) = record::encode(LogRecordKind::Committed, &committed)
+            if let Ok(bytes) = record::encode_without_checksum(LogRecordKind::Committed, &committed)
                 && self
                     .appender
                     .needed_preallocation_size(LogRecordKind::Committed, [bytes.len()])

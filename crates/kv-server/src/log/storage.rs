@@ -88,7 +88,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(|entry| {
-            let bytes = record::encode(LogRecordKind::Entry, &entry)?;
+            let bytes = record::encode_without_checksum(LogRecordKind::Entry, &entry)?;
             Ok((entry, bytes))
         });
         let entries = entries.collect::<io::Result<Vec<_>>>()?;

@@ -56,7 +56,7 @@ impl RaftNode {
 }
 
 /// Fails if the state that a member starts with is not what others have.
-pub(super) async fn check_hash_matches_peers(
+pub(super) async fn check_kv_hash_matches_peers(
     machine: &StateMachine,
     links: &Arc<PeerConnectionPool>,
     own: MemberId,

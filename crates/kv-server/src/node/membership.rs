@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant as _};
 
-use super::{RaftNode, wrong_response_kind_error};
+use super::{RaftNode, unexpected_peer_response_error};
 use crate::config::MemberUrl;
 use crate::error::EtcdResult;
 use crate::peer::{MemberChange, PeerRequest, PeerResponse};
@@ -31,7 +31,7 @@ impl RaftNode {
     ) -> EtcdResult<(MemberId, MemberList)> {
         match self.send_to_leader(PeerRequest::Change(change)).await? {
             PeerResponse::Changed(id, members) => Ok((id, members)),
-            _ => Err(wrong_response_kind_error()),
+            _ => Err(unexpected_peer_response_error()),
         }
     }
 
@@ -100,7 +100,7 @@ impl RaftNode {
 
     async fn promote_learner(&self, id: MemberId) -> EtcdResult<MemberId> {
         let members = self.members();
-        let member = require_member(&members, id)?;
+        let member = find_member_or_fail(&members, id)?;
         if !member.learner {
             return Err(EtcdError::MemberNotLearner);
         }
@@ -132,7 +132,7 @@ impl RaftNode {
     async fn update_peer_urls(&self, id: MemberId, peer_urls: Vec<String>) -> EtcdResult<MemberId> {
         let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
-        require_member(&members, id)?;
+        find_member_or_fail(&members, id)?;
         if is_peer_url_in_use(&members, Some(id), &peer_urls) {
             return Err(EtcdError::PeerUrlExists);
         }
@@ -142,7 +142,7 @@ impl RaftNode {
 
     async fn remove_member(&self, id: MemberId) -> EtcdResult<MemberId> {
         let members = self.members();
-        let member = require_member(&members, id)?;
+        let member = find_member_or_fail(&members, id)?;
         if self.inner.config.strict_reconfig && !member.learner {
             self.check_removal_keeps_quorum(id, &members)?;
         }
@@ -183,7 +183,7 @@ impl RaftNode {
         id: MemberId,
         change: impl FnOnce(&mut RaftMember),
     ) -> EtcdResult<MemberId> {
-        let mut member = require_member(&self.members(), id)?;
+        let mut member = find_member_or_fail(&self.members(), id)?;
         change(&mut member);
         let nodes = BTreeMap::from([(id, member)]);
         self.commit_membership_change(ChangeMembers::SetNodes(nodes), true)
@@ -268,7 +268,7 @@ fn count_started_members(members: &MemberList) -> usize {
     started.count()
 }
 
-fn require_member(members: &MemberList, id: MemberId) -> EtcdResult<RaftMember> {
+fn find_member_or_fail(members: &MemberList, id: MemberId) -> EtcdResult<RaftMember> {
     let found = members.iter().find(|(known, _)| *known == id);
     let found = found.map(|(_, member)| member.clone());
     found.ok_or(EtcdError::MemberNotFound)

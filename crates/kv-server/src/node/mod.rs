@@ -118,7 +118,7 @@ impl RaftNode {
                     self.wait_until_applied(index).await?;
                     Ok(outcome)
                 }
-                _ => Err(wrong_response_kind_error()),
+                _ => Err(unexpected_peer_response_error()),
             }
         };
         let done = done.await;
@@ -143,7 +143,7 @@ impl RaftNode {
     pub async fn lease_keepalive(&self, id: LeaseId) -> EtcdResult<i64> {
         match self.send_to_leader(PeerRequest::KeepAlive(id)).await? {
             PeerResponse::Ttl(ttl) => Ok(ttl),
-            _ => Err(wrong_response_kind_error()),
+            _ => Err(unexpected_peer_response_error()),
         }
     }
 
@@ -154,7 +154,7 @@ impl RaftNode {
             .await?
         {
             PeerResponse::Lease(lease) => Ok(lease),
-            _ => Err(wrong_response_kind_error()),
+            _ => Err(unexpected_peer_response_error()),
         }
     }
 
@@ -354,7 +354,7 @@ impl fmt::Debug for RaftNode {
     }
 }
 
-fn wrong_response_kind_error() -> EtcdError {
+fn unexpected_peer_response_error() -> EtcdError {
     EtcdError::internal("a member sent an answer of the wrong kind")
 }
 

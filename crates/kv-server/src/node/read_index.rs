@@ -48,6 +48,6 @@ pub(super) async fn run_read_index_rounds(
 async fn wait_until_read_index_applied(node: &RaftNode) -> EtcdResult {
     match node.send_to_leader(PeerRequest::ReadIndex).await? {
         PeerResponse::Index(index) => node.wait_until_applied(index).await,
-        _ => Err(super::wrong_response_kind_error()),
+        _ => Err(super::unexpected_peer_response_error()),
     }
 }

@@ -39,7 +39,7 @@ pub fn restore_member_from_snapshot(
     let directory = &config.data_dir;
     require_unused_data_dir(directory)?;
     let database = BoltReader::open(file)?;
-    if !bolt::verify_checksum(file)? && !unsummed {
+    if !bolt::verify_snapshot_sha256_if_present(file)? && !unsummed {
         return Err(
             Error::failed(format!("`{}` has no checksum at its end", file.display())).with_hint(
                 "if it is a copy of a database that no server had open: pass --skip-hash-check",
@@ -122,7 +122,7 @@ pub(super) fn initial_applied_position(
 
 /// Has a member be the only one of its cluster, with all that its log has. Entries that no
 /// majority had are kept too: nobody can tell them from those that were acknowledged.
-pub(super) async fn force_new_cluster(
+pub(super) async fn force_single_member_cluster(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
     machine: &StateMachine,

@@ -11,7 +11,7 @@ use openraft::{Raft, StepDownPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::corruption_check::check_hash_matches_peers;
+use super::corruption_check::check_kv_hash_matches_peers;
 use super::identity::{self, DataDirLock, MemberBootstrapRecord};
 use super::read_index::{self, ReadIndexQueue};
 use super::{NodeStopReason, RaftNode, RaftNodeInner, embedded_migration, log_dir, recover};
@@ -64,7 +64,7 @@ impl RaftNode {
         let links = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
         let (machine, log) = open_state_and_log_or_force_new_cluster(config, identity).await?;
         if config.initial_corrupt_check {
-            check_hash_matches_peers(&machine, &links, id).await?;
+            check_kv_hash_matches_peers(&machine, &links, id).await?;
         }
         let settings = Arc::new(build_raft_config(config)?);
         let peers = RaftClientFactory(Arc::clone(&links));
@@ -362,7 +362,7 @@ async fn open_state_and_log_or_force_new_cluster(
     let machine = machine.map_err(|error| start_failed_error(&error))??;
     let mut log = open_and_claim_raft_log(config, identity).await?;
     if config.force_new_cluster {
-        recover::force_new_cluster(config, identity, &machine, &mut log).await?;
+        recover::force_single_member_cluster(config, identity, &machine, &mut log).await?;
     }
     Ok((machine, log))
 }

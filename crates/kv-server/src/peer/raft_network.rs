@@ -124,7 +124,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
                     self.last = Instant::now();
                     return Some(answer.map_err(|error| io_error_to_rpc_error(&error)));
                 }
-                request = next_item_or_none(&mut self.input), if more => match request {
+                request = next_from_optional_stream(&mut self.input), if more => match request {
                     Some(request) => {
                         if self.pending == 0 {
                             self.last = Instant::now();
@@ -149,7 +149,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     }
 }
 
-async fn next_item_or_none<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
+async fn next_from_optional_stream<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
     input.as_mut()?.next().await
 }
 

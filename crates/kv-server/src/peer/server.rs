@@ -135,7 +135,7 @@ async fn tell_joining_peer_no_members_yet(
             break;
         }
         let nobody = PeerResponse::Members(cluster, Vec::new());
-        send_response(&out, frame.id, Ok::<_, io::Error>(nobody)).await;
+        queue_response_or_error_frame(&out, frame.id, Ok::<_, io::Error>(nobody)).await;
     }
     drop(out);
     let _ = writing.await;
@@ -290,7 +290,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         let turn = turn.map_err(io::Error::other)?;
         let out = self.out.clone();
         tokio::spawn(async move {
-            send_response(&out, id, work.await).await;
+            queue_response_or_error_frame(&out, id, work.await).await;
             drop(turn);
         });
         Ok(())
@@ -375,7 +375,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
                 snapshot: incoming.into_snapshot_data(),
             };
             let installed = raft.install_full_snapshot(begin.vote, snapshot).await;
-            send_response(&out, id, installed).await;
+            queue_response_or_error_frame(&out, id, installed).await;
         });
         Ok(())
     }
@@ -388,14 +388,14 @@ async fn send_append_responses<T: Serialize, E: std::fmt::Display>(
     out: mpsc::Sender<Vec<u8>>,
 ) {
     while let Some(answer) = answers.next().await {
-        if !send_response(&out, id, answer).await {
+        if !queue_response_or_error_frame(&out, id, answer).await {
             return;
         }
     }
 }
 
 /// Sends what came of a frame; returns whether that could be.
-async fn send_response<T: Serialize, E: std::fmt::Display>(
+async fn queue_response_or_error_frame<T: Serialize, E: std::fmt::Display>(
     out: &mpsc::Sender<Vec<u8>>,
     id: u32,
     outcome: Result<T, E>,

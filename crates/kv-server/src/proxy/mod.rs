@@ -27,14 +27,14 @@ use tonic::transport::Server;
 use self::members::UpstreamMemberPool;
 pub use self::registration::ProxyRegistrar;
 use self::request_router::ProxyServiceDispatcher;
-use super::config::{MemberTlsConfig, MemberUrl, parse_client_urls};
+use super::config::{MemberTlsConfig, MemberUrl, parse_tcp_and_unix_urls};
 use super::serve::{
     MAX_METRICS_CONNECTIONS, bind_listeners, install_shutdown_signals, with_shared_connection_limit,
 };
 use super::service::MAX_STREAMS;
 use super::tls::{self, ConnectionListener, TlsListenerKind, TlsVersionsAndCiphers};
 use super::{fd_limit, sd_notify};
-use netpipe_base::{Error, Result, escape_truncated};
+use netpipe_base::{Error, Result, escape_and_truncate};
 use netpipe_store::etcd::{KvClientConfig, WriteCoalescingStream};
 use netpipe_store::proto::etcdserverpb as pb;
 
@@ -74,11 +74,11 @@ pub fn parse_listen_addresses(
     tls: &MemberTlsConfig,
 ) -> Result<Vec<MemberUrl>> {
     let is_encrypted = tls.cert.is_some() || tls.auto.is_some();
-    let urls = parse_client_urls(text, is_encrypted).ok();
+    let urls = parse_tcp_and_unix_urls(text, is_encrypted).ok();
     urls.filter(|urls| !urls.is_empty()).ok_or_else(|| {
         Error::usage(format!(
             "{flag}: `{}` is no address",
-            escape_truncated(text)
+            escape_and_truncate(text)
         ))
         .with_hint("write HOST:PORT or unix:///PATH, such as 127.0.0.1:23790")
     })

@@ -62,7 +62,8 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
     ) -> Result<ResponseStream, Status> {
         let (head, extensions, mut asked) = request.into_parts();
         let namespace = self.namespace.clone();
-        let entered = move |mut message| add_key_prefix(&namespace, &mut message).map(|()| message);
+        let entered =
+            move |mut message| prefix_request_keys(&namespace, &mut message).map(|()| message);
         // A request that cannot be read ends the call with that error.
         let (refuse, refused) = mpsc::channel(1);
         let asked = match self.method.is_client_streaming() {
@@ -108,7 +109,10 @@ impl<S: InProcessGrpcService + 'static> Service<Request<Streaming<DynamicMessage
 }
 
 /// Puts the prefix before all keys of a request, and before the names of locks and elections.
-fn add_key_prefix(namespace: &KeyNamespace, message: &mut DynamicMessage) -> Result<(), Status> {
+fn prefix_request_keys(
+    namespace: &KeyNamespace,
+    message: &mut DynamicMessage,
+) -> Result<(), Status> {
     let bytes = |name| Some(message.get_field_by_name(name)?.as_bytes()?.to_vec());
     let (name, key, end) = (bytes("name"), bytes("key"), bytes("range_end"));
     let is_watch = message.descriptor().name() == "WatchCreateRequest";
@@ -129,7 +133,7 @@ fn add_key_prefix(namespace: &KeyNamespace, message: &mut DynamicMessage) -> Res
             set("range_end", end);
         }
     }
-    child_protobuf_messages_mut(message).try_for_each(|part| add_key_prefix(namespace, part))
+    child_protobuf_messages_mut(message).try_for_each(|part| prefix_request_keys(namespace, part))
 }
 
 /// Takes the prefix off all keys of an answer. A lease may have other keys too, which are left out.

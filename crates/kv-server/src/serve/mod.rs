@@ -141,7 +141,7 @@ fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<Conn
 fn print_removal_or_fail(config: &MemberConfig, ending: &NodeStopReason) -> Result<()> {
     match ending {
         NodeStopReason::Removed => {
-            print_status_line(config, &ending.to_string());
+            print_plain_or_etcd_log_line(config, &ending.to_string());
             Ok(())
         }
         NodeStopReason::Failed(_) => Err(Error::failed(format!("the member stopped: {ending}"))),
@@ -315,7 +315,7 @@ fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
         );
         let own = [("local-member-id", id.as_str()), ("cluster-id", &cluster)];
         print_etcd_log_line("published local member to cluster through raft", &own);
-        print_status_line(config, "ready to serve client requests");
+        print_plain_or_etcd_log_line(config, "ready to serve client requests");
         let version = CLUSTER_VERSION.trim_end_matches(".0");
         print_etcd_log_line(
             "enabled capabilities for version",
@@ -333,7 +333,7 @@ fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
             print_etcd_log_line(how, &more);
         } else {
             let (name, id, cluster) = (&config.name, node.id(), node.cluster_id());
-            print_status_line(
+            print_plain_or_etcd_log_line(
                 config,
                 &format!("member {name} ({id:x}) of cluster {cluster:x} serves clients at {url}"),
             );
@@ -343,7 +343,7 @@ fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
 
 /// Says something on stderr, as the one who called expects it.
 #[allow(clippy::print_stderr)]
-fn print_status_line(config: &MemberConfig, text: &str) {
+fn print_plain_or_etcd_log_line(config: &MemberConfig, text: &str) {
     if config.as_etcd {
         print_etcd_log_line(text, &[]);
     } else {

@@ -114,7 +114,7 @@ async fn handle_health_request(
     services: &EtcdServices,
     query: &HealthQueryParams<'_>,
 ) -> RouterHttpResponse {
-    let outcome = check_health(services, query).await;
+    let outcome = check_alarms_and_readability(services, query).await;
     services.counts.record_result(outcome.is_ok());
     match outcome {
         Ok(()) => text_response(StatusCode::OK, r#"{"health":"true","reason":""}"#),
@@ -125,7 +125,7 @@ async fn handle_health_request(
     }
 }
 
-async fn check_health(
+async fn check_alarms_and_readability(
     services: &EtcdServices,
     query: &HealthQueryParams<'_>,
 ) -> Result<(), String> {

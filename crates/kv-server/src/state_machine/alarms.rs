@@ -36,7 +36,7 @@ pub enum AlarmRequest {
 
 pub(super) type AlarmSet = BTreeSet<MemberAlarm>;
 
-pub(super) fn encode(alarms: &AlarmSet) -> KvResult<Vec<u8>> {
+pub(super) fn encode_alarm_set(alarms: &AlarmSet) -> KvResult<Vec<u8>> {
     postcard::to_stdvec(alarms).map_err(|cause| {
         KvError::from_storage_error(Error::failed("cannot write the alarms").with_cause(cause))
     })
@@ -71,7 +71,7 @@ impl From<MemberAlarm> for pb::AlarmMember {
 }
 
 /// Answers, and changes the alarms; returns whether they did.
-pub(super) fn apply_request(
+pub(super) fn apply_alarm_request(
     alarms: &mut AlarmSet,
     request: AlarmRequest,
 ) -> (Vec<MemberAlarm>, bool) {
@@ -89,7 +89,7 @@ pub(super) fn apply_request(
 }
 
 /// Refuses a change that the alarms do not allow (etcd: `applierV3Capped`, `applierV3Corrupt`).
-pub(super) fn check_change_allowed(
+pub(super) fn reject_write_blocked_by_alarm(
     alarms: &AlarmSet,
     change: &StateMachineOperation,
 ) -> EtcdResult {

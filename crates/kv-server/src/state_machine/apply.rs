@@ -56,9 +56,9 @@ impl AppliedStoreData {
                     .map_or(ApplyResponse::Done, ApplyResponse::Token)))
             }
             StateMachineOperation::Alarm(request) => {
-                let (told, changed) = alarms::apply_request(&mut self.alarms, *request);
+                let (told, changed) = alarms::apply_alarm_request(&mut self.alarms, *request);
                 if changed {
-                    let row = alarms::encode(&self.alarms)?;
+                    let row = alarms::encode_alarm_set(&self.alarms)?;
                     self.tables.set_system_row(ALARMS_KEY, Some(&row));
                 }
                 Ok(Ok(ApplyResponse::Alarms(told)))
@@ -100,7 +100,10 @@ impl AppliedStoreData {
                 return Ok(checked);
             }
         }
-        Ok(alarms::check_change_allowed(&self.alarms, &command.change))
+        Ok(alarms::reject_write_blocked_by_alarm(
+            &self.alarms,
+            &command.change,
+        ))
     }
 
     /// Changes keys and leases, all of it or nothing.
@@ -115,7 +118,7 @@ impl AppliedStoreData {
         }
         let reply = apply_txn_compact_or_lease_op(&mut writer, asked)?;
         if let ApplyResponse::Txn(done) = &reply {
-            stats::record_request_ops(&done.responses);
+            stats::count_txn_and_its_ops(&done.responses);
         }
         let events = writer.take_events();
         self.revision = writer.revision();

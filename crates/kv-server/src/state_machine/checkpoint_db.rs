@@ -146,7 +146,7 @@ impl CheckpointDb {
         checksummed_file::reset_to_blank_header(&*disk)?;
         let image = Self::open_redb(disk, waiting, pace)?;
         image.commit_with_position(&AppliedLogIdAndMembership::default(), |_| Ok((0, false)))?;
-        checksummed_file::write_header(&*image.disk)?;
+        checksummed_file::write_and_sync_magic_header(&*image.disk)?;
         Ok(image)
     }
 

@@ -98,7 +98,7 @@ pub(super) fn reset_to_blank_header(disk: &dyn StorageFile) -> io::Result<()> {
 }
 
 /// Says in the first bytes that the rest is there.
-pub(super) fn write_header(disk: &dyn StorageFile) -> io::Result<()> {
+pub(super) fn write_and_sync_magic_header(disk: &dyn StorageFile) -> io::Result<()> {
     disk.write(0, &[&MAGIC[..], &FORMAT_VERSION.to_be_bytes()].concat())?;
     disk.sync()
 }

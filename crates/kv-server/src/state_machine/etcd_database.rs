@@ -41,7 +41,7 @@ struct LeaseProto {
 }
 
 /// Writes a state into an empty file; returns its length.
-pub(super) fn export_state(view: &CheckpointView, file: &File) -> KvResult<u64> {
+pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File) -> KvResult<u64> {
     let mut state = LoadedCheckpoint::new(view)?;
     let reader = MvccReader::begin(&state.tables, 0)?;
     let mut out = BoltWriter::new(file);
@@ -140,7 +140,7 @@ fn write_members_and_meta(
 }
 
 /// Fills an empty state; returns its revision, and about how many bytes its rows take.
-pub(super) fn import_state(
+pub(super) fn import_state_from_bolt_file(
     from: &BoltReader,
     txn: &WriteTransaction,
 ) -> netpipe_base::Result<(Revision, u64)> {
@@ -189,7 +189,7 @@ fn import_alarms_and_auth(
         alarms.extend(MemberAlarm::from_proto(&decode_protobuf(alarm)?));
         Ok(())
     })?;
-    into.add_system_row(ALARMS_KEY, &alarms::encode(&alarms)?)?;
+    into.add_system_row(ALARMS_KEY, &alarms::encode_alarm_set(&alarms)?)?;
     let (mut enabled, mut revision) = (false, 0);
     from.for_each_in_bucket(b"auth", &mut |name, value| {
         match name {

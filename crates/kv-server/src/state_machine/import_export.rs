@@ -52,8 +52,8 @@ pub fn restore_from_snapshot(
 ) -> netpipe_base::Result<Revision> {
     let mut last = 0;
     create_state_file(dir, position, |txn| {
-        let (revision, live) =
-            etcd_database::import_state(from, txn).map_err(KvError::from_storage_error)?;
+        let (revision, live) = etcd_database::import_state_from_bolt_file(from, txn)
+            .map_err(KvError::from_storage_error)?;
         last = revision;
         Ok(live)
     })?;
@@ -71,7 +71,7 @@ pub fn import_embedded_store(
     let rows = store.export_rows(0)?;
     let mut rows = rows.into_iter().map(Ok);
     create_state_file(dir, position, |txn| {
-        netpipe_store::state::import_rows(txn, &mut rows)
+        netpipe_store::state::import_rows_into_empty_db(txn, &mut rows)
     })
 }
 

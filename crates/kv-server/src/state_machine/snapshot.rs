@@ -186,7 +186,7 @@ impl StateMachine {
         let (partial, length) = tokio::task::spawn_blocking(move || {
             // Pages are written by their place, so it is still to be read from its begin.
             let partial = TempSnapshotFile::create(&dir)?;
-            let length = etcd_database::export_state(&view, &partial.file)?;
+            let length = etcd_database::export_checkpoint_to_bolt_file(&view, &partial.file)?;
             io::Result::Ok((partial, length))
         })
         .await??;
@@ -282,7 +282,7 @@ impl StateMachine {
                 Some(next.inspect(|one| bytes += one.key.len() + one.row.len()))
             });
             Ok((
-                netpipe_store::state::import_rows(txn, portion)?,
+                netpipe_store::state::import_rows_into_empty_db(txn, portion)?,
                 rows.peek().is_some(),
             ))
         };

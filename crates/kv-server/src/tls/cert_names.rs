@@ -39,7 +39,7 @@ pub fn parse_common_name(certificate: &CertificateDer<'_>) -> Option<String> {
 }
 
 /// Checks a certificate, first of `chain`, against the names that are allowed.
-pub(super) fn check_allowed_names(
+pub(super) fn require_allowed_cn_and_hostname(
     files: &TlsPathsAndPolicy,
     chain: Option<&[CertificateDer<'_>]>,
 ) -> Result<()> {

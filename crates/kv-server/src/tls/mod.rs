@@ -120,7 +120,7 @@ impl ReloadingTls {
 
     /// Whether the other side may be who it is, by its certificate that the handshake checked.
     pub fn check_allowed_names(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<()> {
-        cert_names::check_allowed_names(&self.files, chain)
+        cert_names::require_allowed_cn_and_hostname(&self.files, chain)
     }
 
     /// The number of reloads so far. It is cheap enough for each read and write of a connection.

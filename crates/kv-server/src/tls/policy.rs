@@ -6,7 +6,7 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
 
-use netpipe_base::{Error, Result, escape_truncated};
+use netpipe_base::{Error, Result, escape_and_truncate};
 
 /// The versions and ciphers that a handshake may end with.
 #[derive(Debug, Clone)]
@@ -71,7 +71,7 @@ fn build_provider_with_ciphers(ciphers: &[String]) -> Result<CryptoProvider> {
     if let Some(name) = ciphers.iter().find(|name| !is_go_cipher_suite_name(name)) {
         return Err(Error::usage(format!(
             "unexpected TLS cipher suite \"{}\"",
-            escape_truncated(name)
+            escape_and_truncate(name)
         )));
     }
     let mut provider = ring::default_provider();
@@ -92,7 +92,7 @@ fn parse_tls_version(given: &str, default: &'static str) -> Result<&'static str>
         "TLS1.3" => Ok("TLS1.3"),
         _ => Err(Error::usage(format!(
             "unexpected TLS version \"{}\" (must be one of: TLS1.2, TLS1.3)",
-            escape_truncated(given)
+            escape_and_truncate(given)
         ))),
     }
 }
@@ -128,7 +128,7 @@ fn no_supported_cipher_error(ciphers: &[String]) -> Error {
     let spoken: Vec<_> = spoken.map(|suite| format!("{:?}", suite.suite())).collect();
     Error::usage(format!(
         "none of the cipher suites `{}` is supported",
-        escape_truncated(&ciphers.join(","))
+        escape_and_truncate(&ciphers.join(","))
     ))
     .with_hint(format!("choose from {}", spoken.join(", ")))
 }

@@ -7,7 +7,9 @@ use serde::Serialize;
 
 use super::CollectedDenyLogs;
 use super::denied_flow::DeniedFlowWithContainers;
-use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
+use super::tenant_attachments::{
+    AccessVerdict, AttachmentWithAccessLists, FlowClientOrDestination,
+};
 use netpipe_base::{Error, Result};
 use netpipe_spec::TenantName;
 use netpipe_spec::access::{InboundSource, PortRange};
@@ -150,7 +152,7 @@ impl AccessGraphBuilder {
     fn add_denied_edges(&mut self, all: &[&DeniedFlowWithContainers<'_>]) {
         let mut destinations: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for seen in all {
-            if matches!(seen.peer, FlowPeer::Destination(_)) {
+            if matches!(seen.peer, FlowClientOrDestination::Destination(_)) {
                 let own = destinations.entry(&seen.owner_name).or_default();
                 own.insert(&seen.peer_name);
             }
@@ -158,11 +160,11 @@ impl AccessGraphBuilder {
         for seen in all {
             let own = self.ensure_node(AccessNodeKind::Service, &seen.owner_name);
             let ends = match &seen.peer {
-                FlowPeer::Client(_) if seen.client.is_some() => (
+                FlowClientOrDestination::Client(_) if seen.client.is_some() => (
                     self.ensure_node(AccessNodeKind::Service, &seen.peer_name),
                     own,
                 ),
-                FlowPeer::Client(client) => {
+                FlowClientOrDestination::Client(client) => {
                     let is_public = client.known_as.contains(&InboundSource::Internet);
                     let who = if is_public {
                         InboundSource::Internet
@@ -174,7 +176,7 @@ impl AccessGraphBuilder {
                         own,
                     )
                 }
-                FlowPeer::Destination(to) => {
+                FlowClientOrDestination::Destination(to) => {
                     let count = destinations.get(seen.owner_name.as_str());
                     let is_crowd = count.is_some_and(|all| all.len() > MAX_NAMED_DESTINATIONS);
                     let zone = to.lan_or_internet().to_string();

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use super::CollectedDenyLogs;
 use super::deny_log::{LoggedFlow, LoggedPeer};
-use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
+use super::tenant_attachments::{
+    AccessVerdict, AttachmentWithAccessLists, FlowClientOrDestination,
+};
 use netpipe_spec::access::{InboundSource, OutboundPeer, TrafficProtocolPort};
 use netpipe_spec::{Target, TenantName};
 
@@ -15,7 +17,7 @@ pub(super) struct DeniedFlowWithContainers<'s> {
     /// The container whose list has noted it, if that still has the address.
     pub owner: Option<&'s AttachmentWithAccessLists>,
     pub owner_name: String,
-    pub peer: FlowPeer,
+    pub peer: FlowClientOrDestination,
     pub peer_name: String,
     /// The client, if it is a container of the tenant.
     pub client: Option<&'s AttachmentWithAccessLists>,
@@ -41,8 +43,8 @@ impl DeniedFlowWithContainers<'_> {
     /// The addresses of the client and of the destination.
     pub fn source_and_destination(&self) -> (IpAddr, Option<IpAddr>) {
         match &self.peer {
-            FlowPeer::Client(client) => (client.address, Some(self.pair.own)),
-            FlowPeer::Destination(to) => (self.pair.own, to.address),
+            FlowClientOrDestination::Client(client) => (client.address, Some(self.pair.own)),
+            FlowClientOrDestination::Destination(to) => (self.pair.own, to.address),
         }
     }
 
@@ -92,8 +94,8 @@ impl CollectedDenyLogs {
         let (peer, peer_name) = match pair.other.clone() {
             LoggedPeer::Member(ip) => (members.client_by_address(tenant, ip), name(ip)),
             LoggedPeer::Outside(ip, zones) => {
-                let peer = FlowPeer::external_client(ip, &zones);
-                let is_host = matches!(&peer, FlowPeer::Client(it) if it.preferred_source() == InboundSource::Host);
+                let peer = FlowClientOrDestination::external_client(ip, &zones);
+                let is_host = matches!(&peer, FlowClientOrDestination::Client(it) if it.preferred_source() == InboundSource::Host);
                 let name = is_host.then(|| InboundSource::Host.to_string());
                 (peer, name.unwrap_or_else(|| ip.to_string()))
             }
@@ -108,7 +110,10 @@ impl CollectedDenyLogs {
                     is_lan,
                 };
                 let name = to.preferred_destinations().first().map(ToString::to_string);
-                (FlowPeer::Destination(to), name.unwrap_or_default())
+                (
+                    FlowClientOrDestination::Destination(to),
+                    name.unwrap_or_default(),
+                )
             }
         };
         let inside = match pair.other {

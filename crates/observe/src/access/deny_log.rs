@@ -91,7 +91,7 @@ impl HostDenyLog {
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut notes = Self {
             version: RECORD_VERSION,
-            probes: probe_log::read_recent(ctx),
+            probes: probe_log::read_recent_trace_probes(ctx),
             ..Self::default()
         };
         let routers = lookup::list_tenants_with_router(ctx)?;
@@ -99,7 +99,7 @@ impl HostDenyLog {
             return Ok(notes);
         }
         let (lan, lookups) = (
-            access::read_host_lan()?,
+            access::read_host_lan_addresses_by_netlink()?,
             lookup_report::query_resolved_and_refused_names(&ctx.state_dir),
         );
         for tenant in routers {
@@ -133,7 +133,7 @@ impl HostDenyLog {
         }
         for record in lookup_report::query_last_owners_of_freed_ips(&ctx.state_dir) {
             if let Some(tenant) = &record.tenant
-                && (ctx.fabric_overlay().is_some() || access::has_table(ctx, tenant)?)
+                && (ctx.fabric_overlay().is_some() || access::router_has_access_table(ctx, tenant)?)
             {
                 notes.ended.push(record);
             }

@@ -24,7 +24,7 @@ use netpipe_context::Context;
 use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_registry::record::decode;
 use netpipe_registry::{host, keys};
-use netpipe_spec::{Target, escape_truncated, find_similar_name};
+use netpipe_spec::{Target, escape_and_truncate, find_similar_name};
 use netpipe_tenants::access::desired::{DENY_LOG_BURST, MAX_DENY_LOG_ENTRIES};
 use netpipe_tenants::mesh;
 use tenant_attachments::TenantAttachmentIndex;
@@ -56,7 +56,7 @@ impl CollectedDenyLogs {
     pub fn collect_from_all_hosts(ctx: &Context) -> Result<Self> {
         let mut survey = Self::from_local_log(ctx, HostDenyLog::read(ctx)?)?;
         if ctx.records.is_offline() {
-            let mut others = mesh::read_hosts(ctx)?
+            let mut others = mesh::read_fabric_hosts(ctx)?
                 .0
                 .into_keys()
                 .collect::<BTreeSet<_>>();
@@ -77,7 +77,7 @@ impl CollectedDenyLogs {
 
     fn add_gap(&mut self, host: &str, why: &str) {
         let host = host.to_owned();
-        let why = format!("host `{}` {why}", escape_truncated(&host));
+        let why = format!("host `{}` {why}", escape_and_truncate(&host));
         self.gaps.push(HostWithIncompleteDenyLog { host, why });
     }
 
@@ -196,7 +196,7 @@ impl CollectedDenyLogs {
             || "see the containers of all hosts: netpipe ls --all-hosts".to_owned(),
             |name| format!("did you mean `{name}`?"),
         );
-        let word = escape_truncated(&word);
+        let word = escape_and_truncate(&word);
         Err(
             Error::not_found(format!("no tenant has a container or service `{word}`"))
                 .with_hint(hint),

@@ -33,7 +33,7 @@ pub struct SentTraceProbe {
 }
 
 /// The probes that a list may still have noted.
-pub fn read_recent(ctx: &Context) -> Vec<SentTraceProbe> {
+pub fn read_recent_trace_probes(ctx: &Context) -> Vec<SentTraceProbe> {
     let (boot, mut all): (String, Vec<SentTraceProbe>) =
         cache_file::read_json(&ctx.state_dir.join(PROBE_LOG_FILE)).unwrap_or_default();
     // The counters begin anew at a boot.
@@ -44,11 +44,11 @@ pub fn read_recent(ctx: &Context) -> Vec<SentTraceProbe> {
     all
 }
 
-pub fn append(ctx: &Context, new: Vec<SentTraceProbe>) {
+pub fn append_sent_trace_probes(ctx: &Context, new: Vec<SentTraceProbe>) {
     if new.is_empty() {
         return;
     }
-    let mut all = read_recent(ctx);
+    let mut all = read_recent_trace_probes(ctx);
     all.extend(new);
     let newest = &all[all.len().saturating_sub(MAX_LOGGED_PROBES)..];
     let boot = ctx.boot_id().unwrap_or_default();

@@ -6,7 +6,9 @@ use serde::Serialize;
 
 use super::CollectedDenyLogs;
 use super::denied_flow::DeniedFlowWithContainers;
-use super::tenant_attachments::{AccessVerdict, AttachmentWithAccessLists, FlowPeer};
+use super::tenant_attachments::{
+    AccessVerdict, AttachmentWithAccessLists, FlowClientOrDestination,
+};
 use netpipe_spec::access::{
     AccessList, ListExtensionPrecision, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficProtocolPort,
 };
@@ -68,7 +70,7 @@ impl CollectedDenyLogs {
                 all.extend(
                     firsts
                         .into_values()
-                        .filter_map(|first| suggest_for_service(first, members, seen)),
+                        .filter_map(|first| suggest_access_lists_for_service(first, members, seen)),
                 );
             }
         }
@@ -76,7 +78,7 @@ impl CollectedDenyLogs {
     }
 }
 
-fn suggest_for_service(
+fn suggest_access_lists_for_service(
     first: &AttachmentWithAccessLists,
     members: &[&AttachmentWithAccessLists],
     seen: &[DeniedFlowWithContainers<'_>],
@@ -94,15 +96,15 @@ fn suggest_for_service(
     let (mut clients, mut destinations) = (Vec::new(), Vec::new());
     for one in seen.iter().filter(|one| should_suggest_flow(one)) {
         match &one.peer {
-            FlowPeer::Client(client) => clients.push((client, one.pair.traffic)),
-            FlowPeer::Destination(to) => destinations.push((to, one.pair.traffic)),
+            FlowClientOrDestination::Client(client) => clients.push((client, one.pair.traffic)),
+            FlowClientOrDestination::Destination(to) => destinations.push((to, one.pair.traffic)),
         }
     }
     let (inbound, in_fit) = inbound.map(|list| list.extended_to_allow(&clients)).unzip();
     let (outbound, out_fit) = outbound
         .map(|list| list.extended_to_allow(&destinations))
         .unzip();
-    let mut notes = format_review_notes(seen);
+    let mut notes = format_suggestion_caveats(seen);
     for (list, fit) in [
         (AccessDirection::In, in_fit),
         (AccessDirection::Out, out_fit),
@@ -159,7 +161,7 @@ fn should_suggest_flow(seen: &DeniedFlowWithContainers<'_>) -> bool {
         && !seen.pair.is_searched
 }
 
-fn format_review_notes(seen: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
+fn format_suggestion_caveats(seen: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
     let (taken, left_out): (Vec<_>, Vec<_>) = seen.iter().partition(|one| should_suggest_flow(one));
     // Any entry for the same end allows its lookups, and the pings of a client.
     let with_ports = taken.iter().filter(|it| it.pair.traffic.ports().is_some());

@@ -13,7 +13,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::reservation_note::ReservationNote;
 use netpipe_spec::access::{InboundClient, InboundSource, OutboundPeer, TrafficProtocolPort};
 use netpipe_spec::{
-    InboundList, OutboundList, Target, TenantName, escape_truncated, join_with_commas,
+    InboundList, OutboundList, Target, TenantName, escape_and_truncate, join_with_commas,
 };
 use netpipe_tenants::access::desired::{AccessDirection, HostLanAddresses};
 
@@ -64,12 +64,12 @@ impl ExternalClientZone {
 
 /// The other end of a connection, seen from the container whose list judges it.
 #[derive(Debug, Clone)]
-pub enum FlowPeer {
+pub enum FlowClientOrDestination {
     Client(InboundClient),
     Destination(OutboundPeer),
 }
 
-impl FlowPeer {
+impl FlowClientOrDestination {
     /// A client at a published port. All of the host's containers share the address of an uplink there, so an entry
     /// with that address would be no narrower than it seems.
     pub fn external_client(address: IpAddr, zones: &[ExternalClientZone]) -> Self {
@@ -155,15 +155,19 @@ impl AttachmentWithAccessLists {
             || name.len() >= 12 && id.starts_with(name.as_str())
     }
 
-    pub fn verdict_for(&self, peer: &FlowPeer, traffic: TrafficProtocolPort) -> AccessVerdict {
+    pub fn verdict_for(
+        &self,
+        peer: &FlowClientOrDestination,
+        traffic: TrafficProtocolPort,
+    ) -> AccessVerdict {
         let found = match peer {
-            FlowPeer::Client(client) => (self.inbound.as_ref()).map(|list| {
+            FlowClientOrDestination::Client(client) => (self.inbound.as_ref()).map(|list| {
                 (
                     list.find_allowing_entry(client, traffic).is_some(),
                     list.watch,
                 )
             }),
-            FlowPeer::Destination(to) => (self.outbound.as_ref())
+            FlowClientOrDestination::Destination(to) => (self.outbound.as_ref())
                 .map(|list| (list.find_allowing_entry(to, traffic).is_some(), list.watch)),
         };
         match found {
@@ -203,7 +207,11 @@ impl AttachmentWithAccessLists {
     /// `PROJECT-SERVICE`, or `host@NAME`.
     fn qualified_label(&self) -> Option<String> {
         if self.record.is_host_target() {
-            return Some(format!("{}@{}", self.label, escape_truncated(self.host())));
+            return Some(format!(
+                "{}@{}",
+                self.label,
+                escape_and_truncate(self.host())
+            ));
         }
         self.record
             .compose_project_and_service()
@@ -347,7 +355,11 @@ impl TenantAttachmentIndex {
     }
 
     /// A client inside the tenant.
-    pub fn client_by_address(&self, tenant: &TenantName, address: IpAddr) -> FlowPeer {
+    pub fn client_by_address(
+        &self,
+        tenant: &TenantName,
+        address: IpAddr,
+    ) -> FlowClientOrDestination {
         let mut known_as = match self.find_by_address(tenant, address) {
             Some(member) => member.inbound_source_names(),
             None => Vec::from_iter(
@@ -360,7 +372,7 @@ impl TenantAttachmentIndex {
         }
         let network = self.served.find_by_address(tenant, address);
         known_as.extend(network.map(|it| InboundSource::Network(it.name.clone())));
-        FlowPeer::Client(InboundClient { address, known_as })
+        FlowClientOrDestination::Client(InboundClient { address, known_as })
     }
 
     pub fn tenants(&self) -> BTreeSet<&TenantName> {

@@ -11,7 +11,7 @@ use netpipe_sys::{kernel_module, module_blacklist};
 
 /// Returns one check for each kind, probed in a temporary network namespace.
 pub fn probe_links_and_qdiscs(used: &UsedKernelFeatures) -> Vec<Finding> {
-    match netns::create().and_then(ScratchNetns::open) {
+    match netns::create_unnamed().and_then(ScratchNetns::open) {
         Ok(mut scratch) => {
             let links = KernelLinkFeature::ALL.map(|one| {
                 probe_link_kind(one, &mut scratch).hidden_unless_used(used.uses_link_kind(one))
@@ -166,7 +166,8 @@ pub fn probe_required_nftables() -> Finding {
         let mut parts = now.iter().filter(|_| !later.contains(&NftFeature::Tables));
         parts.find_map(|part| Some((*part, part.create_test_table().err()?)))
     };
-    let scratch = netns::create().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
+    let scratch =
+        netns::create_unnamed().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
     match scratch.and_then(|scratch| scratch.run_inside(first_refused)) {
         // The check of the scratch namespace says why.
         Err(_) => Finding::info(TENANTS_CHECK_LABEL, "not tried"),
@@ -214,7 +215,8 @@ pub fn probe_optional_nftables() -> Vec<Finding> {
         let parts = NftFeature::OPTIONAL.into_iter().filter(|_| has_tables);
         parts.filter_map(refused).collect()
     };
-    let scratch = netns::create().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
+    let scratch =
+        netns::create_unnamed().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
     scratch
         .and_then(|it| it.run_inside(all))
         .unwrap_or_default()

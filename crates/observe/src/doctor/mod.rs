@@ -30,7 +30,7 @@ pub fn run_all_checks(
     let store = store::check_readable(ctx).always_shown();
     let used = (store.status == FindingStatus::Ok).then(|| UsedKernelFeatures::read(ctx).ok());
     let used = used.flatten().unwrap_or_default();
-    let mut all = host_kernel::check_capabilities();
+    let mut all = host_kernel::check_process_capabilities();
     all.extend(kernel_features::probe_links_and_qdiscs(&used));
     all.push(kernel_features::probe_required_nftables());
     let guards = kernel_features::probe_optional_nftables().into_iter();

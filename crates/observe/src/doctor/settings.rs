@@ -37,7 +37,7 @@ pub fn setting_and_permission_findings(
         };
         let Some(value) = value
             .as_ref()
-            .map(format_value)
+            .map(format_setting_value)
             .or_else(|| default_of_global_option(ctx, key))
         else {
             continue;
@@ -56,9 +56,13 @@ pub fn setting_and_permission_findings(
     all
 }
 
-fn format_value(value: &Value) -> String {
+fn format_setting_value(value: &Value) -> String {
     match value {
-        Value::Array(all) => all.iter().map(format_value).collect::<Vec<_>>().join(","),
+        Value::Array(all) => all
+            .iter()
+            .map(format_setting_value)
+            .collect::<Vec<_>>()
+            .join(","),
         Value::String(text) => text.escape_debug().to_string(),
         other => other.to_string(),
     }

@@ -17,10 +17,15 @@ use netpipe_registry::fabric::{self, FabricHosts, LastBackupRecord};
 use netpipe_registry::keys;
 use netpipe_registry::trust::CaRecord;
 use netpipe_spec::join_with_commas;
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::ConvergeComponentId;
 
-pub(super) fn host_finding(code: FindingCode, host: &str, what: &str, hint: &str) -> Finding {
+pub(super) fn new_finding_for_host(
+    code: FindingCode,
+    host: &str,
+    what: &str,
+    hint: &str,
+) -> Finding {
     let found = code.finding("", what).with_check_name("fabric");
     found.with_default_host(host).with_fix(hint)
 }
@@ -36,7 +41,7 @@ pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Fin
     let fault = |host: String| {
         let what = "it was removed, but the store still has it";
         let hint = format!("on a manager: netpipe host del {host} --force");
-        host_finding(FindingCode::HostRemoved, &host, what, &hint)
+        new_finding_for_host(FindingCode::HostRemoved, &host, what, &hint)
     };
     Ok(hosts.into_keys().map(fault).collect())
 }
@@ -66,7 +71,10 @@ impl LatestBackupTimes {
 }
 
 /// Warns if the loss of one disk would end the fabric, and if this manager's daily backups have stopped.
-pub fn backup_warnings(ctx: &Context, own: &FabricMembership) -> Result<Vec<Finding>> {
+pub fn missing_or_stale_backup_findings(
+    ctx: &Context,
+    own: &FabricMembership,
+) -> Result<Vec<Finding>> {
     const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
     let mut all = Vec::new();
     if ctx.records.is_offline() {
@@ -195,7 +203,7 @@ fn diagnose_store_outage(
     let try_manager = |ip: IpAddr| {
         let host = (hosts.iter()).find(|it| it.address == ip || it.this_host && ip.is_loopback());
         let is_up = host.and_then(|it| it.probe).map(|it| it.small);
-        let tcp = (is_up != Some(false)).then(|| ping::probe_tcp_port((ip, port).into()));
+        let tcp = (is_up != Some(false)).then(|| reachability::probe_tcp_port((ip, port).into()));
         (ip, host.map_or("a manager", |it| &it.name), is_up, tcp)
     };
     let all = Vec::from_iter(own.manager_addresses().into_iter().map(try_manager));
@@ -231,14 +239,14 @@ fn diagnose_store_outage(
     (code, what, fix)
 }
 
-pub(super) fn find_local_faults(
+pub(super) fn find_own_host_and_store_faults(
     ctx: &Context,
     own: &FabricMembership,
     hosts: &[FabricHostStatus],
 ) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
     let mut add =
-        |code, what: &str, hint: &str| all.push(host_finding(code, &own.name, what, hint));
+        |code, what: &str, hint: &str| all.push(new_finding_for_host(code, &own.name, what, hint));
     let held = links::list_addresses(&mut ctx.open_host_netlink()?)?;
     if held.iter().all(|held| held.ip.ip() != own.local) {
         let what = format!("this host waits for its address {}", own.local);
@@ -279,9 +287,10 @@ pub(super) fn find_local_faults(
     }
     if agent::running_pid(&ctx.state_dir).is_none() {
         add(FindingCode::AgentDown, NO_AGENT_MESSAGE, START_AGENT_HINT);
-        if let Some(line) = netpipe_tenants::plan_convergence(ctx, &ConvergeComponentId::Hub)?
-            .into_descriptions()
-            .first()
+        if let Some(line) =
+            netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Hub)?
+                .into_descriptions()
+                .first()
         {
             let what = format!("the hub is not as it should be: {line}");
             add(FindingCode::LinkDiffers, &what, "netpipe check --repair");
@@ -308,7 +317,7 @@ pub fn packet_loss_finding(host: &FabricHostStatus) -> Option<Finding> {
         .filter(|lost| *lost >= LOSS_THRESHOLD_PERCENT)?;
     let what = format!("{lost} % of the packets through the tunnel are lost");
     let hint = format!("test the network between the hosts: ping {}", host.address);
-    Some(host_finding(
+    Some(new_finding_for_host(
         FindingCode::PacketsLost,
         &host.name,
         &what,
@@ -317,7 +326,10 @@ pub fn packet_loss_finding(host: &FabricHostStatus) -> Option<Finding> {
 }
 
 /// What is wrong with another host, and what helps.
-pub fn diagnose_host(own: &LocalOverlayConfig, host: &FabricHostStatus) -> Option<Finding> {
+pub fn explain_fault_in_host_status(
+    own: &LocalOverlayConfig,
+    host: &FabricHostStatus,
+) -> Option<Finding> {
     let (name, address) = (&host.name, host.address);
     let packets = match own.port.zip(host.port) {
         None => "IP protocol 47 (GRE)".into(),
@@ -377,5 +389,5 @@ pub fn diagnose_host(own: &LocalOverlayConfig, host: &FabricHostStatus) -> Optio
             FindingCode::StoreLags.replaced_if(host.agent == Some(false), FindingCode::AgentDown)
         }
     };
-    Some(host_finding(code, name, &what, &hint))
+    Some(new_finding_for_host(code, name, &what, &hint))
 }

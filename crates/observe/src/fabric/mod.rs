@@ -4,8 +4,8 @@ mod faults;
 mod settle;
 
 pub use faults::{
-    LatestBackupTimes, NO_AGENT_MESSAGE, START_MEMBERS_HINT, diagnose_host, packet_loss_finding,
-    probe_store_and_explain_tls_failure,
+    LatestBackupTimes, NO_AGENT_MESSAGE, START_MEMBERS_HINT, explain_fault_in_host_status,
+    packet_loss_finding, probe_store_and_explain_tls_failure,
 };
 pub use settle::{
     VOTER_PROMOTION_TIMEOUT, is_store_restore_or_voter_change_recent, shorten_timeout_if_no_quorum,
@@ -25,8 +25,8 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::{NodeRecord, VtepRecord};
 use netpipe_registry::host;
 use netpipe_spec::FabricTransport;
-use netpipe_sys::ping::{self, TcpProbeResult};
-use netpipe_tenants::hub::wireguard_peers::{choose_relay, relay_candidates};
+use netpipe_sys::reachability::{self, TcpProbeResult};
+use netpipe_tenants::hub::wireguard_peers::{choose_relay_between_hosts, relay_candidate_hosts};
 use netpipe_tenants::{drain, lookup, mesh};
 
 /// The hosts that are probed at once.
@@ -125,21 +125,22 @@ impl HostTunnelProbeResult {
 /// Probes one host from the hub, which the calling thread is in.
 fn probe_tunnel_to_host(number: u16, mtu: u32, measures: bool) -> HostTunnelProbeResult {
     let to = names::overlay_next_hop_ip_of_host(number, false);
-    let Some(time) = ping::measure_unfragmented_rtt(to, SMALL_PROBE_BYTES) else {
+    let Some(time) = reachability::measure_unfragmented_rtt(to, SMALL_PROBE_BYTES) else {
         return HostTunnelProbeResult::default();
     };
-    let passes = |size| ping::measure_unfragmented_rtt(to, size).is_some();
+    let passes = |size| reachability::measure_unfragmented_rtt(to, size).is_some();
     let full = passes(mtu);
     HostTunnelProbeResult {
         small: true,
         full,
-        tcp: ping::probe_tcp_port(SocketAddr::new(to, CLOSED_PROBE_PORT))
+        tcp: reachability::probe_tcp_port(SocketAddr::new(to, CLOSED_PROBE_PORT))
             != TcpProbeResult::Silence,
         round_trip_ms: Some((time.as_secs_f64() * 1e6).round() / 1e3),
         lost_percent: (full && measures)
-            .then(|| ping::measure_loss_percent(to, time))
+            .then(|| reachability::measure_loss_percent(to, time))
             .flatten(),
-        largest: (!full && measures).then(|| ping::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes)),
+        largest: (!full && measures)
+            .then(|| reachability::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes)),
     }
 }
 
@@ -167,7 +168,11 @@ fn probe_hosts_in_parallel(
     hub.run_inside(|| hosts.chunks_mut(MAX_PARALLEL_PROBES).for_each(some))
 }
 
-fn host_role(own: &FabricMembership, node: &NodeRecord, vtep: &VtepRecord) -> FabricHostRole {
+fn derive_host_role_from_records(
+    own: &FabricMembership,
+    node: &NodeRecord,
+    vtep: &VtepRecord,
+) -> FabricHostRole {
     match node.manager {
         true if node.member.is_some() && own.fabric.managers.contains(&vtep.address) => {
             FabricHostRole::Voter
@@ -182,20 +187,24 @@ fn list_recorded_hosts(
     ctx: &Context,
     own: &FabricMembership,
 ) -> Result<Vec<(u16, FabricHostStatus)>> {
-    let (all, overlay) = (mesh::read_hosts(ctx)?, own.overlay_config());
+    let (all, overlay) = (mesh::read_fabric_hosts(ctx)?, own.overlay_config());
     let agents = (!ctx.records.is_offline())
         .then(|| host::list_running_agents(ctx.records.kv()?))
         .transpose()?;
     let drained = drain::list_drained_hosts(ctx)?;
-    let (own_records, relays) = (overlay.find_own_host_records(&all), relay_candidates(&all));
+    let (own_records, relays) = (
+        overlay.find_own_host_records(&all),
+        relay_candidate_hosts(&all),
+    );
     let host = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
         let (node, vtep) = records;
         let ours = own_records.filter(|_| *name != own.name);
-        let relay = ours
-            .and_then(|ours| all.find_by_key_digest(choose_relay(ours, records, &relays)?.0.key));
+        let relay = ours.and_then(|ours| {
+            all.find_by_key_digest(choose_relay_between_hosts(ours, records, &relays)?.0.key)
+        });
         let host = FabricHostStatus {
             address: vtep.address,
-            role: host_role(own, node, vtep),
+            role: derive_host_role_from_records(own, node, vtep),
             this_host: *name == own.name,
             behind_nat: vtep.behind_nat,
             port: vtep.port.or(own.fabric.port),
@@ -230,7 +239,7 @@ pub fn list_and_probe_hosts(
 
 /// Probes the other hosts, or the first `most` whose agents run. A host that does not answer gets `patience`,
 /// for it may just be hearing of this one.
-pub fn probe_and_collect_status(
+pub fn probe_hosts_and_collect_status(
     ctx: &Context,
     own: &FabricMembership,
     most: Option<usize>,
@@ -250,11 +259,11 @@ pub fn probe_and_collect_status(
     if most.is_none() && !ctx.records.is_offline() {
         probe_which_voters_are_caught_up(ctx, own, &mut hosts);
     }
-    let mut faults = faults::find_local_faults(ctx, own, &hosts)?;
+    let mut faults = faults::find_own_host_and_store_faults(ctx, own, &hosts)?;
     faults.extend(
         hosts
             .iter()
-            .filter_map(|host| diagnose_host(&own.overlay_config(), host)),
+            .filter_map(|host| explain_fault_in_host_status(&own.overlay_config(), host)),
     );
     faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
     // Right after a join, which asks only some hosts, new managers have had no time to vote.
@@ -269,7 +278,8 @@ pub fn probe_and_collect_status(
         own.fabric.peer_port()
     );
     faults.extend(
-        waiting.map(|it| faults::host_finding(FindingCode::StoreLags, &it.name, what, &hint)),
+        waiting
+            .map(|it| faults::new_finding_for_host(FindingCode::StoreLags, &it.name, what, &hint)),
     );
     Ok(FabricStatus {
         transport: own.fabric.transport,
@@ -280,7 +290,7 @@ pub fn probe_and_collect_status(
             .as_ref()
             .map_or(BUILT_IN_STORE_LABEL.into(), |etcd| etcd.urls.clone()),
         store_answers: !ctx.records.is_offline(),
-        warnings: faults::backup_warnings(ctx, own)?,
+        warnings: faults::missing_or_stale_backup_findings(ctx, own)?,
         hosts,
         faults,
     })
@@ -291,7 +301,7 @@ pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
     let all = list_and_probe_hosts(ctx, true, |host| host.agent == Some(true))?;
     let of_tunnel = |host: &FabricHostStatus| match host.probe?.all_passed() {
         true => packet_loss_finding(host),
-        false => diagnose_host(&ctx.fabric_overlay()?, host),
+        false => explain_fault_in_host_status(&ctx.fabric_overlay()?, host),
     };
     Ok(all.iter().filter_map(of_tunnel).collect())
 }

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::{BUILT_IN_STORE_LABEL, FabricHostRole, FabricStatus, probe_and_collect_status};
+use super::{BUILT_IN_STORE_LABEL, FabricHostRole, FabricStatus, probe_hosts_and_collect_status};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
@@ -56,14 +56,14 @@ pub fn wait_for_settled_status(
     reopen: impl Fn() -> Result<Context>,
 ) -> Result<FabricStatus> {
     let deadline = (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
-    let mut found = probe_and_collect_status(ctx, own, None, Duration::ZERO)?;
+    let mut found = probe_hosts_and_collect_status(ctx, own, None, Duration::ZERO)?;
     while !found.faults.is_empty()
         && is_store_restore_or_voter_change_recent(ctx, &found)
         && deadline.sleep_before_retry()?
     {
         let ctx = reopen()?;
         let Some(own) = &ctx.membership else { break };
-        found = probe_and_collect_status(&ctx, own, None, Duration::ZERO)?;
+        found = probe_hosts_and_collect_status(&ctx, own, None, Duration::ZERO)?;
     }
     Ok(found)
 }

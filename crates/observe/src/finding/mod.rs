@@ -9,7 +9,7 @@ use serde_json::json;
 
 use codes::{FINDING_CODE_RULES, FindingCodeDefinition, Severity};
 use netpipe_base::{Error, Result};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -151,7 +151,7 @@ impl Finding {
     /// The detail, for a reader on the host `own`.
     pub fn detail_with_remote_host(&self, own: &str) -> String {
         match self.host.as_deref().filter(|host| *host != own) {
-            Some(host) => format!("host `{}`: {}", escape_truncated(host), self.detail),
+            Some(host) => format!("host `{}`: {}", escape_and_truncate(host), self.detail),
             None => self.detail.clone(),
         }
     }

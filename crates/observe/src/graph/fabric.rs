@@ -7,7 +7,10 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_tenants::lookup::open_fabric_hub_netns;
 
-pub(super) fn add_to_graph(ctx: &Context, draft: &mut GraphBuilder<'_>) -> Result<()> {
+pub(super) fn probe_hosts_and_add_to_graph(
+    ctx: &Context,
+    draft: &mut GraphBuilder<'_>,
+) -> Result<()> {
     let Some(overlay) = ctx.fabric_overlay() else {
         return Ok(());
     };

@@ -64,7 +64,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
             ctx.warn(broken.to_string());
         }
     }
-    routers::add_to_graph(ctx, &mut draft);
+    routers::add_routers_and_uplinks(ctx, &mut draft);
     services
         .all
         .iter()
@@ -73,9 +73,9 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         .ports
         .iter()
         .for_each(|port| draft.add_bridge_port_edge(port));
-    let ends = tunnels::list_ends(ctx, everything.tunnels)?;
-    tunnels::add_to_graph(&mut draft, &ends);
-    fabric::add_to_graph(ctx, &mut draft)?;
+    let ends = tunnels::list_ends_of_all_hosts(ctx, everything.tunnels)?;
+    tunnels::add_tunnel_nodes_and_edges(&mut draft, &ends);
+    fabric::probe_hosts_and_add_to_graph(ctx, &mut draft)?;
     for bridge in &bridges {
         let id = format!("bridge:{}/{}", ctx.host, bridge.link.name);
         if let Some(node) = draft.node_mut(NodeKind::Bridge, &id) {

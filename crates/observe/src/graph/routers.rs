@@ -12,7 +12,7 @@ use netpipe_spec::LinkKind;
 use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 
 /// Adds the served networks of this host, also those without containers.
-pub(super) fn add_to_graph(ctx: &Context, draft: &mut GraphBuilder<'_>) {
+pub(super) fn add_routers_and_uplinks(ctx: &Context, draft: &mut GraphBuilder<'_>) {
     let (here, served) = (draft.here, draft.served);
     for tenant in served.tenants() {
         let state = match open_router_netns(ctx, tenant) {

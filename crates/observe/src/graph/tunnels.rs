@@ -86,9 +86,12 @@ impl GraphTunnelEnd {
 }
 
 /// All tunnel ends: this host's with their kernel state, other hosts' as recorded.
-pub(super) fn list_ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<GraphTunnelEnd>> {
+pub(super) fn list_ends_of_all_hosts(
+    ctx: &Context,
+    recorded: Vec<TunnelRecord>,
+) -> Result<Vec<GraphTunnelEnd>> {
     let mut ends = Vec::new();
-    let own = tunnel::list_records(ctx)?;
+    let own = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
     for listed in tunnel::list_recorded_and_foreign(ctx)? {
         let of_port = listed.port.as_ref().map(|port| port.error.is_none());
         let state = match listed.found.as_ref().map(|found| found.link.up).or(of_port) {
@@ -125,7 +128,7 @@ fn add_end_to_graph(draft: &mut GraphBuilder<'_>, end: &GraphTunnelEnd) {
 }
 
 /// Adds the tunnels with the edges to their bridges and remote ends.
-pub(super) fn add_to_graph(draft: &mut GraphBuilder<'_>, ends: &[GraphTunnelEnd]) {
+pub(super) fn add_tunnel_nodes_and_edges(draft: &mut GraphBuilder<'_>, ends: &[GraphTunnelEnd]) {
     ends.iter().for_each(|end| add_end_to_graph(draft, end));
     for (at, end) in ends.iter().enumerate() {
         for remote in end.remote_addresses() {

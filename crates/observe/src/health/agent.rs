@@ -9,7 +9,7 @@ use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsControlRequest, UnrepairedProblemReport};
 use netpipe_host::setup::{SetupPaths, systemd, units::AGENT_UNIT};
 use netpipe_reconcile::ObjectKind;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_tenants::lookup;
 
 /// The agent asks each engine for a second before it answers.
@@ -86,7 +86,7 @@ pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) 
         let thing = pause
             .name
             .as_ref()
-            .map(|it| format!("`{}`", escape_truncated(it)));
+            .map(|it| format!("`{}`", escape_and_truncate(it)));
         let thing = thing.as_deref().unwrap_or("this host");
         let detail = format!("the repairs of {thing} are paused");
         let found = FindingCode::AgentPaused.finding(pause.name.unwrap_or_default(), detail);

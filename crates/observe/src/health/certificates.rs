@@ -8,7 +8,7 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::unix_now_secs;
 use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::{Context, HostGlobalOptions};
-use netpipe_store::certificate::{CertNamesAndExpiry, earliest_expiry, parse_certificates};
+use netpipe_store::certificate::{CertNamesAndExpiry, earliest_expiry, parse_pem_names_and_expiry};
 use netpipe_store::client_config::MemberCertsAndQuota;
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
@@ -31,7 +31,7 @@ impl CertificateFile {
         Self {
             path: path.into(),
             is_ca,
-            contents: parse_certificates(fs::read(path).unwrap_or_default()),
+            contents: parse_pem_names_and_expiry(fs::read(path).unwrap_or_default()),
             remedy: if is_ca { RENEW_CA_HINT } else { RENEW_HINT }.into(),
         }
     }

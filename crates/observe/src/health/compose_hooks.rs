@@ -10,7 +10,10 @@ use netpipe_registry::compose_hooks::{HookTarget, RecordedHook, SidecarRun};
 use netpipe_spec::labels::{compose_project_and_service, is_one_off};
 
 /// Earlier hooks stay in effect after a failed or unfinished run, so no container shows the fault.
-pub(super) fn check_hooks(ctx: &Context, containers: &[ListedContainer]) -> Result<Vec<Finding>> {
+pub(super) fn find_failed_or_unfinished_hooks(
+    ctx: &Context,
+    containers: &[ListedContainer],
+) -> Result<Vec<Finding>> {
     let mut causes = BTreeMap::new();
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
         let is_member = |it: &ListedContainer| {

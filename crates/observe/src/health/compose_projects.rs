@@ -7,7 +7,7 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{escape_truncated, join_with_commas};
+use netpipe_spec::{escape_and_truncate, join_with_commas};
 
 const SEPARATE_TENANTS_HINT: &str =
     "unless that is intended, give each project a network in a tenant of its own";
@@ -58,7 +58,10 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
         }
     }
     let quoted = |all: &BTreeSet<&str>| {
-        join_with_commas(all.iter().map(|it| format!("`{}`", escape_truncated(it))))
+        join_with_commas(
+            all.iter()
+                .map(|it| format!("`{}`", escape_and_truncate(it))),
+        )
     };
     let mut found = Vec::new();
     for (key @ (tenant, name), mut projects) in backers {

@@ -15,7 +15,7 @@ use netpipe_tenants::managed_network::ManagedNetworks;
 const CHECK_NAME: &str = "connections";
 
 /// A host without tenants gets a line only if its table is full.
-pub fn check_table_and_limits(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
     let served = lookup::read_managed_networks(ctx)?;
     let mut all = Vec::from_iter(
         conntrack::read_table_usage().and_then(|usage| check_host_table_usage(usage, &served)),

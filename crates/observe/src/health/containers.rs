@@ -1,6 +1,6 @@
 //! Finds the containers of netpipe's networks that their engine should run, and that cannot serve.
 
-use super::compose_hooks::{check_hooks, list_hook_target_containers};
+use super::compose_hooks::{find_failed_or_unfinished_hooks, list_hook_target_containers};
 use super::listening_ports::probe_and_describe_closed_tcp_port;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::disconnected::{self, TargetMissingItsNetwork};
@@ -28,7 +28,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     let (mut all, mut stopped) = (Vec::new(), Vec::new());
     let containers = engine.list_containers(&[], interrupt)?;
     let hooked = list_hook_target_containers(ctx, &containers)?;
-    all.extend(check_hooks(ctx, &containers)?);
+    all.extend(find_failed_or_unfinished_hooks(ctx, &containers)?);
     for container in containers {
         let ListedContainer { name, status, .. } = &container;
         let target = name.parse::<Target>().ok();

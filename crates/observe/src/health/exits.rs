@@ -7,7 +7,7 @@ use netpipe_tenants::exit::diagnose;
 
 const CHECK_NAME: &str = "exit";
 
-pub fn check_tenant_exits(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
     for report in diagnose::diagnose_exits_on_this_host(ctx, None)? {
         let (tenant, ways) = (report.tenant, report.ways.join(", and "));

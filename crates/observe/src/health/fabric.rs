@@ -4,7 +4,7 @@ use crate::fabric;
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_tenants::{access, address_reuse};
 
 const CHECK_NAME: &str = "fabric";
@@ -18,7 +18,7 @@ pub fn find_old_hosts_and_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>>
     for host in access::validate::find_hosts_on_older_release(ctx)? {
         let detail = format!(
             "host `{}` runs an earlier release of netpipe, which ignores access lists",
-            escape_truncated(&host)
+            escape_and_truncate(&host)
         );
         let found = FindingCode::AgentOutdated
             .finding(host, detail)

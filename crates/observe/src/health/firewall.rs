@@ -73,7 +73,7 @@ fn check_traffic_of_recorded_objects(
         }
     }
     if ctx.membership.is_some() {
-        survey.check_fabric(mesh::read_hosts(ctx)?)?;
+        survey.check_fabric(mesh::read_fabric_hosts(ctx)?)?;
     }
     let served = lookup::read_managed_networks(ctx)?;
     for name in served.networks.keys() {
@@ -87,7 +87,7 @@ fn check_traffic_of_recorded_objects(
         &served,
         &LocalFabricPorts::read_for_host(ctx)?.forwards,
     )?;
-    for tunnel in netpipe_host::tunnel::list_records(ctx)? {
+    for tunnel in netpipe_host::tunnel::list_recorded_and_unrecorded_ovs(ctx)? {
         let name = tunnel.name.as_str();
         survey.check_tunnel(name, &tunnel.encap, &tunnel.peers)?;
         tunnel

@@ -22,7 +22,7 @@ fn missing_capability_impact(capability: Capability) -> (FindingCode, &'static s
     }
 }
 
-pub fn check_capabilities() -> Vec<Finding> {
+pub fn check_process_capabilities() -> Vec<Finding> {
     let held = match capability::read_effective_set() {
         Ok(held) => held,
         Err(error) => {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{InboundList, PortMapping, PortProtocol, join_with_commas};
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::{firewall::L4Protocol, listeners, netns::Netns};
 
 /// The reason why a link's TCP clients are refused. None also if the container has just ended.
@@ -27,7 +27,8 @@ pub fn probe_and_describe_closed_tcp_port(
             .then(|| format!(", only on {}", join_with_commas(open.iter().take(4))));
         let others = others.unwrap_or_default();
         // The container may redirect the port. A connection would appear in its log, so this comes last.
-        let is_refused = ping::probe_tcp_port((own, port).into()) == TcpProbeResult::Refused;
+        let is_refused =
+            reachability::probe_tcp_port((own, port).into()) == TcpProbeResult::Refused;
         is_refused.then(|| format!("does not listen on {own} port {port}, which {role}{others}"))
     };
     let netns = Netns::open(&ctx.find_netns_path(link.netns_cookie)?).ok()?;

@@ -26,7 +26,7 @@ mod tunnels;
 mod uplinks;
 
 pub use debounce::ProblemDebouncer;
-pub use remote_hosts::publish_local_findings;
+pub use remote_hosts::run_checks_and_publish_findings;
 pub use this_host::HealthCheckScope;
 
 use std::collections::BTreeSet;
@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 
 use crate::fabric::{
     FabricStatus, START_MEMBERS_HINT, VOTER_PROMOTION_TIMEOUT,
-    is_store_restore_or_voter_change_recent, probe_and_collect_status,
+    is_store_restore_or_voter_change_recent, probe_hosts_and_collect_status,
     probe_store_and_explain_tls_failure,
 };
 use crate::finding::{Finding, FindingCode};
@@ -63,7 +63,7 @@ impl HealthReport {
         let (settings, interrupt, silent) = (&*ctx.settings, &ctx.interrupt, &OnceLock::new());
         let open = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
         let probe = |own| {
-            let found = probe_and_collect_status(&open()?, own, None, Duration::ZERO)?;
+            let found = probe_hosts_and_collect_status(&open()?, own, None, Duration::ZERO)?;
             let hosts = found.hosts.iter();
             let lost = hosts.filter(|host| host.probe.is_some_and(|it| !it.small));
             silent.get_or_init(|| lost.map(|host| host.name.clone()).collect());
@@ -85,7 +85,7 @@ impl HealthReport {
             let (mut own, services) = check_host_and_shared_state(ctx, places, extent);
 
             let members = inspecting.and_then(|it| it.join().ok()).unwrap_or_default();
-            own.extend(store_capacity::check_capacity(ctx, &members));
+            own.extend(store_capacity::check_quota_usage(ctx, &members));
             own.extend(certificates::check_store_server_expiry(ctx, &members));
             (
                 (own, services),

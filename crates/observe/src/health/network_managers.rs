@@ -15,10 +15,13 @@ pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
         fix: (!advice.commands.is_empty()).then(|| advice.commands.join("\n")),
         ..FindingCode::HostSetup.finding(CHECK_NAME, advice.problem)
     };
-    Ok(collect_config_advice(ctx)?.into_iter().map(check).collect())
+    Ok(collect_advice_to_unmanage_links(ctx)?
+        .into_iter()
+        .map(check)
+        .collect())
 }
 
-fn collect_config_advice(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
+fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
     let registry = ctx.registry()?;
     let (mut all, mut with_addresses) = (Vec::new(), Vec::new());
     let ports = registry.list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
@@ -26,7 +29,8 @@ fn collect_config_advice(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
         all.extend(port::build_network_manager_advice(ctx, &record)?);
         with_addresses.extend(record.moved.is_some().then_some(record.bridge));
     }
-    let bridges = registry.list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+    let bridges =
+        registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     let mut bridges: Vec<_> = bridges.into_iter().flatten().collect();
     bridges
         .retain(|bridge| bridge.records_bridge_itself() && !with_addresses.contains(&bridge.name));
@@ -51,6 +55,6 @@ fn collect_config_advice(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
             .filter(|it| !it.ovs)
             .map(|it| (it.name.as_str(), it.encap.link_kind())),
     );
-    all.extend(network_manager::find_catch_all_config(&own));
+    all.extend(network_manager::advice_for_catch_all_network_file(&own));
     Ok(all)
 }

@@ -17,7 +17,7 @@ use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::setup::SetupPaths;
 use netpipe_registry::host::AgentRecord;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 /// How long a host that no packet reaches is waited for. If only its tunnel is blocked, its answer has the cause.
 const UNREACHABLE_HOST_TIMEOUT: Duration = Duration::from_millis(1400);
@@ -41,7 +41,7 @@ pub(super) fn join_thread<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) ->
 }
 
 /// Writes this host's findings to the store, for the hosts that have asked.
-pub fn publish_local_findings(ctx: &Context) -> Result<()> {
+pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
     let (settings, interrupt) = (&*ctx.settings, &ctx.interrupt);
     let probe = || {
         fabric::find_tunnel_faults(
@@ -140,8 +140,11 @@ impl HealthResponses {
                     uncoded.for_each(|it| it.subject.insert_str(0, &it.check));
                     for mut it in answer.tunnels {
                         it.subject = it.host.take().unwrap_or_default();
-                        it.detail =
-                            format!("to host `{}`, {}", escape_truncated(&it.subject), it.detail);
+                        it.detail = format!(
+                            "to host `{}`, {}",
+                            escape_and_truncate(&it.subject),
+                            it.detail
+                        );
                         if it.subject != own && !is_known(&it.subject) && !is_known(&host) {
                             found.push(it);
                         }
@@ -169,7 +172,7 @@ impl HealthResponses {
                     {
                         own.to_string()
                     }
-                    remedy => format!("on {}: {remedy}", escape_truncated(&host)),
+                    remedy => format!("on {}: {remedy}", escape_and_truncate(&host)),
                 }),
                 // This host still works.
                 status: FindingStatus::Warn,

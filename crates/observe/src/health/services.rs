@@ -7,20 +7,20 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::BackendState;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 const CHECK_NAME: &str = "services";
 const START_CONTAINERS_HINT: &str = "start its containers, or remove the service: netpipe gc";
 
 /// A store without services and drains gives no line.
 pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Finding> {
-    let mut all = Vec::from_iter(services.all.iter().flat_map(check_service_backends));
+    let mut all = Vec::from_iter(services.all.iter().flat_map(failed_backend_findings));
     if all.is_empty() && !services.all.is_empty() {
         let detail = "every service has a healthy backend";
         all.push(Finding::ok(CHECK_NAME, detail).always_shown());
     }
     for host in &services.drained {
-        let host = escape_truncated(host);
+        let host = escape_and_truncate(host);
         let detail = format!("host `{host}` is drained: its backends get no new connections");
         let fix = format!("when its maintenance is over: netpipe host drain {host} --undo");
         all.push(FindingCode::HostDrained.finding(host, detail).with_fix(fix));
@@ -57,9 +57,10 @@ pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
 
 /// The service if it has no healthy backend, or else each backend that has failed. If a backend has stopped, only its own
 /// host can tell whether a person has done that.
-fn check_service_backends(service: &ServiceView) -> Vec<Finding> {
+fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     let (name, tenant, backends) = (&service.name, &service.tenant, &service.backends);
-    let advise = |one: &BackendView| match (escape_truncated(&one.host), &one.target, one.state) {
+    let advise = |one: &BackendView| match (escape_and_truncate(&one.host), &one.target, one.state)
+    {
         (host, it, BackendState::Unhealthy) => {
             Some(format!("on {host}, {}", failed_health_check_hint(it)))
         }

@@ -19,7 +19,11 @@ const SETUP_HINT: &str = "netpipe setup";
 const DEVICES_CHECK_NAME: &str = "engine devices";
 
 /// `answers` is false if the engine did not respond, which saves a second timeout.
-pub fn check_installation(ctx: &Context, places: &SetupPaths, answers: bool) -> Vec<Finding> {
+pub fn check_installed_hooks_and_units(
+    ctx: &Context,
+    places: &SetupPaths,
+    answers: bool,
+) -> Vec<Finding> {
     let mut all = vec![
         check_cdi_file_is_current(
             ctx,
@@ -45,7 +49,7 @@ pub fn check_installation(ctx: &Context, places: &SetupPaths, answers: bool) -> 
         }
         Ok(engine) => {
             all.push(check_engine_reads_cdi(&engine, places));
-            all.extend(check_docker_runtime(&engine));
+            all.extend(check_netpipe_runtime_in_docker(&engine));
         }
         Err(error) => {
             all.push(FindingCode::HostSetup.finding_from_error(DEVICES_CHECK_NAME, &error));
@@ -57,7 +61,7 @@ pub fn check_installation(ctx: &Context, places: &SetupPaths, answers: bool) -> 
 /// Checks that the file and the program that it names exist.
 fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
     let shown = path.display();
-    match setup::read_configured_program(path) {
+    match setup::read_program_path_from_hook_or_unit(path) {
         Ok(None) => Finding::info(name, format!("there is no {shown}")).with_fix(SETUP_HINT),
         Ok(Some(_)) if !files::is_writable_only_by_owner(path) => FindingCode::HostSetup
             .finding(name, format!("other users can write {shown}"))
@@ -177,7 +181,7 @@ fn check_engine_reads_cdi(engine: &EngineInfo, places: &SetupPaths) -> Finding {
 }
 
 /// Checks that netpipe's runtime is configured in Docker and can be run. Podman needs none.
-fn check_docker_runtime(engine: &EngineInfo) -> Option<Finding> {
+fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
     if engine.is_podman() {
         return None;
     }

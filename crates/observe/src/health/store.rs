@@ -25,7 +25,7 @@ pub fn check_readable(ctx: &Context) -> Finding {
 }
 
 /// Checks that the state directory is writable and has space. It has the store, or the copy of this host's records.
-pub fn check_state_dir(state_dir: &Path) -> Vec<Finding> {
+pub fn check_state_dir_access_and_space(state_dir: &Path) -> Vec<Finding> {
     let existing = nearest_existing_ancestor(state_dir);
     vec![
         check_state_dir_writable(state_dir, existing),
@@ -127,7 +127,9 @@ fn check_free_disk_space(existing: &Path) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::{check_embedded_store, check_state_dir, nearest_existing_ancestor};
+    use super::{
+        check_embedded_store, check_state_dir_access_and_space, nearest_existing_ancestor,
+    };
     use crate::finding::FindingStatus;
     use std::path::Path;
 
@@ -137,7 +139,10 @@ mod tests {
         let state = dir.path().join("a/b");
         assert_eq!(nearest_existing_ancestor(&state), dir.path());
         assert_eq!(check_embedded_store(&state).status, FindingStatus::Info);
-        assert_eq!(check_state_dir(&state)[0].status, FindingStatus::Ok);
+        assert_eq!(
+            check_state_dir_access_and_space(&state)[0].status,
+            FindingStatus::Ok
+        );
         assert!(!state.exists());
     }
 
@@ -151,7 +156,7 @@ mod tests {
     #[test]
     fn a_directory_that_cannot_be_written_is_bad() {
         assert_eq!(
-            check_state_dir(Path::new("/proc/sys/nope"))[0].status,
+            check_state_dir_access_and_space(Path::new("/proc/sys/nope"))[0].status,
             FindingStatus::Bad
         );
     }

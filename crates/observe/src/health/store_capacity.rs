@@ -9,7 +9,7 @@ use netpipe_store::{RangeRequest, format_free_space_commands};
 
 const NEARLY_FULL_PERCENT: f64 = 80.0;
 
-pub fn check_capacity(ctx: &Context, members: &[MemberCertsAndQuota]) -> Option<Finding> {
+pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Option<Finding> {
     let remote = ctx.records.shared_store_config()?;
     let usages = members.iter().filter_map(|member| member.usage);
     let percent = usages

@@ -39,12 +39,12 @@ pub fn run_all_checks(
 ) -> Vec<Finding> {
     let is_online = has_store && !ctx.records.is_offline();
     let compares = has_store && extent != HealthCheckScope::WithoutRecords;
-    let mut all = store::check_state_dir(&ctx.state_dir);
+    let mut all = store::check_state_dir_access_and_space(&ctx.state_dir);
     all.extend(certificates::check_file_expiry(ctx));
-    let (engine, scope) = check_container_engine(ctx);
+    let (engine, scope) = check_engine_responds(ctx);
     let answers = engine.status == FindingStatus::Ok;
     all.push(engine.always_shown());
-    all.extend(setup::check_installation(ctx, places, answers));
+    all.extend(setup::check_installed_hooks_and_units(ctx, places, answers));
     all.extend(agent::check_agent_and_dns(ctx, places, has_store));
     let has_containers = answers && has_store;
     if has_containers {
@@ -75,7 +75,7 @@ pub fn run_all_checks(
         compares,
         tunnels::find_tunnel_faults_and_unrecorded_vlans,
     );
-    run("exit", compares, exits::check_tenant_exits);
+    run("exit", compares, exits::check_tenant_exits_usable);
     run(
         "ports",
         compares,
@@ -111,8 +111,16 @@ pub fn run_all_checks(
         has_store,
         network_managers::check_for_interference,
     );
-    run("uplinks", has_store, uplinks::check_routing_conflicts);
-    run("connections", has_store, conntrack::check_table_and_limits);
+    run(
+        "uplinks",
+        has_store,
+        uplinks::check_snat_range_route_conflicts,
+    );
+    run(
+        "connections",
+        has_store,
+        conntrack::check_table_and_tenant_limits,
+    );
     run(
         "discovery",
         is_online,
@@ -120,7 +128,7 @@ pub fn run_all_checks(
     );
     let firewall = firewall::find_blocked_traffic(ctx, has_store);
     all.extend(Finding::from_check_result("firewall", firewall));
-    all.push(check_ovs(ctx));
+    all.push(check_ovsdb_and_datapaths(ctx));
     all.extend(
         host_kernel::check_rp_filter_and_forwarding()
             .into_iter()
@@ -138,7 +146,7 @@ fn check_records_against_kernel(
     known: &[Finding],
 ) -> Result<Vec<Finding>> {
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
-    for one in netpipe_reconcile::check_or_repair(ctx, scope, false, |_, _| {})? {
+    for one in netpipe_reconcile::check_or_repair_scope(ctx, scope, false, |_, _| {})? {
         let (is_passing, label, diff) = (
             one.is_docker_starting_or_stopping(),
             one.object.label(),
@@ -179,7 +187,7 @@ fn check_records_against_kernel(
 }
 
 /// The engine's finding, and the records that can be compared without waking or awaiting it.
-fn check_container_engine(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
+fn check_engine_responds(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
     // Podman needs no socket, and targets such as netns:NAME need no engine.
     let is_optional = !systemd::is_init_system() || !Path::new(DOCKER_ENABLED_SYMLINK).exists();
     let absent = FindingCode::EngineDown.replaced_if(is_optional, FindingCode::EngineAbsent);
@@ -220,7 +228,7 @@ fn query_engine_version(socket: String) -> Option<Result<String>> {
 const OVS_CHECK_NAME: &str = "Open vSwitch";
 
 /// Checks that Open vSwitch's database answers, and lists its datapath types.
-fn check_ovs(ctx: &Context) -> Finding {
+fn check_ovsdb_and_datapaths(ctx: &Context) -> Finding {
     if !ctx.has_ovs() {
         let detail = format!("none at `{}`", ctx.ovsdb_address());
         return Finding::info(OVS_CHECK_NAME, detail);

@@ -20,7 +20,7 @@ const MAX_PARALLEL_PROBES: usize = 64;
 
 pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
-    if !tunnel::list_records(ctx)?.is_empty() {
+    if !tunnel::list_recorded_and_unrecorded_ovs(ctx)?.is_empty() {
         all = probe_for_loops_and_broken_tunnels(ctx, &TunnelAndBridgeSnapshot::read(ctx)?);
     }
     // The remotes of a tunnel, and the tunnels of a bridge, may share a fault.
@@ -39,7 +39,7 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
         found.with_check_name("tunnels").with_fix(it.hint)
     };
     let mut all = Vec::from_iter(all.into_iter().map(convert));
-    for (bridge, port, lost) in vlan::list_unrecorded(ctx)? {
+    for (bridge, port, lost) in vlan::list_unrecorded_port_vlans(ctx)? {
         for (ids, option) in [(lost.tagged, ""), (lost.untagged, " --untagged")] {
             let what = format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
             let hint = format!("netpipe vlan add {bridge} {port} {ids}{option}");

@@ -20,7 +20,7 @@ const CHECK_NAME: &str = "uplinks";
 /// A route to a wider range than this is unlikely to have a machine at a tenant's address.
 const MIN_CONFLICT_PREFIX_LEN: u8 = 16;
 
-pub fn check_routing_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     let served = &lookup::read_managed_networks(ctx)?;
     if !served.nat_config().has_ipv4_tenant_uplinks() {
         return Ok(Vec::new());

@@ -11,7 +11,7 @@ use netpipe_tenants::access;
 use netpipe_tenants::access::desired::AccessDirection;
 
 /// Writes nothing on a host without lists.
-pub(super) fn append_metrics(
+pub(super) fn append_access_list_metrics(
     ctx: &Context,
     served: &TenantAndNatNetworkList,
     attachments: &[(MetricLabels, &ListedAttachment)],

@@ -20,14 +20,14 @@ use netpipe_sys::procfile::OpenFileCache;
 
 /// Renders the current metrics. An unreadable part is left out with a warning. `files` lets a
 /// repeated caller keep the kernel's files open between scrapes.
-pub fn render_all(
+pub fn collect_as_prometheus_text(
     ctx: &Context,
     files: &Arc<OpenFileCache>,
     with_cadvisor: bool,
 ) -> Result<String> {
     let stats = StatsSampler::without_rates(ctx, files)?.sample()?;
     let mut text = MetricsTextBuilder::default();
-    native::append_metrics(ctx, &stats, &mut text);
+    native::append_all_netpipe_metrics(ctx, &stats, &mut text);
     if with_cadvisor {
         cadvisor::append_metrics(&stats, files, &mut text)?;
     }

@@ -9,7 +9,7 @@ use crate::list;
 use crate::stats::{InterfaceStats, OneWayTrafficStats, StatsReport};
 use netpipe_base::Result;
 use netpipe_context::{Context, agent, links};
-use netpipe_host::address::unrecorded_use;
+use netpipe_host::address::ip_and_mac_in_use;
 use netpipe_registry::lease::INFINITE_LEASE_SECS;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AddressRange, NetworkSpec, TenantName};
@@ -17,7 +17,11 @@ use netpipe_store::local::STORE_FILE_NAME;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_tenants::ipam::network;
 
-pub(super) fn append_metrics(ctx: &Context, stats: &StatsReport, text: &mut MetricsTextBuilder) {
+pub(super) fn append_all_netpipe_metrics(
+    ctx: &Context,
+    stats: &StatsReport,
+    text: &mut MetricsTextBuilder,
+) {
     let version = MetricLabels::from_pairs(&[("version", env!("CARGO_PKG_VERSION"))]);
     text.write_labelled_gauge("netpipe_build_info", "The version of netpipe.", &version, 1);
     let parts = [
@@ -25,12 +29,12 @@ pub(super) fn append_metrics(ctx: &Context, stats: &StatsReport, text: &mut Metr
         append_address_pool_metrics(ctx, text),
         append_tunnel_up_metric(ctx, text),
         super::fabric::probe_hosts_and_append_metrics(ctx, text),
-        super::services::append_metrics(ctx, text),
+        super::services::append_backend_and_drain_metrics(ctx, text),
     ];
     for error in parts.into_iter().filter_map(Result::err) {
         ctx.warn(error.to_string());
     }
-    append_interface_metrics(stats, text);
+    append_container_traffic_metrics(stats, text);
     append_container_cpu_and_memory(stats, text);
     append_agent_metrics(ctx, text);
     append_store_metrics(ctx, text);
@@ -41,7 +45,7 @@ fn append_attachment_and_tenant_metrics(
     stats: &StatsReport,
     text: &mut MetricsTextBuilder,
 ) -> Result<()> {
-    let all = list::read_kernel_states(ctx, ctx.registry()?.attachments()?.records)?;
+    let all = list::read_attachment_link_states(ctx, ctx.registry()?.attachments()?.records)?;
     let mut states: BTreeMap<&str, u32> = [("active", 0)].into();
     for one in &all {
         *states.entry(one.record.state_label()).or_default() += 1;
@@ -116,7 +120,7 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
         taken.collect()
     })?;
     for ((name, spec), mut taken) in networks.into_iter().zip(taken) {
-        taken.extend(unrecorded_use::list_host_and_gateway_ips(
+        taken.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
@@ -254,7 +258,7 @@ const TRAFFIC_METRICS: [TrafficMetricDef; 4] = [
     ("errors", "Errors in what", |traffic| traffic.errors),
 ];
 
-fn append_interface_metrics(stats: &StatsReport, text: &mut MetricsTextBuilder) {
+fn append_container_traffic_metrics(stats: &StatsReport, text: &mut MetricsTextBuilder) {
     let all = stats.containers.iter().flat_map(|container| {
         let own = container.interfaces.iter();
         own.map(|one: &InterfaceStats| {

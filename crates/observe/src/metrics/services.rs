@@ -7,7 +7,10 @@ use netpipe_registry::service::BackendState;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 
 /// Writes nothing on a host without services and without a drain. It asks no other host.
-pub(super) fn append_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
+pub(super) fn append_backend_and_drain_metrics(
+    ctx: &Context,
+    text: &mut MetricsTextBuilder,
+) -> Result<()> {
     let mut services = AllServicesStatus::read(ctx)?;
     let is_drained = services.drained.contains(&ctx.host);
     if services.all.is_empty() && !is_drained {

@@ -37,7 +37,7 @@ pub(super) fn append_metrics(
 ) -> Result<()> {
     append_published_ports_gauge(attachments, text);
     let served = TenantAndNatNetworkList::read(ctx)?;
-    access::append_metrics(ctx, &served, attachments, text);
+    access::append_access_list_metrics(ctx, &served, attachments, text);
     let all = collect_tenant_metrics(ctx, &served, stats, attachments)?;
     if all.is_empty() {
         return Ok(());

@@ -14,7 +14,7 @@ use netpipe_registry::host;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceId, ServiceWithBackends};
 use netpipe_spec::{
-    NetworkName, PortMapping, PortProtocol, ServiceName, TenantName, escape_truncated,
+    NetworkName, PortMapping, PortProtocol, ServiceName, TenantName, escape_and_truncate,
     find_similar_name,
 };
 use netpipe_tenants::connections::{
@@ -74,7 +74,7 @@ impl AllServicesStatus {
     /// Reads the records, and asks no other host. A store without services costs one small read.
     pub fn read(ctx: &Context) -> Result<Self> {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
-        let unreachable = unreachable_hosts::read(&ctx.state_dir);
+        let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
         let backends = catalog.services.values().flat_map(|it| &it.backends);
         let (mut states, mut own) = (BTreeMap::new(), Vec::new());
         for record in backends {
@@ -85,7 +85,7 @@ impl AllServicesStatus {
             }
         }
         // Without an agent, or after a boot, nobody has recorded that a container is gone.
-        let compared = list::read_kernel_states(ctx, own)?.into_iter();
+        let compared = list::read_attachment_link_states(ctx, own)?.into_iter();
         let gone = compared.filter(|one| one.kernel == KernelLinkState::Missing);
         states.extend(gone.map(|one| (one.record.owner, BackendState::Stopped)));
         let all = catalog.services.into_iter();
@@ -195,7 +195,7 @@ impl AllServicesStatus {
                 None if ctx.records.is_offline() => {}
                 None => ctx.warn(format!(
                     "the agent of host `{}` does not answer, so its connections and ports are unknown",
-                    escape_truncated(&host)
+                    escape_and_truncate(&host)
                 )),
             }
         }

@@ -168,7 +168,7 @@ fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
     groups.into_iter().collect()
 }
 
-fn find_container_sources(
+fn find_container_cgroups_and_procs(
     files: &OpenFileCache,
     wiring: &AttachmentsByTarget,
 ) -> CounterSourcesByContainer {
@@ -203,12 +203,12 @@ fn find_container_sources(
     all
 }
 
-pub(super) fn find_all(
+pub(super) fn find_cgroups_and_namespaces(
     ctx: &Context,
     files: &OpenFileCache,
     wiring: &AttachmentsByTarget,
 ) -> Result<CounterSourcesByContainer> {
-    let mut all = find_container_sources(files, wiring);
+    let mut all = find_container_cgroups_and_procs(files, wiring);
     for target in &wiring.targets {
         let key = target.to_string();
         if matches!(target, Target::Container(_) | Target::Host) || all.contains_key(&key) {

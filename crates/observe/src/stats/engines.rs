@@ -88,7 +88,7 @@ impl EngineContainersAndImages {
 type EngineQueryHandle<'scope> = ScopedJoinHandle<'scope, Result<EngineContainersAndImages>>;
 
 /// Starts a query to each available engine.
-pub(super) fn spawn_container_list_queries<'scope>(
+pub(super) fn spawn_fetch_and_cache_containers<'scope>(
     ctx: &Context,
     scope: &'scope Scope<'scope, '_>,
     with_images: bool,

@@ -75,7 +75,7 @@ fn saved_to_counters(all: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounters>
 }
 
 /// The saved sample, if it is recent.
-pub(super) fn read(ctx: &Context) -> Option<CounterSnapshot> {
+pub(super) fn read_if_recent(ctx: &Context) -> Option<CounterSnapshot> {
     let saved: SavedSample = cache_file::read_json(&sample_file_path(ctx))?;
     let ago = time_since_boot()?.checked_sub(saved.at)?;
     if saved.boot != ctx.boot_id().ok()? || ago > MAX_SAMPLE_AGE {
@@ -106,7 +106,7 @@ pub(super) fn read(ctx: &Context) -> Option<CounterSnapshot> {
 }
 
 /// Saves a sample for the next command, which takes two of its own if this fails.
-pub(super) fn write(ctx: &Context, look: &CounterSnapshot) {
+pub(super) fn write_to_cache_file(ctx: &Context, look: &CounterSnapshot) {
     let used = look.all.iter().map(|(key, used)| {
         let usage = used.usage.as_ref();
         let usage = usage.map(|usage| (usage.cpu, usage.disk.read, usage.disk.written));

@@ -284,7 +284,7 @@ impl<'a> StatsSampler<'a> {
         }
         let stats = self.build_report(&known, self.before.as_ref().unwrap_or(&look), &look);
         if self.purpose == SamplingMode::Stats {
-            last_sample::write(self.ctx, &look);
+            last_sample::write_to_cache_file(self.ctx, &look);
         }
         self.before = Some(look);
         if let Some(keeps) = &mut self.keeps {
@@ -344,10 +344,14 @@ impl<'a> StatsSampler<'a> {
     /// Finds the running containers, and takes the first sample while the engines are queried.
     fn collect_inventory(&mut self) -> Result<ContainerInventory> {
         std::thread::scope(|scope| {
-            let asked =
-                engines::spawn_container_list_queries(self.ctx, scope, self.should_list_images())?;
+            let asked = engines::spawn_fetch_and_cache_containers(
+                self.ctx,
+                scope,
+                self.should_list_images(),
+            )?;
             let wiring = AttachmentsByTarget::read(self.ctx);
-            let spots = counter_sources::find_all(self.ctx, &self.files, &wiring)?;
+            let spots =
+                counter_sources::find_cgroups_and_namespaces(self.ctx, &self.files, &wiring)?;
             let groups = spots
                 .values()
                 .filter_map(|spot| spot.group.as_ref()?.file_name());
@@ -366,7 +370,8 @@ impl<'a> StatsSampler<'a> {
             let passed = self.before.as_ref().map(|before| before.at.elapsed());
             if self.before.is_none() && self.purpose != SamplingMode::Metrics {
                 let now = look();
-                match last_sample::read(self.ctx).filter(|saved| now.can_compute_rates_from(saved))
+                match last_sample::read_if_recent(self.ctx)
+                    .filter(|saved| now.can_compute_rates_from(saved))
                 {
                     Some(saved) => (self.before, self.early) = (Some(saved), Some(now)),
                     None => self.before = Some(now),

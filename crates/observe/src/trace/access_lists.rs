@@ -10,7 +10,9 @@ use super::published_port::attachment_dnat_address;
 use super::{Blockage, PathWalker, dns_client};
 use crate::access::AccessVerdict;
 use crate::access::probe_log::{self, SentTraceProbe};
-use crate::access::tenant_attachments::{AttachmentWithAccessLists, ExternalClientZone, FlowPeer};
+use crate::access::tenant_attachments::{
+    AttachmentWithAccessLists, ExternalClientZone, FlowClientOrDestination,
+};
 use netpipe_base::unix_now_secs;
 use netpipe_context::Context;
 use netpipe_dns::lookup_report;
@@ -20,8 +22,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{
     IMAGE_LABEL_NARROWS_HINT, OutboundPeer, PortRange, TrafficProtocolPort,
 };
-use netpipe_spec::{AccessLists, DnsAlias, PortProtocol, escape_truncated, join_with_commas};
-use netpipe_sys::ping;
+use netpipe_spec::{AccessLists, DnsAlias, PortProtocol, escape_and_truncate, join_with_commas};
+use netpipe_sys::reachability;
 use netpipe_tenants::access::desired::{
     AccessDirection, HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses,
 };
@@ -45,7 +47,7 @@ pub struct MissingAccessEntry {
 /// A container whose list judges the connection, with the ends and the traffic as that list sees them.
 struct AccessListCheck<'a> {
     member: &'a AttachmentWithAccessLists,
-    peer: FlowPeer,
+    peer: FlowClientOrDestination,
     ends: (IpAddr, IpAddr),
     traffic: TrafficProtocolPort,
 }
@@ -75,15 +77,17 @@ impl AccessListCheck<'_> {
             "the list `{}` of `{}` on host `{}`{}",
             direction.as_str(),
             member.label,
-            escape_truncated(member.host()),
+            escape_and_truncate(member.host()),
             default.unwrap_or_default()
         )
     }
 
     fn describe_peer(&self) -> String {
         match &self.peer {
-            FlowPeer::Client(client) => format!("from `{}`", client.preferred_source()),
-            FlowPeer::Destination(to) => {
+            FlowClientOrDestination::Client(client) => {
+                format!("from `{}`", client.preferred_source())
+            }
+            FlowClientOrDestination::Destination(to) => {
                 format!("to `{}`", join_with_commas(to.preferred_destinations()))
             }
         }
@@ -101,12 +105,12 @@ impl AccessListCheck<'_> {
     /// The ports of the entries for the other end; none if an entry has all ports.
     fn ports_allowed_for_peer(&self) -> Option<Vec<PortRange>> {
         match &self.peer {
-            FlowPeer::Client(client) => {
+            FlowClientOrDestination::Client(client) => {
                 let entries = self.member.inbound.as_ref()?.entries_for_client(client);
                 let each = entries.map(|it| (!it.ports.is_empty()).then(|| it.ports.clone()));
                 Some(each.collect::<Option<Vec<_>>>()?.concat())
             }
-            FlowPeer::Destination(to) => {
+            FlowClientOrDestination::Destination(to) => {
                 let entries = self.member.outbound.as_ref()?.entries_for_destination(to);
                 entries.map(|entry| entry.ports).collect()
             }
@@ -122,7 +126,8 @@ impl AccessListCheck<'_> {
     /// The facts that the outcome of the probes does not show.
     fn explanatory_note(&self, has_passed: bool) -> Option<String> {
         let (list, other) = (self.describe_list(), self.describe_peer());
-        let is_named = matches!(&self.peer, FlowPeer::Destination(to) if !to.names.is_empty());
+        let is_named =
+            matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
         let ports = self
             .ports_allowed_for_peer()
             .filter(|ports| !ports.is_empty());
@@ -158,12 +163,14 @@ impl AccessListCheck<'_> {
         let probe = |traffic: TrafficProtocolPort| {
             let packets = match (self.member.verdict_for(&self.peer, traffic), traffic) {
                 (AccessVerdict::Allowed, _) => return None,
-                (AccessVerdict::Watched, TrafficProtocolPort::Ping) => 2 * ping::ECHO_ATTEMPTS,
+                (AccessVerdict::Watched, TrafficProtocolPort::Ping) => {
+                    2 * reachability::ECHO_ATTEMPTS
+                }
                 (AccessVerdict::Watched, _) => MAX_TCP_PROBE_PACKETS,
-                (AccessVerdict::Denied, TrafficProtocolPort::Ping) => ping::ECHO_ATTEMPTS,
+                (AccessVerdict::Denied, TrafficProtocolPort::Ping) => reachability::ECHO_ATTEMPTS,
                 // The router refuses an outbound connection at once.
                 (AccessVerdict::Denied, _) if self.peer.direction() == AccessDirection::Out => 1,
-                (AccessVerdict::Denied, _) => ping::TCP_PROBE_SYN_COUNT,
+                (AccessVerdict::Denied, _) => reachability::TCP_PROBE_SYN_COUNT,
             };
             Some(SentTraceProbe {
                 tenant: self.member.tenant.clone(),
@@ -250,7 +257,7 @@ impl<'a> AccessListsOnPath<'a> {
                 break;
             }
         }
-        probe_log::append(wiring.ctx, all);
+        probe_log::append_sent_trace_probes(wiring.ctx, all);
     }
 }
 
@@ -281,7 +288,10 @@ impl<'a> PathWalker<'a> {
             ends: (source, ip),
             traffic,
         };
-        let (mut gates, lan) = (Vec::new(), access::read_host_lan().unwrap_or_default());
+        let (mut gates, lan) = (
+            Vec::new(),
+            access::read_host_lan_addresses_by_netlink().unwrap_or_default(),
+        );
         if let Some(tenant) = self
             .source_attachment_via_router(&leaving)
             .map(|own| own.tenant)
@@ -299,7 +309,7 @@ impl<'a> PathWalker<'a> {
                 let names = own.and_then(|mut link| link.resolved.remove(&ip));
                 Vec::from_iter(names.unwrap_or_default())
             };
-            let to = FlowPeer::Destination(OutboundPeer {
+            let to = FlowClientOrDestination::Destination(OutboundPeer {
                 address: Some(ip),
                 names: name
                     .and_then(normalize_dns_name)
@@ -349,7 +359,7 @@ impl<'a> PathWalker<'a> {
     fn find_list_behind_remote_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
         let (wiring, ip) = (self.wiring, self.address);
         self.ctx.fabric_overlay()?;
-        let mut hosts = mesh::read_hosts(self.ctx).ok()?.0.into_iter();
+        let mut hosts = mesh::read_fabric_hosts(self.ctx).ok()?.0.into_iter();
         let (host, (_, vtep)) = hosts.find(|(name, (_, vtep))| {
             *name != self.ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
         })?;
@@ -375,7 +385,10 @@ fn build_published_port_check<'a>(
 ) -> AccessListCheck<'a> {
     AccessListCheck {
         member,
-        peer: FlowPeer::external_client(client, &ExternalClientZone::all_containing(lan, client)),
+        peer: FlowClientOrDestination::external_client(
+            client,
+            &ExternalClientZone::all_containing(lan, client),
+        ),
         ends: (client, inner.ip()),
         traffic: TrafficProtocolPort::Port(PortProtocol::Tcp, inner.port()),
     }
@@ -410,5 +423,5 @@ pub(super) fn resolve_listed_name_via_tenant_dns(
     else {
         return Vec::new();
     };
-    dns_client::resolve(from, &[server], name.as_str()).unwrap_or_default()
+    dns_client::resolve_name_in_source_netns(from, &[server], name.as_str()).unwrap_or_default()
 }

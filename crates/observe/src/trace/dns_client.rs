@@ -10,7 +10,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use super::endpoint::TraceEndpointNetns;
 use netpipe_exec::dns::resolv_conf::{self, ResolvConf};
 use netpipe_spec::default_route_prefix;
-use netpipe_sys::ping;
+use netpipe_sys::reachability;
 
 /// How long a server may take, as with the resolver of glibc.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(super) fn first_three_resolv_conf_servers(conf: &ResolvConf) -> Vec<IpAddr> 
 }
 
 /// The addresses that the first server which answers has for a name; none if no server answers.
-pub(super) fn resolve(
+pub(super) fn resolve_name_in_source_netns(
     from: &TraceEndpointNetns,
     servers: &[IpAddr],
     name: &str,
@@ -58,7 +58,7 @@ pub(super) fn resolve(
 }
 
 fn resolve_name_at_server(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<IpAddr>> {
-    let mut query = Packet::new_query(ping::own_echo_id());
+    let mut query = Packet::new_query(reachability::own_echo_id());
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     let name = Name::new_unchecked(name);
     let question = Question::new(name, kind.into(), CLASS::IN.into(), false);

@@ -24,7 +24,7 @@ pub(super) struct TraceDestination {
     pub far: Option<AttachmentRecord>,
 }
 
-pub(super) fn resolve_source(
+pub(super) fn resolve_and_open_source_netns(
     wiring: &HostTopology<'_>,
     spot: &TraceEndpointArg,
 ) -> Result<TraceEndpointNetns> {
@@ -97,7 +97,7 @@ pub(super) fn destination_for_address(
     let ctx = wiring.ctx;
     let mut all = find_attachments_with_address(ctx, ip)?;
     all.retain(|record| wiring.is_in_same_address_space(from, record, ip));
-    let holder = pick_nearest_attachment(wiring, from, all);
+    let holder = pick_attachment_nearest_source(wiring, from, all);
     let tenant = wiring.tenant_on_route_to(from, ip);
     let is_tenants = tenant.is_some_and(|it| wiring.served.find_by_address(it, ip).is_some());
     let is_far = |record: &AttachmentRecord| record.owner.host != ctx.host;
@@ -211,7 +211,7 @@ fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<Attach
 }
 
 /// The attachment in one of the source's networks, or else one of this host.
-fn pick_nearest_attachment(
+fn pick_attachment_nearest_source(
     wiring: &HostTopology<'_>,
     from: &TraceEndpointNetns,
     all: Vec<AttachmentRecord>,
@@ -302,7 +302,7 @@ fn find_remote_destination(
     all.retain(|record| record.owner.target == *target && record.owner.host != wiring.ctx.host);
     all.retain(|record| !record.static_and_leased_addresses().is_empty());
     Ok(
-        pick_nearest_attachment(wiring, from, all).and_then(|record| {
+        pick_attachment_nearest_source(wiring, from, all).and_then(|record| {
             Some(TraceDestination {
                 name: target.to_string(),
                 address: record.static_and_leased_addresses().first()?.ip(),

@@ -11,7 +11,7 @@ use netpipe_host::firewall_check::build_reverse_flow;
 use netpipe_sys::firewall::{AllowRuleLinksAndSubnets, FilterHook, SimulatedFlow};
 use netpipe_sys::link::Link;
 use netpipe_sys::route::route_get;
-use netpipe_sys::{arp_probe, conntrack, forwarding, ping, sysctl};
+use netpipe_sys::{arp_probe, conntrack, forwarding, reachability, sysctl};
 
 impl PathWalker<'_> {
     /// Follows the path from the container to its gateway, and onward if the gateway is this host.
@@ -125,7 +125,7 @@ impl PathWalker<'_> {
         if !is_strict || !source.is_ipv4() {
             return Ok(None);
         }
-        let back = route_get::find_route(&mut self.ctx.open_host_netlink()?, source, None);
+        let back = route_get::lookup_route_to_ip(&mut self.ctx.open_host_netlink()?, source, None);
         Ok(back.is_ok_and(|back| back.link != entry.index).then(|| {
             let why = format!(
                 "rp_filter drops packets of {source} that come by `{name}`: the return route uses \
@@ -197,7 +197,7 @@ impl PathWalker<'_> {
         exit: &EgressRoute,
     ) -> Result<Option<Blockage>> {
         let (own, to, link) = (&self.ctx.host, self.address, &exit.link);
-        if ping::answers_ping(to, 8) {
+        if reachability::answers_ping(to, 8) {
             return Ok(self.check_missing_masquerade(leaving, exit));
         }
         let next = exit.gateway.unwrap_or(to);
@@ -225,7 +225,7 @@ impl PathWalker<'_> {
         exit: &EgressRoute,
     ) -> Option<Blockage> {
         let (to, source, link) = (self.address, leaving.source?, &exit.link.name);
-        if conntrack::is_ping_source_natted(source, to, ping::own_echo_id()).ok()? {
+        if conntrack::is_ping_source_natted(source, to, reachability::own_echo_id()).ok()? {
             return None;
         }
         let record = self.wiring.attachment_of_link(self.from, &leaving.link);

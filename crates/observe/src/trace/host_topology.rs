@@ -15,7 +15,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::router::names::{is_host_member_ifname, parse_router_owner_mark};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{LinkKind, PortVlans, VlanId, escape_truncated};
+use netpipe_spec::{LinkKind, PortVlans, VlanId, escape_and_truncate};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::bridge_vlan;
 use netpipe_sys::link::Link;
@@ -232,7 +232,7 @@ impl<'a> HostTopology<'a> {
         if let Some(error) = port.first_interface().and_then(|one| one.error.as_ref()) {
             let why = format!(
                 "Open vSwitch cannot use `{name}`: {}",
-                escape_truncated(error)
+                escape_and_truncate(error)
             );
             return Err(Blockage::new(&ctx.host, why, "ovs-vsctl show"));
         }

@@ -95,7 +95,7 @@ impl HostTopology<'_> {
             .collect();
         let lines = |part| {
             Some(
-                netpipe_tenants::plan_convergence(self.ctx, &part)
+                netpipe_tenants::plan_component_convergence(self.ctx, &part)
                     .ok()?
                     .into_descriptions(),
             )
@@ -181,7 +181,12 @@ impl PathWalker<'_> {
         tenant.filter(|it| {
             ctx.fabric_overlay().is_some() && self.wiring.served.find_by_address(it, ip).is_none()
         })?;
-        let mut hosts = mesh::read(ctx, &[]).ok()?.mesh.hosts.0.into_iter();
+        let mut hosts = mesh::read_hosts_and_container_locations(ctx, &[])
+            .ok()?
+            .mesh
+            .hosts
+            .0
+            .into_iter();
         let (name, _) = hosts.find(|(name, (_, vtep))| {
             *name != ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
         })?;

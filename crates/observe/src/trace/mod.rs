@@ -260,14 +260,14 @@ impl<'a> PathWalker<'a> {
 
 /// Traces to every address of `to`. The result is the first trace that fails, or else the first of all, with the
 /// others in it. So it has `reached` only if all addresses are reached.
-pub fn trace_path(
+pub fn trace_and_probe_path(
     ctx: &Context,
     from: &TraceEndpointArg,
     to: &TraceEndpointArg,
     port: Option<u16>,
 ) -> Result<TraceResult> {
     let wiring = HostTopology::read(ctx)?;
-    let from = endpoint_lookup::resolve_source(&wiring, from)?;
+    let from = endpoint_lookup::resolve_and_open_source_netns(&wiring, from)?;
     let tracer = Tracer {
         wiring: &wiring,
         from: &from,
@@ -423,9 +423,9 @@ impl PathWalker<'_> {
             (_, Some(denial), _) if has_left => self.probe_intended_blockage(denial, port)?,
             (Some(stop), ..) if !self.may_ping => self.probe_intended_blockage(stop, port)?,
             (None, _, Some(port)) if !self.may_ping => {
-                probing::probe_tcp_port(self, Some(leaving), port)?
+                probing::probe_tcp_port_for_blockage(self, Some(leaving), port)?
             }
-            (expected, ..) => probing::probe_and_diagnose(self, leaving, expected, port)?,
+            (expected, ..) => probing::probe_path_and_explain_loss(self, leaving, expected, port)?,
         };
         if stop.is_none() && !self.has_destination_hop() {
             self.add_destination_hop();
@@ -472,7 +472,11 @@ impl PathWalker<'_> {
                 let theirs = format!("`{}` of host `{}`", far.link, far.owner.host);
                 (far.owner.target.to_string(), is_apart.then_some(theirs))
             }
-            _ => return port.map_or(Ok(None), |port| probing::probe_tcp_port(self, None, port)),
+            _ => {
+                return port.map_or(Ok(None), |port| {
+                    probing::probe_tcp_port_for_blockage(self, None, port)
+                });
+            }
         };
         let (why, hint) = match ours.zip(theirs) {
             Some((ours, theirs)) => (

@@ -10,7 +10,7 @@ use netpipe_base::{Error, Result};
 use netpipe_dns::{NameRecord, NameTablesByTenant};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::reservation_note::ReservationNote;
-use netpipe_spec::{Target, escape_truncated, join_with_commas};
+use netpipe_spec::{Target, escape_and_truncate, join_with_commas};
 
 /// An address of a name, with the attachment that has it.
 pub(super) type AddressWithAttachment = (IpAddr, AttachmentRecord);
@@ -22,7 +22,7 @@ pub(super) fn resolve_in_tenants_of_source(
     from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
     let found = find_tenant_dns_entries(wiring, name, from)?;
-    pair_with_attachments(wiring, found.iter().collect(), from)
+    match_dns_records_to_attachments(wiring, found.iter().collect(), from)
 }
 
 /// The addresses of those answers, which may also be a service's.
@@ -77,10 +77,10 @@ pub(super) fn resolve_in_tenantless_networks(
     let found = all
         .names_for_tenant(None)
         .and_then(|names| names.find(name, near));
-    pair_with_attachments(wiring, found.unwrap_or_default(), from)
+    match_dns_records_to_attachments(wiring, found.unwrap_or_default(), from)
 }
 
-fn pair_with_attachments(
+fn match_dns_records_to_attachments(
     wiring: &HostTopology<'_>,
     mut found: Vec<&NameRecord>,
     from: &TraceEndpointNetns,
@@ -157,7 +157,7 @@ pub(super) fn check_source_can_resolve(
     let stop = |why: String, hint: String| {
         let stop = Blockage::new(
             &from.name,
-            format!("it cannot resolve `{}`: {why}", escape_truncated(name)),
+            format!("it cannot resolve `{}`: {why}", escape_and_truncate(name)),
             hint,
         );
         stop.with_proof("packets to the address itself pass")
@@ -182,10 +182,14 @@ pub(super) fn check_source_can_resolve(
         return Ok(None);
     }
     let (name, asked) = (name.as_str(), join_with_commas(&servers));
-    let mut found = dns_client::resolve(from, &servers, name);
+    let mut found = dns_client::resolve_name_in_source_netns(from, &servers, name);
     for domain in netpipe_exec::dns::resolv_conf::parse_search_domains(&conf.engines) {
         if found.as_ref().is_some_and(Vec::is_empty) {
-            found = dns_client::resolve(from, &servers, &format!("{name}.{domain}"));
+            found = dns_client::resolve_name_in_source_netns(
+                from,
+                &servers,
+                &format!("{name}.{domain}"),
+            );
         }
     }
     let why = match found {
@@ -252,7 +256,7 @@ pub(super) fn stopped_container_error(
                 return None;
             };
             (!holder.uses && container_has_name_or_service(&holder.name, bare)).then(|| {
-                let (name, host) = (escape_truncated(&holder.name), escape_truncated(host));
+                let (name, host) = (escape_and_truncate(&holder.name), escape_and_truncate(host));
                 Error::not_found(format!("container `{name}` is stopped, on host `{host}`"))
                     .with_hint(format!("start it on {host}: docker start {name}"))
             })

@@ -12,7 +12,7 @@ use netpipe_spec::LinkKind;
 use netpipe_sys::firewall::{self, DropRule};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::{arp_probe, conntrack, counters, neigh, sysctl};
 use netpipe_tenants::mesh::blocked_addresses;
 use netpipe_tenants::nft::{NAT_TABLE, ROUTER_TABLE, UNDERLAY_FIREWALL_TABLE};
@@ -21,7 +21,7 @@ use netpipe_tenants::{access, exit};
 
 /// Sends probes and explains why they do not arrive. `expected` is the stop that the configuration
 /// predicts.
-pub(super) fn probe_and_diagnose(
+pub(super) fn probe_path_and_explain_loss(
     walk: &PathWalker<'_>,
     leaving: &EgressRoute,
     expected: Option<Blockage>,
@@ -39,7 +39,7 @@ pub(super) fn probe_and_diagnose(
     let connects = |port| {
         walk.from
             .netns
-            .run_inside(|| ping::probe_tcp_port(SocketAddr::new(to, port)))
+            .run_inside(|| reachability::probe_tcp_port(SocketAddr::new(to, port)))
     };
     let may_pass = expected
         .as_ref()
@@ -50,7 +50,7 @@ pub(super) fn probe_and_diagnose(
     }
     let is_certain = expected.as_ref().is_some_and(|stop| stop.is_certain);
     if !is_certain
-        && let Some(stop) = before.confirm_drop_cause(walk, ping::ECHO_ATTEMPTS, &|| {
+        && let Some(stop) = before.confirm_drop_cause(walk, reachability::ECHO_ATTEMPTS, &|| {
             ping_destination(walk, SMALL_PING_BYTES).map(drop)
         })?
     {
@@ -58,14 +58,14 @@ pub(super) fn probe_and_diagnose(
     }
     let sent = format!(
         "{} packets from {} were not answered",
-        ping::ECHO_ATTEMPTS,
+        reachability::ECHO_ATTEMPTS,
         walk.from.name
     );
     let stop = match (expected, port) {
         (Some(stop), _) => stop,
         // The refusal has come all the way back.
         (None, Some(port)) if connection == Some(TcpProbeResult::Refused) => {
-            return probe_tcp_port(walk, Some(leaving), port);
+            return probe_tcp_port_for_blockage(walk, Some(leaving), port);
         }
         (None, _) => diagnose_unexplained_loss(walk, leaving)?,
     };
@@ -170,7 +170,9 @@ const SMALL_PING_BYTES: usize = 8;
 
 fn ping_destination(walk: &PathWalker<'_>, size: usize) -> Result<bool> {
     let to = walk.address;
-    walk.from.netns.run_inside(|| ping::answers_ping(to, size))
+    walk.from
+        .netns
+        .run_inside(|| reachability::answers_ping(to, size))
 }
 
 /// The remaining tests once small packets are answered: a full-size packet, then the port.
@@ -182,9 +184,11 @@ fn probe_mtu_and_port(
     let size = leaving
         .link
         .mtu
-        .saturating_sub(ping::ip_and_icmp_header_bytes(walk.address));
+        .saturating_sub(reachability::ip_and_icmp_header_bytes(walk.address));
     match ping_destination(walk, size as usize)? {
-        true => port.map_or(Ok(None), |port| probe_tcp_port(walk, Some(leaving), port)),
+        true => port.map_or(Ok(None), |port| {
+            probe_tcp_port_for_blockage(walk, Some(leaving), port)
+        }),
         false => walk
             .probe_fabric_tunnel()?
             .or_else(|| walk.find_tunnel_mtu_fault())
@@ -559,7 +563,7 @@ fn probe_path_mtu(walk: &PathWalker<'_>, below: u32) -> Result<u32> {
         if mtu >= below
             || !ping_destination(
                 walk,
-                (mtu - ping::ip_and_icmp_header_bytes(walk.address)) as usize,
+                (mtu - reachability::ip_and_icmp_header_bytes(walk.address)) as usize,
             )?
         {
             break;
@@ -569,13 +573,17 @@ fn probe_path_mtu(walk: &PathWalker<'_>, below: u32) -> Result<u32> {
     Ok(found)
 }
 
-pub(super) fn probe_tcp_port(
+pub(super) fn probe_tcp_port_for_blockage(
     walk: &PathWalker<'_>,
     leaving: Option<&EgressRoute>,
     port: u16,
 ) -> Result<Option<Blockage>> {
     let to = SocketAddr::new(walk.address, port);
-    let connect = || walk.from.netns.run_inside(|| ping::probe_tcp_port(to));
+    let connect = || {
+        walk.from
+            .netns
+            .run_inside(|| reachability::probe_tcp_port(to))
+    };
     let before = DropCounters::read_along_path(walk)?;
     let outcome = connect()?;
     if outcome != TcpProbeResult::Accepted
@@ -587,7 +595,9 @@ pub(super) fn probe_tcp_port(
     }
     if outcome == TcpProbeResult::Silence
         && let Some(stop) =
-            before.confirm_drop_cause(walk, ping::TCP_PROBE_SYN_COUNT, &|| connect().map(drop))?
+            before.confirm_drop_cause(walk, reachability::TCP_PROBE_SYN_COUNT, &|| {
+                connect().map(drop)
+            })?
     {
         return Ok(Some(stop));
     }

@@ -10,7 +10,7 @@ use super::{Blockage, PathWalker};
 use netpipe_base::Result;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{PortMapping, PortProtocol};
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::host_member::host_gateway;
 
 /// A port of the host, and where it leads.
@@ -201,7 +201,10 @@ impl<'a> PathWalker<'a> {
         expected: Option<Blockage>,
     ) -> Result<Option<Blockage>> {
         let (from, outer, inner) = (self.from, port.outer, port.inner);
-        let connect = || from.netns.run_inside(|| ping::probe_tcp_port(outer));
+        let connect = || {
+            from.netns
+                .run_inside(|| reachability::probe_tcp_port(outer))
+        };
         let before = DropCounters::read_along_path(self)?;
         if connect()? == TcpProbeResult::Accepted {
             return Ok(None);
@@ -212,7 +215,10 @@ impl<'a> PathWalker<'a> {
         };
         let gateway = self.router.as_ref().unwrap_or(&self.wiring.host);
         let (name, number) = (&to.name, inner.port());
-        let why = match gateway.netns.run_inside(|| ping::probe_tcp_port(inner))? {
+        let why = match gateway
+            .netns
+            .run_inside(|| reachability::probe_tcp_port(inner))?
+        {
             TcpProbeResult::Refused => {
                 format!("nothing listens on port {number} of {}", inner.ip())
             }
@@ -221,7 +227,7 @@ impl<'a> PathWalker<'a> {
             }
             TcpProbeResult::Accepted => {
                 let counted =
-                    before.confirm_drop_cause(self, ping::TCP_PROBE_SYN_COUNT, &|| {
+                    before.confirm_drop_cause(self, reachability::TCP_PROBE_SYN_COUNT, &|| {
                         connect().map(drop)
                     })?;
                 let why = format!(

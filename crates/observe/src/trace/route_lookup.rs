@@ -20,7 +20,7 @@ impl TraceEndpointNetns {
         other: Option<&Self>,
         wiring: &HostTopology<'_>,
     ) -> Result<EgressRoute, Blockage> {
-        let ask = || route_get::find_route(&mut NetlinkSocket::open()?, to, None);
+        let ask = || route_get::lookup_route_to_ip(&mut NetlinkSocket::open()?, to, None);
         let way = self.netns.run_inside(ask).ok().and_then(Result::ok);
         let way = way.ok_or_else(|| self.diagnose_missing_route(to, other, wiring))?;
         let link = self.link_by_index(way.link);

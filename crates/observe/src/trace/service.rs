@@ -15,7 +15,7 @@ use crate::service::{BackendView, ServiceView, no_healthy_backend_message};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{PortProtocol, Target, join_with_commas};
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::ports::fabric_ports;
 use netpipe_tenants::services::desired::Frontend;
 use netpipe_tenants::{mesh, services};
@@ -168,7 +168,7 @@ fn find_host_by_address(
         return Some(wiring.ctx.host.clone());
     }
     wiring.ctx.fabric_overlay().filter(|_| from.is_host)?;
-    let mut hosts = mesh::read_hosts(wiring.ctx).ok()?.0.into_iter();
+    let mut hosts = mesh::read_fabric_hosts(wiring.ctx).ok()?.0.into_iter();
     let found = hosts.find(|(_, (_, vtep))| vtep.address == ip || vtep.addresses.contains(&ip));
     found.map(|(name, _)| name)
 }
@@ -259,14 +259,18 @@ impl TracedFrontend<'_> {
             let is_answered = self
                 .from
                 .netns
-                .run_inside(|| ping::answers_ping(address, 8))?;
+                .run_inside(|| reachability::answers_ping(address, 8))?;
             return Ok(is_answered
                 .then_some(())
                 .ok_or("the pings were not answered"));
         };
         let to = SocketAddr::new(address, port);
         Ok(
-            match self.from.netns.run_inside(|| ping::probe_tcp_port(to))? {
+            match self
+                .from
+                .netns
+                .run_inside(|| reachability::probe_tcp_port(to))?
+            {
                 TcpProbeResult::Accepted => Ok(()),
                 TcpProbeResult::Refused => Err("the connection was refused"),
                 TcpProbeResult::Silence => Err("the connection got no answer"),
@@ -340,7 +344,9 @@ impl TracedFrontend<'_> {
                 continue;
             };
             if matches!(
-                router.netns.run_inside(|| ping::probe_tcp_port(inner)),
+                router
+                    .netns
+                    .run_inside(|| reachability::probe_tcp_port(inner)),
                 Ok(TcpProbeResult::Refused)
             ) {
                 let why = format!("nothing listens on port {} of {}", inner.port(), inner.ip());

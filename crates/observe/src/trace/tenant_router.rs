@@ -14,7 +14,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::firewall::{FlowProtocol, SimulatedFlow};
 use netpipe_sys::forwarding;
-use netpipe_sys::ping::{self, TcpProbeResult};
+use netpipe_sys::reachability::{self, TcpProbeResult};
 
 /// A container's attachment to a tenant.
 #[derive(Clone, Copy)]
@@ -140,7 +140,7 @@ impl<'a> PathWalker<'a> {
                 .as_ref()
                 .is_some_and(|it| it.link_by_name(name.as_str()).is_some())
         };
-        Some(names::bridge_ifname(&network.name))
+        Some(names::layer2_bridge_ifname(&network.name))
             .filter(is_there)
             .unwrap_or(link)
     }
@@ -156,7 +156,7 @@ impl<'a> PathWalker<'a> {
         let fault = all
             .into_iter()
             .find(is_its)
-            .and_then(|host| hosts::diagnose_host(&overlay, &host));
+            .and_then(|host| hosts::explain_fault_in_host_status(&overlay, &host));
         let place = format!("fabric to {}", far.owner.host);
         Ok(fault
             .map(|it| Blockage::new(place, &it.detail, it.fix_hint()).without_drift_repair_hint()))
@@ -359,15 +359,15 @@ impl<'a> PathWalker<'a> {
         let ip = self.address;
         let passes = self.from.netns.run_inside(|| match port {
             Some(port) => {
-                ping::probe_tcp_port(SocketAddr::new(ip, port)) == TcpProbeResult::Accepted
+                reachability::probe_tcp_port(SocketAddr::new(ip, port)) == TcpProbeResult::Accepted
             }
-            None => ping::answers_ping(ip, 8),
+            None => reachability::answers_ping(ip, 8),
         })?;
         let proof = match port {
             Some(_) => "the connection was not accepted".to_owned(),
             None => format!(
                 "{} packets from {} were not answered",
-                ping::ECHO_ATTEMPTS,
+                reachability::ECHO_ATTEMPTS,
                 self.from.name
             ),
         };

@@ -6,8 +6,8 @@ use super::host_topology::TracedBridgePort;
 use super::isolation::attachment_has_address;
 use super::{Blockage, PathWalker};
 use crate::tunnels::compare::{
-    TunnelFault, attachments_likely_share_network, format_network_bridge_and_vlan,
-    missing_peer_fault, missing_remote_end_fault, missing_remote_end_hint,
+    TunnelFault, attachments_likely_share_network, format_add_remote_end_command,
+    format_network_bridge_and_vlan, missing_peer_fault, missing_remote_end_fault,
 };
 use crate::tunnels::probe::{TunnelProber, describe_outer_protocol};
 use crate::tunnels::topology::{DEFAULT_VLAN, TunnelEnd, attachment_host_bridge_vlan};
@@ -258,7 +258,7 @@ impl PathWalker<'_> {
         let why =
             format!("`{name}` has no tunnel and no network interface that leads to host `{host}`");
         let hint = match self.destination_tunnel_end() {
-            Some(theirs) => missing_remote_end_hint(theirs, Some(name)),
+            Some(theirs) => format_add_remote_end_command(theirs, Some(name)),
             None => format!(
                 "on both hosts, each with the other's address: \
                  netpipe tunnel add vxlan vx1 --vni 1 --bridge {name} --remote ADDRESS"

@@ -281,7 +281,10 @@ pub fn missing_remote_end_fault(
     host: &str,
     bridge: Option<&IfName>,
 ) -> TunnelFault {
-    let (name, command) = (&ours.record.name, missing_remote_end_hint(ours, bridge));
+    let (name, command) = (
+        &ours.record.name,
+        format_add_remote_end_command(ours, bridge),
+    );
     let what = format!("the store has no other end of tunnel `{name}` on host `{host}`");
     TunnelFault::new(what, format!("on `{host}`: {command}"))
 }
@@ -296,13 +299,15 @@ pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
         && record.encap.kind != TunnelKind::Gre
     {
         true => format!("netpipe tunnel peer add {} {address}", record.name),
-        false => missing_remote_end_hint(to, record.bridge.as_ref()) + " # or with another name",
+        false => {
+            format_add_remote_end_command(to, record.bridge.as_ref()) + " # or with another name"
+        }
     };
     TunnelFault::new(what, format!("on `{}`: {command}", record.host))
 }
 
 /// The command that makes the other end of a tunnel.
-pub fn missing_remote_end_hint(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
+pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
     let record = &end.record;
     let TunnelEncapParams { kind, id, port, .. } = record.encap;
     let key = if kind.is_gre() { "--key" } else { "--vni" };

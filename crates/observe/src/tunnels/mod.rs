@@ -29,7 +29,7 @@ pub struct TunnelAndBridgeSnapshot {
 impl TunnelAndBridgeSnapshot {
     pub fn read(ctx: &Context) -> Result<Self> {
         let (mut seen, mut netlink) = (Self::default(), ctx.open_host_netlink()?);
-        let mut own = tunnel::list_records(ctx)?;
+        let mut own = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
         own.retain(|it| !it.is_unfinished());
         // A bridge and peers may have been added by hand.
         for record in &mut own {

@@ -7,7 +7,7 @@ use super::compare::{TunnelFault, mtu_change_hint};
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
 use netpipe_host::bridge::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
 use netpipe_spec::{TunnelEncapParams, TunnelKind, VlanId};
-use netpipe_sys::ping::{self, TunnelProbeIcmpError};
+use netpipe_sys::reachability::{self, TunnelProbeIcmpError};
 use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};
 use netpipe_sys::signal::Interrupt;
 
@@ -112,7 +112,7 @@ impl TunnelProber<'_> {
         let is_userspace = bridge.is_some_and(|it| it.kind.as_deref() == Some("tun"));
         let tries = if answers.is_some() { 6 } else { 2 };
         let rejection = (!is_userspace)
-            .then(|| ping::probe_tunnel_for_icmp_error(&record.encap, remote, tries));
+            .then(|| reachability::probe_tunnel_for_icmp_error(&record.encap, remote, tries));
         let mut hint = format!("on {remote}: netpipe tunnel list; netpipe doctor");
         let mut is_risk = false;
         let silent = self.theirs.filter(|_| !matches!(rejection, Some(Some(_))));
@@ -134,7 +134,9 @@ impl TunnelProber<'_> {
             {
                 return None;
             }
-            None if ping::measure_unfragmented_rtt(remote, MIN_IPV4_PACKET_BYTES).is_none() => {
+            None if reachability::measure_unfragmented_rtt(remote, MIN_IPV4_PACKET_BYTES)
+                .is_none() =>
+            {
                 is_risk = self.remote_host_probe_address().is_none();
                 hint = format!("see whether it runs, and lets {carrier} in: ping {remote}");
                 format!("the other end of tunnel `{name}`, {remote}, does not answer")
@@ -170,7 +172,7 @@ impl TunnelProber<'_> {
             - record.encap.mtu_over_underlay(MIN_IPV4_PACKET_BYTES)
             + 4 * u32::from(has_tags);
         let (name, needed) = (&record.name, mtu + overhead);
-        let passes = |size| ping::measure_unfragmented_rtt(remote, size).is_some();
+        let passes = |size| reachability::measure_unfragmented_rtt(remote, size).is_some();
         if record.fragments
             || remote.is_multicast()
             || !passes(MIN_IPV4_PACKET_BYTES)
@@ -178,7 +180,7 @@ impl TunnelProber<'_> {
         {
             return None;
         }
-        let widest = ping::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed, passes);
+        let widest = reachability::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed, passes);
         let what = format!(
             "tunnel `{name}` with the MTU {mtu} sends packets of {needed} bytes, but the path to {remote} carries only {widest}"
         );

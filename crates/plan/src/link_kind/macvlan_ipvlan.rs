@@ -28,7 +28,7 @@ pub fn attach_steps(wanted: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<S
             record.owner
         )));
     };
-    let mut steps = parent_vlan_steps(record, nic)?;
+    let mut steps = plan_parent_vlan_link_setup(record, nic)?;
     let own_mac = !record.shares_parent_mac();
     steps.push(Step::AddLink(NewTargetLink {
         ifname: record.owner.ifname.clone(),
@@ -43,14 +43,14 @@ pub fn attach_steps(wanted: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<S
     }));
     steps.push(set_owner_mark_step(record));
     if let Some(site) = &nic.shim {
-        steps.extend(host_shim_steps(site));
+        steps.extend(plan_host_shim_link_setup(site));
         steps.extend(add_host_route_steps(record, site, &record.addresses));
     }
     Ok(steps)
 }
 
 /// The steps that make the VLANs which are not there, and set those up which are down.
-fn parent_vlan_steps(record: &AttachmentRecord, nic: &ParentNic) -> Result<Vec<Step>> {
+fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mut parent: IfName = nic.link.name.parse()?;
     for vlan in &nic.vlans {
@@ -83,7 +83,7 @@ fn parent_vlan_steps(record: &AttachmentRecord, nic: &ParentNic) -> Result<Vec<S
 /// of the network's: packets leave it with the NIC's. So it answers for those as well, but
 /// to containers alone, for whose addresses the route leads to it (arp_filter): others would
 /// come to know the host by an address that goes with the last container.
-pub fn host_shim_steps(site: &HostShimKernelState) -> Vec<Step> {
+pub fn plan_host_shim_link_setup(site: &HostShimKernelState) -> Vec<Step> {
     let name = &site.shim.name;
     let mut steps = Vec::new();
     if !site.is_fully_configured() {

@@ -33,7 +33,7 @@ pub fn attach_to_tenant_router_steps(
         HostOrRouterNetns::Router(router.netns.clone()).wrap_step(pair),
         set_owner_mark_step(record),
     ];
-    steps.extend(router_port_config_steps(
+    steps.extend(router_to_container_config_steps(
         record,
         router,
         &record.routed_addresses(),
@@ -42,7 +42,7 @@ pub fn attach_to_tenant_router_steps(
 }
 
 /// The steps by which the router reaches these addresses of an attachment.
-pub fn router_port_config_steps(
+pub fn router_to_container_config_steps(
     record: &AttachmentRecord,
     router: &RouterAttachPoint,
     addresses: &[IpNetwork],

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 
-use super::names::{self, MAX_TENANTS, ip_with_prefix_len};
+use super::names::{self, MAX_TENANTS, build_ip_network};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::tenant_numbers::{REUSE_DELAY_SECS, UsedOrRetiredTenantNumbers};
@@ -38,7 +38,7 @@ pub fn find_free_subnet_for_new_network(
         let drawn = |nth: u8| {
             let random = u128::from_be_bytes(Md5::digest(format!("{seed} {nth}")).into());
             let first = Ipv6Addr::from_bits(0xfd << 120 | random >> 88 << 80);
-            ip_with_prefix_len(first.into(), 64)
+            build_ip_network(first.into(), 64)
         };
         return (0..u8::MAX).map(drawn).find(is_free);
     }
@@ -49,7 +49,7 @@ pub fn find_free_subnet_for_new_network(
             Ipv4Addr::from_bits(first.to_bits() + (nth << (32 - AUTO_SUBNET_PREFIX_LEN)))
         };
         (0..1 << (AUTO_SUBNET_PREFIX_LEN - length))
-            .map(move |at| ip_with_prefix_len(nth(at).into(), AUTO_SUBNET_PREFIX_LEN))
+            .map(move |at| build_ip_network(nth(at).into(), AUTO_SUBNET_PREFIX_LEN))
     };
     let mut all = AUTO_SUBNET_POOLS.into_iter().flat_map(of_pool);
     all.find(|subnet| !same.contains(subnet) && is_free(subnet))
@@ -113,17 +113,17 @@ pub fn choose_layer2_segment_number(
 }
 
 /// Refuses a network that would disturb one of the `others`, or the links between routers and host.
-pub fn reject_network_conflict<'n>(
+pub fn reject_subnet_or_vlan_conflict<'n>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = (&'n NetworkName, &'n NetworkSpec)>,
 ) -> Result<()> {
     let link_local = [
-        ip_with_prefix_len(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
-        ip_with_prefix_len(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
+        build_ip_network(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
+        build_ip_network(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
         names::uplink_supernet(true),
     ];
     if let Some((own, kept)) =
-        first_overlap(&spec.subnets, &link_local).filter(|_| spec.is_managed())
+        first_overlapping_subnets(&spec.subnets, &link_local).filter(|_| spec.is_managed())
     {
         return Err(Error::usage(format!(
             "subnet {own} overlaps {kept}, which is kept for links between routers and hosts"
@@ -151,7 +151,7 @@ pub fn reject_network_conflict<'n>(
             (true, _) | (_, true) if is_beside && of_tenant.is_some() => "on the same bridge",
             _ => continue,
         };
-        if let Some((own, theirs)) = first_overlap(&spec.subnets, &other.subnets) {
+        if let Some((own, theirs)) = first_overlapping_subnets(&spec.subnets, &other.subnets) {
             return Err(Error::conflict(format!(
                 "subnet {own} overlaps {theirs} of network `{name}`, {why}"
             ))
@@ -166,7 +166,10 @@ pub fn reject_network_conflict<'n>(
 }
 
 /// The first two subnets that overlap.
-pub fn first_overlap(some: &[IpNetwork], others: &[IpNetwork]) -> Option<(IpNetwork, IpNetwork)> {
+pub fn first_overlapping_subnets(
+    some: &[IpNetwork],
+    others: &[IpNetwork],
+) -> Option<(IpNetwork, IpNetwork)> {
     let mut pairs = some
         .iter()
         .flat_map(|own| others.iter().map(move |other| (*own, *other)));

@@ -112,7 +112,7 @@ pub fn vlan_link_ifname(network: &NetworkName) -> IfName {
 }
 
 /// The router's bridge of a network of layer 2.
-pub fn bridge_ifname(network: &NetworkName) -> IfName {
+pub fn layer2_bridge_ifname(network: &NetworkName) -> IfName {
     hashed_network_ifname(BRIDGE_IFNAME_PREFIX, network)
 }
 
@@ -215,9 +215,9 @@ pub fn is_vlan_link_ifname(name: &str) -> bool {
 /// The addresses of all uplinks of a family.
 pub fn uplink_supernet(ipv6: bool) -> IpNetwork {
     if ipv6 {
-        ip_with_prefix_len(UPLINK_BASE_V6.into(), 64)
+        build_ip_network(UPLINK_BASE_V6.into(), 64)
     } else {
-        ip_with_prefix_len(UPLINK_BASE_V4.into(), 18)
+        build_ip_network(UPLINK_BASE_V4.into(), 18)
     }
 }
 
@@ -227,9 +227,9 @@ pub fn uplink_address_pair(number: u16, ipv6: bool) -> [IpNetwork; 2] {
         let nth = 2 * u32::from(number) + end;
         if ipv6 {
             let ip = Ipv6Addr::from_bits(UPLINK_BASE_V6.to_bits() + u128::from(nth));
-            ip_with_prefix_len(ip.into(), 127)
+            build_ip_network(ip.into(), 127)
         } else {
-            ip_with_prefix_len(
+            build_ip_network(
                 Ipv4Addr::from_bits(UPLINK_BASE_V4.to_bits() + nth).into(),
                 31,
             )
@@ -238,7 +238,7 @@ pub fn uplink_address_pair(number: u16, ipv6: bool) -> [IpNetwork; 2] {
 }
 
 /// An address with a prefix length that its family has.
-pub fn ip_with_prefix_len(ip: IpAddr, length: u8) -> IpNetwork {
+pub fn build_ip_network(ip: IpAddr, length: u8) -> IpNetwork {
     let made = match ip {
         IpAddr::V4(v4) => Ipv4Network::new_checked(v4, length).map(IpNetwork::V4),
         IpAddr::V6(v6) => Ipv6Network::new_checked(v6, length).map(IpNetwork::V6),

@@ -143,7 +143,7 @@ impl LocalOverlayConfig {
         };
         let mac = names::host_overlay_mac(self.number);
         // It puts the next hops on the link, and is the source of the router's errors.
-        let own = names::ip_with_prefix_len(
+        let own = names::build_ip_network(
             names::overlay_next_hop_ip_of_host(self.number, false),
             names::NEXT_HOP_PREFIX_LEN,
         );

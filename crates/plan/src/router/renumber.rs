@@ -54,7 +54,7 @@ pub fn store_entry_with_new_uplink_name(
     {
         return Ok((keys::link_user_key(&owner, &after), value.into()));
     }
-    if keys::parse_attachment(key).is_some()
+    if keys::parse_attachment_id(key).is_some()
         && let Ok(mut record) = decode::<AttachmentRecord>(key, value)
         && record.kind == LinkKind::Routed
         && let Some((_, after)) = changed.clone().find(|(link, _)| *link == record.link)

@@ -47,7 +47,7 @@ impl TenantSnatRange {
     /// The uplinks' own IPv6 addresses are private already.
     pub fn subnet(self, ipv6: bool) -> IpNetwork {
         match self.0.filter(|_| !ipv6) {
-            Some(first) => names::ip_with_prefix_len(first.into(), RANGE_PREFIX_LEN),
+            Some(first) => names::build_ip_network(first.into(), RANGE_PREFIX_LEN),
             None => names::uplink_supernet(ipv6),
         }
     }

@@ -111,7 +111,7 @@ impl DhcpStep {
     /// The equal command. `enter` is what runs a program in the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
-            Self::Ask(question) => format_request_command(question, enter),
+            Self::Ask(question) => format_udhcpc_or_rdisc6_command(question, enter),
             Self::Forget(question) => {
                 format_release_command(question.kind, &question.client, enter)
             }
@@ -140,7 +140,7 @@ fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String
     )
 }
 
-fn format_request_command(question: &DhcpOrSlaacRequest, enter: &str) -> String {
+fn format_udhcpc_or_rdisc6_command(question: &DhcpOrSlaacRequest, enter: &str) -> String {
     let DhcpOrSlaacRequest {
         kind,
         client,

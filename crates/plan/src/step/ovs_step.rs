@@ -153,11 +153,11 @@ impl OvsStep {
                 format!("{} {change}", format_vsctl_prefix(db))
             }
             Self::AddPort { db, port } => {
-                format_port_command(db, &format!("add-port {}", port.bridge), port)
+                format_vsctl_port_command(db, &format!("add-port {}", port.bridge), port)
             }
             Self::SetPort { db, port, .. } => {
                 let clear = format!("clear Port {} tag trunks vlan_mode", port.name);
-                format_port_command(
+                format_vsctl_port_command(
                     db,
                     &format!(
                         "{clear} -- set Port {} protected=false -- set Port",
@@ -174,7 +174,7 @@ impl OvsStep {
     }
 }
 
-fn format_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig) -> String {
+fn format_vsctl_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig) -> String {
     let OvsPortConfig {
         name,
         kind,

@@ -9,7 +9,7 @@ use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, escape_truncated};
+use netpipe_spec::{IfName, escape_and_truncate};
 use netpipe_sys::route::Route;
 use netpipe_sys::route::policy_routing::{NonMainTableRoute, SourceRoutingRule};
 
@@ -68,7 +68,7 @@ fn format_rule_command(
 }
 
 /// The rules that the attachment needs for these of its addresses: one for each of its tables.
-fn desired_source_rules(
+fn desired_source_ip_rules(
     record: &AttachmentRecord,
     sources: impl Iterator<Item = IpAddr>,
 ) -> Vec<SourceRoutingRule> {
@@ -88,7 +88,7 @@ fn desired_source_rules(
 
 /// The routes of other tables: those that were asked for, and before them the subnets of the own
 /// addresses, or their neighbours would be sent to a gateway.
-fn desired_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
+fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
     let asked = record.routes.iter().filter_map(|spec| {
         let route = Route::from(*spec);
         let table = spec.table?;
@@ -98,7 +98,7 @@ fn desired_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
     let mut all: Vec<NonMainTableRoute> = Vec::new();
     for address in &record.addresses {
         let own = std::iter::once(address.ip());
-        for SourceRoutingRule { table, .. } in desired_source_rules(record, own) {
+        for SourceRoutingRule { table, .. } in desired_source_ip_rules(record, own) {
             let Ok(subnet) = IpNetwork::new(address.network(), address.prefix()) else {
                 continue;
             };
@@ -116,9 +116,12 @@ fn desired_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
 
 /// Refuses a route whose place in its table another interface has: the kernel would keep that one,
 /// and have the packets of this interface leave by the other.
-pub fn reject_route_conflict(record: &AttachmentRecord, inside: &NetnsSnapshot) -> Result<()> {
+pub fn reject_route_held_by_other_link(
+    record: &AttachmentRecord,
+    inside: &NetnsSnapshot,
+) -> Result<()> {
     let link = inside.link(&record.owner.ifname).map(|link| link.index);
-    for NonMainTableRoute { table, route } in desired_table_routes(record) {
+    for NonMainTableRoute { table, route } in desired_non_main_table_routes(record) {
         let is_in_place = |one: &&NonMainTableRoute| {
             let place = |route: &Route| (route.destination, route.metric);
             one.table == table && Some(one.route.link) != link && place(&one.route) == place(&route)
@@ -130,7 +133,7 @@ pub fn reject_route_conflict(record: &AttachmentRecord, inside: &NetnsSnapshot) 
         return Err(Error::conflict(format!(
             "table {table} has the route `{} dev {}` already",
             other.route,
-            escape_truncated(holder.unwrap_or("?"))
+            escape_and_truncate(holder.unwrap_or("?"))
         ))
         .with_hint("use another table for this interface: `--route DST,table=N`"));
     }
@@ -138,7 +141,10 @@ pub fn reject_route_conflict(record: &AttachmentRecord, inside: &NetnsSnapshot) 
 }
 
 /// The steps for what the attachment lacks of its routes in other tables.
-pub fn plan_additions(record: &AttachmentRecord, inside: &NetnsSnapshot) -> Vec<PolicyRoutingStep> {
+pub fn plan_route_and_rule_additions(
+    record: &AttachmentRecord,
+    inside: &NetnsSnapshot,
+) -> Vec<PolicyRoutingStep> {
     let dev = &record.owner.ifname;
     let link = inside.link(dev).map(|link| link.index);
     let there = |wanted: &NonMainTableRoute| {
@@ -146,7 +152,7 @@ pub fn plan_additions(record: &AttachmentRecord, inside: &NetnsSnapshot) -> Vec<
         let mut all = inside.policy.routes.iter();
         all.any(|one| Some(one.route.link) == link && key(one) == key(wanted))
     };
-    let routes = desired_table_routes(record)
+    let routes = desired_non_main_table_routes(record)
         .into_iter()
         .filter(|route| !there(route));
     let mut steps: Vec<_> = routes
@@ -156,7 +162,7 @@ pub fn plan_additions(record: &AttachmentRecord, inside: &NetnsSnapshot) -> Vec<
         })
         .collect();
     let own = record.addresses.iter().map(|address| address.ip());
-    let mut rules = desired_source_rules(record, own);
+    let mut rules = desired_source_ip_rules(record, own);
     rules.retain(|rule| !inside.policy.rules.contains(rule));
     steps.extend(rules.into_iter().map(PolicyRoutingStep::AddRule));
     steps
@@ -165,13 +171,13 @@ pub fn plan_additions(record: &AttachmentRecord, inside: &NetnsSnapshot) -> Vec<
 /// The steps that remove the rules for these addresses; the routes go with the link.
 pub fn delete_rule_steps(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<Step> {
     let sources = addresses.iter().map(|address| address.ip());
-    let gone = desired_source_rules(record, sources).into_iter();
+    let gone = desired_source_ip_rules(record, sources).into_iter();
     gone.map(|rule| Step::Policy(PolicyRoutingStep::DelRule(rule)))
         .collect()
 }
 
 /// The steps that remove the routes and rules which only `before` has.
-pub fn plan_removals(
+pub fn plan_route_and_rule_removals(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     inside: &NetnsSnapshot,
@@ -183,17 +189,17 @@ pub fn plan_removals(
             Some(it.route.link) == link && it.table == old.table && it.route.is_same_as(&old.route)
         })
     };
-    let kept = desired_table_routes(after);
+    let kept = desired_non_main_table_routes(after);
     let mut steps = Vec::new();
-    for route in desired_table_routes(before).into_iter().rev() {
+    for route in desired_non_main_table_routes(before).into_iter().rev() {
         if !kept.contains(&route) && exists(&route) {
             let dev = dev.clone();
             steps.push(PolicyRoutingStep::DelRoute { dev, route });
         }
     }
 
-    let [old, new] =
-        [before, after].map(|it| desired_source_rules(it, it.addresses.iter().map(IpNetwork::ip)));
+    let [old, new] = [before, after]
+        .map(|it| desired_source_ip_rules(it, it.addresses.iter().map(IpNetwork::ip)));
     let surplus = old.into_iter().filter(|rule| !new.contains(rule));
     steps.splice(..0, surplus.map(PolicyRoutingStep::DelRule));
     steps

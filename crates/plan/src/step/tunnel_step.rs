@@ -141,7 +141,7 @@ impl TunnelStep {
 
     pub fn to_shell_command(&self) -> String {
         match self {
-            Self::Add(tunnel) => format_add_command(tunnel),
+            Self::Add(tunnel) => format_ip_link_add_command(tunnel),
             Self::Mark { name, alias } => format!("ip link set {name} group 0 alias '{alias}'"),
             Self::Del { name, .. } => format!("ip link del {name}"),
             Self::SetRemote {
@@ -197,7 +197,7 @@ fn format_route_command(verb: &str, name: &IfName, to: IpNetwork) -> String {
     format!("ip {}route {verb} {to} dev {name}", ip_family_flag(to))
 }
 
-fn format_add_command(tunnel: &NewTunnelLink) -> String {
+fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
     let NewTunnelLink {
         name, encap, group, ..
     } = tunnel;

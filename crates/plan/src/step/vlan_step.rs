@@ -65,7 +65,7 @@ impl VlanStep {
                 own,
                 wanted,
                 before,
-            } => format_vlan_commands(port, *own, &PortVlanDiff::between(before, wanted)),
+            } => format_bridge_vlan_commands(port, *own, &PortVlanDiff::between(before, wanted)),
         }
     }
 }
@@ -109,7 +109,7 @@ impl PortVlanDiff {
     }
 }
 
-fn format_vlan_commands(port: &IfName, own: bool, changes: &PortVlanDiff) -> String {
+fn format_bridge_vlan_commands(port: &IfName, own: bool, changes: &PortVlanDiff) -> String {
     let own = if own { " self" } else { "" };
     let mut lines = Vec::new();
     for (ids, untagged) in [

@@ -80,7 +80,9 @@ impl AddOperation<'_> {
         if let Some(gateway) = self.network.keys.gateway.filter(|_| !self.is_served) {
             self.configure_host_as_gateway(&record, bridge.as_ref(), &answer, gateway)?;
         }
-        let agent = std::iter::once_with(|| netpipe_dns::choose_nameserver(ctx, &record)).flatten();
+        let agent =
+            std::iter::once_with(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record))
+                .flatten();
         let agent = agent.map(|server| json!({ "nameservers": [server] }));
         let dns = config.dns.clone().into_iter().chain(given.dns).chain(agent);
         Ok(answer
@@ -136,7 +138,7 @@ impl AddOperation<'_> {
             args.options.metric = args.options.metric.or(behind);
             args.options.default_route = true;
         }
-        let defaults = routes::merge_into_link_config(&given, &inside, &mut args.options)?;
+        let defaults = routes::merge_ipam_routes_into_options(&given, &inside, &mut args.options)?;
         let mut request = self.network.build_attach_request(ctx, args)?;
         request.routes.extend(defaults);
         request.own_routes = has_own_routes;
@@ -169,7 +171,13 @@ impl AddOperation<'_> {
     ) -> Result<AttachmentRecord> {
         let ctx = self.ctx;
         // No call tells whether the container gets further networks.
-        let others = service_labels::apply_to_request(ctx, labelled, &mut request, network, true)?;
+        let others = service_labels::add_services_and_ports_to_request(
+            ctx,
+            labelled,
+            &mut request,
+            network,
+            true,
+        )?;
         let record = match self.is_connected {
             true => engine_network::add_addresses_and_routes(ctx, &request)?,
             false => engine_network::attach_for_plugin_call(ctx, &request)?.record,

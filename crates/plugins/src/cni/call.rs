@@ -26,7 +26,7 @@ impl CniError {
 
     /// A key that netpipe cannot follow. The specification wants its value in the message too.
     pub fn unsupported_field(key: &str, value: impl std::fmt::Display, hint: &str) -> Self {
-        let value = netpipe_spec::escape_truncated(&value.to_string());
+        let value = netpipe_spec::escape_and_truncate(&value.to_string());
         let error = Error::usage(format!("`{key}`: {value} is not supported")).with_hint(hint);
         Self { code: 2, error }
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::call::{CniEnvParameters, CniError, SUPPORTED_VERSIONS};
 use netpipe_base::{Error, Result, file};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 /// The most bytes of a configuration.
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
@@ -107,15 +107,19 @@ fn normalize_like_go_json(value: Value) -> Value {
 }
 
 /// Reads the value of a key.
-pub fn deserialize_value<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
-    serde_json::from_value(value)
-        .map_err(|error| Error::usage(format!("`{key}`: {}", escape_truncated(&error.to_string()))))
+pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
+    serde_json::from_value(value).map_err(|error| {
+        Error::usage(format!(
+            "`{key}`: {}",
+            escape_and_truncate(&error.to_string())
+        ))
+    })
 }
 
 /// Takes a key out of a section.
 pub fn take_typed_key<T: DeserializeOwned>(all: &mut CniConfigMap, key: &str) -> Result<Option<T>> {
     all.remove(key)
-        .map(|value| deserialize_value(key, value))
+        .map(|value| deserialize_json_value_of_key(key, value))
         .transpose()
 }
 
@@ -162,7 +166,7 @@ impl CniConfig {
         known.ok_or_else(|| {
             let why = format!(
                 "version {} of CNI is not supported",
-                escape_truncated(version)
+                escape_and_truncate(version)
             );
             let hint = format!("those that are: {}", SUPPORTED_VERSIONS.join(", "));
             CniError::incompatible_version(Error::usage(why).with_hint(hint))

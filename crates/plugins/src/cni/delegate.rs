@@ -11,7 +11,7 @@ use super::call::CniError;
 use super::config::CniConfig;
 use super::result::CniResult;
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 /// The plugins that are known not to look at the container's interface.
 const IPAM_PLUGINS_NEEDING_NO_LINK: [&str; 3] = ["host-local", "static", "whereabouts"];
@@ -52,7 +52,7 @@ impl<'a> IpamDelegate<'a> {
     }
 
     pub fn call_add(&self) -> Result<CniResult, CniError> {
-        let kind = escape_truncated(self.kind);
+        let kind = escape_and_truncate(self.kind);
         match serde_json::from_slice::<CniResult>(&self.call("ADD")?) {
             Ok(answer) if !answer.ips.is_empty() => Ok(answer),
             Ok(_) => Err(CniError::from_other_plugin(
@@ -68,7 +68,7 @@ impl<'a> IpamDelegate<'a> {
 
     /// Calls it with the environment of this call.
     pub fn call(&self, command: &str) -> Result<Vec<u8>, CniError> {
-        let kind = escape_truncated(self.kind);
+        let kind = escape_and_truncate(self.kind);
         let name = Path::new(self.kind).file_name().unwrap_or_default();
         let path = env::var_os("CNI_PATH").unwrap_or_default();
         let mut found = env::split_paths(&path).map(|directory| directory.join(name));

@@ -8,13 +8,13 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::config::{CniConfig, CniConfigMap, deserialize_value, take_typed_key};
+use super::config::{CniConfig, CniConfigMap, deserialize_json_value_of_key, take_typed_key};
 use super::result::{CniResult, CniRoute};
 use netpipe_attach::engine_host;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, file};
 use netpipe_context::Context;
 use netpipe_plan::router::allocation;
-use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, escape_truncated};
+use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, escape_and_truncate};
 
 /// Where `host-local` keeps a directory for each network, unless `dataDir` says otherwise.
 const DEFAULT_DATA_DIR: &str = "/var/lib/cni/networks";
@@ -87,7 +87,7 @@ impl HostLocalConfig {
     pub fn take_from_ipam_section(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<Self> {
         let of_runtime = config.runtime_config.ip_ranges.clone();
         let of_runtime = of_runtime
-            .map(|sets| deserialize_value("ipRanges", sets))
+            .map(|sets| deserialize_json_value_of_key("ipRanges", sets))
             .transpose()?;
         let mut sets: Vec<Vec<IpamRange>> = of_runtime.unwrap_or_default();
         let subnet = ipam.get("subnet").and_then(Value::as_str);
@@ -189,7 +189,7 @@ impl HostLocalConfig {
         let mut answer = CniResult::default();
         answer.routes.clone_from(&self.routes);
         if let Some(path) = &self.resolv_conf {
-            let name = escape_truncated(&path.to_string_lossy());
+            let name = escape_and_truncate(&path.to_string_lossy());
             let text = file::read_first_bytes(path, MAX_RESOLV_CONF_BYTES)
                 .or_fail_with(|| format!("`resolvConf`: cannot read `{name}`"))?;
             answer.dns = Some(resolv_conf_to_json(&String::from_utf8_lossy(&text)));

@@ -63,7 +63,7 @@ impl IpamCall<'_> {
         wanted: &[IpAddr],
     ) -> Result<NetworkSpec> {
         if ranges.has_no_ranges() {
-            return ipam::require_network(ctx, &self.name);
+            return ipam::get_network_spec_or_fail(ctx, &self.name);
         }
         let network = ipam::network::find(ctx, &self.name)?.unwrap_or_else(|| {
             let (bridge, vlan) = link_and_vlan_from_config(self.config);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::call::CniEnvParameters;
-use super::config::{CniConfig, deserialize_value};
+use super::config::{CniConfig, deserialize_json_value_of_key};
 use netpipe_base::{Error, Result};
 use netpipe_containers::podman_database::find_container_if_podman_calls;
 use netpipe_spec::labels::{
@@ -23,15 +23,15 @@ struct Label {
 }
 
 /// The places where runtimes put labels, in the order of their precedence.
-fn collect_label_sources(
+fn collect_label_maps_by_precedence(
     call: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<[BTreeMap<String, String>; 4]> {
     let annotations = config.runtime_config.annotations.clone();
-    let annotations = annotations.map(|all| deserialize_value("pod-annotations", all));
+    let annotations = annotations.map(|all| deserialize_json_value_of_key("pod-annotations", all));
     let labels = config
         .labels()
-        .map(|all| deserialize_value("args.cni.labels", all));
+        .map(|all| deserialize_json_value_of_key("args.cni.labels", all));
     let labels: Vec<Label> = labels.transpose()?.unwrap_or_default();
     let args = call.args.iter().map(|(key, value)| {
         let key = match key.as_str() {
@@ -60,7 +60,7 @@ pub(super) fn read_container_labels(
     let podmans = find_container_if_podman_calls(&call.container, warn)
         .transpose()?
         .unwrap_or_default();
-    let mut sources = Vec::from(collect_label_sources(call, config)?);
+    let mut sources = Vec::from(collect_label_maps_by_precedence(call, config)?);
     // Podman's labels come before the configuration's.
     sources.insert(3, BTreeMap::clone(&podmans.labels));
     // A mistake in an access list is an error even if another source overrides that list.

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
 use super::call::{CniEnvParameters, CniError};
-use super::config::{CniConfig, deserialize_value};
+use super::config::{CniConfig, deserialize_json_value_of_key};
 use super::reference_keys::ReferencePluginOptions;
 use super::result::CniResult;
 use crate::options::push_valid_aliases;
@@ -48,7 +48,7 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
     };
     let mut ports = Vec::new();
     // Kubernetes lists the container's other ports too, without one of the host.
-    let all = deserialize_value::<Vec<CniPortMapping>>("portMappings", all)?;
+    let all = deserialize_json_value_of_key::<Vec<CniPortMapping>>("portMappings", all)?;
     for one in all.into_iter().filter(|one| one.host_port != 0) {
         let protocol = one.protocol.as_deref().unwrap_or("tcp");
         ports.push(PortMapping {
@@ -107,7 +107,7 @@ pub(super) fn lock_and_fill_port_and_alias_options(
         ));
     }
     if let Some(aliases) = config.runtime_config.aliases.clone() {
-        let names = match deserialize_value("aliases", aliases)? {
+        let names = match deserialize_json_value_of_key("aliases", aliases)? {
             CniAliases::All(names) => names,
             CniAliases::ByNetwork(mut all) => all.remove(&config.name).unwrap_or_default(),
         };

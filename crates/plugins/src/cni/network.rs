@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use serde_json::Value;
 
 use super::call::{CniEnvParameters, CniError};
-use super::config::{CniConfig, CniConfigMap, deserialize_value};
+use super::config::{CniConfig, CniConfigMap, deserialize_json_value_of_key};
 use super::host_local::HostLocalConfig;
 use super::ipam::parse_requested_ips;
 use super::reference_keys::{
@@ -20,7 +20,7 @@ use netpipe_context::Context;
 use netpipe_plan::router::allocation;
 use netpipe_spec::{
     AccessLists, AddressSpec, AttachLinkArgs, AttachLinkOptions, AttachRequest, IPV6_MIN_MTU,
-    LinkArg, NetworkName, NetworkSpec, StaticAddress, Sysctl, escape_truncated,
+    LinkArg, NetworkName, NetworkSpec, StaticAddress, Sysctl, escape_and_truncate,
 };
 use netpipe_sys::sysctl;
 use netpipe_tenants::ipam;
@@ -96,14 +96,16 @@ impl<'a> CniNetworkOptions<'a> {
                 .extend(gateway.filter(|_| is_taken).map(CniRoute::default_via));
             all.extend(ipam);
         } else if let (None, Some(key)) = (config.ipam_type(), ipam.keys().next()) {
-            let why = format!("`ipam` has `{}`, but no `type`", escape_truncated(key));
+            let why = format!("`ipam` has `{}`, but no `type`", escape_and_truncate(key));
             return Err(Error::usage(why)
                 .with_hint("add `\"type\": \"netpipe\"`")
                 .into());
         }
         let addresses: Vec<String> = match all.remove("address") {
             Some(Value::String(one)) => vec![one],
-            other => other.map_or(Ok(Vec::new()), |list| deserialize_value("address", list))?,
+            other => other.map_or(Ok(Vec::new()), |list| {
+                deserialize_json_value_of_key("address", list)
+            })?,
         };
         if !addresses.is_empty()
             && config.ipam_type().is_some()
@@ -260,7 +262,7 @@ impl<'a> CniNetworkOptions<'a> {
             args.addresses.push(match text.parse::<IpAddr>() {
                 Ok(ip) => ip_to_address_spec(known(ip)?)?,
                 Err(_) => text.parse().map_err(|error: Error| {
-                    error.with_prefix(&format!("address `{}`", escape_truncated(text)))
+                    error.with_prefix(&format!("address `{}`", escape_and_truncate(text)))
                 })?,
             });
         }

@@ -96,7 +96,8 @@ fn results_round_trip_without_route_clashes() {
         assert_eq!(again.into_json(version), told);
 
         let mut options = AttachLinkOptions::default();
-        let added = routes::merge_into_link_config(&given, &NetnsSnapshot::default(), &mut options);
+        let added =
+            routes::merge_ipam_routes_into_options(&given, &NetnsSnapshot::default(), &mut options);
         let Ok(defaults) = added.map_err(|why| assert_bad_input_error(&why)) else {
             return;
         };

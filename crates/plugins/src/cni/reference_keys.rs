@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::call::CniError;
 use super::config::{CniConfigMap, take_typed_key};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{BridgeOrPortFlag, LinkKind, NicSubinterfaceMode, escape_truncated};
+use netpipe_spec::{BridgeOrPortFlag, LinkKind, NicSubinterfaceMode, escape_and_truncate};
 
 /// netpipe's own keys for the link.
 const LINK_KEYS: [&str; 4] = ["bridge", "link", "ovs", "parent"];
@@ -276,7 +276,7 @@ pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
             .ok()
     });
     name.ok_or_else(|| {
-        let device = escape_truncated(&device.to_string_lossy());
+        let device = escape_and_truncate(&device.to_string_lossy());
         Error::not_found(format!(
             "`{key}`: the device `{device}` has no network interface"
         ))

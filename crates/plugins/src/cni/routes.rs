@@ -9,11 +9,11 @@ use ipnetwork::IpNetwork;
 use serde_json::Value;
 
 use super::call::CniError;
-use super::config::deserialize_value;
+use super::config::deserialize_json_value_of_key;
 use super::result::{CniResult, CniRoute, RT_SCOPE_LINK};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
-use netpipe_spec::{AttachLinkOptions, RouteSpec, escape_truncated};
+use netpipe_spec::{AttachLinkOptions, RouteSpec, escape_and_truncate};
 use netpipe_sys::route;
 
 /// The main table, and the usual scope of a route (linux/rtnetlink.h).
@@ -37,7 +37,7 @@ fn cni_route_to_spec(route: &CniRoute, near: Option<IpAddr>) -> Result<RouteSpec
     let mut number = |key: &str| -> Result<Option<u32>> {
         let number = others
             .remove(key)
-            .map(|value: Value| deserialize_value(key, value));
+            .map(|value: Value| deserialize_json_value_of_key(key, value));
         Ok(number.transpose()?.filter(|number| *number != 0))
     };
     let via = match (number("scope")?.unwrap_or(RT_SCOPE_UNIVERSE), route.gw) {
@@ -64,7 +64,7 @@ fn cni_route_to_spec(route: &CniRoute, near: Option<IpAddr>) -> Result<RouteSpec
     if let Some((key, value)) = others.iter().next() {
         let hint = "a route has dst, gw, priority, table, mtu, advmss and scope";
         return Err(CniError::unsupported_field(
-            &escape_truncated(key),
+            &escape_and_truncate(key),
             value,
             hint,
         ));
@@ -112,7 +112,7 @@ fn list_used_route_keys(
 }
 
 /// Adds the given routes to the options. Returns the default routes that no option can express.
-pub fn merge_into_link_config(
+pub fn merge_ipam_routes_into_options(
     given: &CniResult,
     inside: &NetnsSnapshot,
     options: &mut AttachLinkOptions,
@@ -198,7 +198,7 @@ mod tests {
             let ips = r#"[{"address": "10.0.0.5/24", "gateway": "10.0.0.1"}]"#;
             let given = format!(r#"{{"ips": {ips}, "routes": [{routes}]}}"#);
             let mut options = AttachLinkOptions::default();
-            let found = match super::merge_into_link_config(
+            let found = match super::merge_ipam_routes_into_options(
                 &serde_json::from_str(&given).unwrap(),
                 &inside,
                 &mut options,

@@ -13,7 +13,7 @@ use netpipe_registry::compose::{ComposeServiceRecord, NetworkAndIp};
 use netpipe_spec::{
     ComposeName, DeclaredNetworkResources, comma_list_or_dash, reservation_label_to_env_name,
 };
-use netpipe_tenants::compose;
+use netpipe_tenants::compose_provider;
 use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName;
 
 /// One line for Compose.
@@ -50,15 +50,15 @@ pub fn handle_up(
     service: &ComposeName,
     wanted: &DeclaredNetworkResources,
 ) -> Result<Vec<ProviderMessage>> {
-    if let Some(known) = compose::find_service_record(ctx, project, service)?
-        && compose::has_changed_options(&known, wanted)
+    if let Some(known) = compose_provider::find_service_record(ctx, project, service)?
+        && compose_provider::has_changed_options(&known, wanted)
         && let Err(error) = service_edit::free_attachments_of_deleted_containers(ctx, &known)
     {
         ctx.warn(format!(
             "cannot release the attachments of removed containers: {error}"
         ));
     }
-    let up = compose::bring_up_service(
+    let up = compose_provider::ensure_service_network_objects(
         ctx,
         &ClapOptionParserAndNetworkUpdater,
         project,
@@ -67,9 +67,9 @@ pub fn handle_up(
     )?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
 
-    let mut all: Vec<_> = build_info_messages("removed", &up.removed)
-        .chain(build_info_messages("changed", &up.changed))
-        .chain(build_info_messages("made", &up.made))
+    let mut all: Vec<_> = build_info_message_per_resource("removed", &up.removed)
+        .chain(build_info_message_per_resource("changed", &up.changed))
+        .chain(build_info_message_per_resource("made", &up.made))
         .collect();
     let mut set =
         |name: &str, value: String| all.push(ProviderMessage::SetEnv(format!("{name}={value}")));
@@ -113,22 +113,22 @@ pub fn handle_down(
     project: &ComposeName,
     service: &ComposeName,
 ) -> Result<Vec<ProviderMessage>> {
-    let done = compose::take_down_service(ctx, project, service)?;
+    let done = compose_provider::remove_service_network_objects(ctx, project, service)?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
-    let all = build_info_messages("removed", &done.removed)
-        .chain(build_info_messages("left", &done.left));
+    let all = build_info_message_per_resource("removed", &done.removed)
+        .chain(build_info_message_per_resource("left", &done.left));
     Ok(all
-        .chain(build_info_messages("goes later:", &done.stays))
+        .chain(build_info_message_per_resource("goes later:", &done.stays))
         .collect())
 }
 
 /// The netpipe commands equivalent to `down`.
 pub fn dry_run_down(ctx: &Context, record: &ComposeServiceRecord) -> Result<Vec<String>> {
     let mut commands = Vec::new();
-    for NetworkAndIp { network, ip } in compose::list_reserved_addresses(ctx, record)? {
+    for NetworkAndIp { network, ip } in compose_provider::list_reserved_addresses(ctx, record)? {
         commands.push(format!("netpipe ip release {network} {ip}"));
     }
-    for object in compose::removable_objects(ctx, record)? {
+    for object in compose_provider::list_objects_down_would_remove(ctx, record)? {
         commands.push(match object {
             NetworkBridgeOrTunnelName::Tunnel(name) => format!("netpipe tunnel del {name}"),
             NetworkBridgeOrTunnelName::Network(name) => format!("netpipe network del {name}"),
@@ -143,14 +143,17 @@ pub fn build_stop_reply(
     project: &ComposeName,
     service: &ComposeName,
 ) -> Result<Vec<ProviderMessage>> {
-    let text = match compose::find_service_record(ctx, project, service)? {
+    let text = match compose_provider::find_service_record(ctx, project, service)? {
         Some(_) => "stays until it is taken down",
         None => "not up",
     };
     Ok(vec![ProviderMessage::Info(text.into())])
 }
 
-fn build_info_messages(verb: &str, things: &[String]) -> impl Iterator<Item = ProviderMessage> {
+fn build_info_message_per_resource(
+    verb: &str,
+    things: &[String],
+) -> impl Iterator<Item = ProviderMessage> {
     things
         .iter()
         .map(move |thing| ProviderMessage::Info(format!("{verb} {thing}")))

@@ -154,7 +154,10 @@ impl ProviderOptions {
 }
 
 /// The netpipe commands equivalent to `up`, for a service's options and their segment.
-pub fn dry_run_up(service: &ProviderOptions, segment: &DeclaredNetworkResources) -> Vec<String> {
+pub fn format_commands_equivalent_to_up(
+    service: &ProviderOptions,
+    segment: &DeclaredNetworkResources,
+) -> Vec<String> {
     let mut all = Vec::new();
     if let Some(bridge) = &segment.bridge {
         let options = format_as_shell_options(&bridge.options);

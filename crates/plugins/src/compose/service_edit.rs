@@ -12,7 +12,7 @@ use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{DeclaredNetworkResources, NetworkName};
-use netpipe_tenants::compose::OptionParserAndNetworkUpdater;
+use netpipe_tenants::compose_provider::OptionParserAndNetworkUpdater;
 
 pub struct ClapOptionParserAndNetworkUpdater;
 
@@ -81,8 +81,12 @@ pub(super) fn free_attachments_of_deleted_containers(
             .compose_project_and_service()
             .is_some_and(|(project, _)| project != service.project.as_str());
         if !is_of_other_project
-            && let Some(locked) = target_state::query_and_lock(ctx, &seen)?
-            && target_state::is_record_abandoned(ctx, &locked.record, &locked.target_state)?
+            && let Some(locked) = target_state::query_and_lock_attachment(ctx, &seen)?
+            && target_state::may_reclaim_addresses_and_ports(
+                ctx,
+                &locked.record,
+                &locked.target_state,
+            )?
         {
             recover::remove_orphaned_attachment(ctx, &locked.record)?;
         }

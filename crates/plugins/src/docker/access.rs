@@ -17,7 +17,7 @@ use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::access::AccessList;
 use netpipe_spec::labels::{compose_dns_alias, compose_project_and_service};
-use netpipe_spec::{AccessLists, ContainerLabels, DnsAlias, NetworkSpec, escape_truncated};
+use netpipe_spec::{AccessLists, ContainerLabels, DnsAlias, NetworkSpec, escape_and_truncate};
 use netpipe_sys::netns::Netns;
 
 const DENY_ALL_ACCESS_LISTS: AccessLists = AccessLists {
@@ -50,7 +50,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         Some(Ok(Some(found))) => found,
         _ if !can_hold => return Ok(None),
         // Before Docker 28, no process waits for its networks.
-        None if responds && apply_provisional_access_lists(driver, ctx, record)? => {
+        None if responds && apply_interim_acls_for_old_docker(driver, ctx, record)? => {
             return Ok(None);
         }
         None if runc_init::list_starting_container_ids().is_empty() => return Ok(None),
@@ -60,7 +60,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         // Only Docker's API could open the link again, and an agent may never reach it.
         _ if !responds => return Ok(None),
         _ => {
-            let why = format!("no process was found in `{}`", escape_truncated(sandbox));
+            let why = format!("no process was found in `{}`", escape_and_truncate(sandbox));
             return block_unidentified_container(ctx, record, responds, &Error::not_found(why))
                 .map(|()| None);
         }
@@ -85,7 +85,10 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         names,
         ..ContainerDnsNamesAndServers::default()
     };
-    let (has_lists, name) = (!lists.is_empty(), escape_truncated(&found.container.name));
+    let (has_lists, name) = (
+        !lists.is_empty(),
+        escape_and_truncate(&found.container.name),
+    );
     let known = (Some(Box::new(dns)), found.container.compose_identity());
     match access::set_access_lists_and_names(ctx, record, lists, |after| {
         (after.dns, after.compose) = known;
@@ -105,7 +108,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
 
 /// With Docker before 28, gives a link the lists of the containers that are starting, until Docker reports whose it is.
 /// Returns whether Docker is that old.
-fn apply_provisional_access_lists(
+fn apply_interim_acls_for_old_docker(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
@@ -212,7 +215,7 @@ pub(super) fn apply_access_lists_after_start(
     let Some(network) = network_if_lists_enforceable(ctx, record)? else {
         return Ok(record.clone());
     };
-    let name = escape_truncated(&found.name);
+    let name = escape_and_truncate(&found.name);
     let (lists, role) = match hooked {
         Ok(_) => {
             let labels = ctx

@@ -89,7 +89,7 @@ pub fn handle_request_address(
             // `--aux-address`
             pool.exclude_address(ctx, ip, false)?;
             address_with_subnet_prefix(
-                &ipam::require_network(ctx, &pool.network)?,
+                &ipam::get_network_spec_or_fail(ctx, &pool.network)?,
                 &pool.network,
                 ip,
             )?
@@ -121,7 +121,7 @@ fn allocate_container_address(
     asker: &RequestingContainer<'_>,
     is_again: bool,
 ) -> Result<IpNetwork> {
-    let spec = ipam::require_network(ctx, &pool.network)?;
+    let spec = ipam::get_network_spec_or_fail(ctx, &pool.network)?;
     for _ in 0..MAX_CAS_ATTEMPTS {
         let held = address_owner::list_pool_reservations(ctx, pool)?;
         let ids = list_candidate_container_ids(&held, asker);
@@ -150,7 +150,7 @@ fn allocate_container_address(
         };
         let given = held.iter().find(is_given).map(|it| (it, it.holder.clone()));
         let ip = match (
-            given.or_else(|| find_retained_address(&held, &starting, asker)),
+            given.or_else(|| find_ip_retained_for_container(&held, &starting, asker)),
             asker.ip,
         ) {
             (Some((own, holder)), _) if own.transfer_to_owner(ctx, &holder)? => {
@@ -231,7 +231,7 @@ fn probe_retained_ip_and_free_if_taken(
         now.transfer_to_owner(ctx, &before.holder)?;
         return Err(error);
     }
-    let name = netpipe_spec::escape_truncated(&now.holder.name);
+    let name = netpipe_spec::escape_and_truncate(&now.holder.name);
     ctx.warn(format!("container `{name}` gets a new address: {error}"));
     now.free(ctx).map(|()| false)
 }
@@ -310,7 +310,7 @@ fn pick_likeliest_container(
 }
 
 /// The address that a container has kept, with its old and new holder.
-fn find_retained_address<'h>(
+fn find_ip_retained_for_container<'h>(
     held: &'h [ContainerIpReservation],
     starting: &DockerContainerReservation,
     asker: &RequestingContainer<'_>,
@@ -565,7 +565,8 @@ mod tests {
             }];
             let name = Some(new.name.as_str()).filter(|name| !name.is_empty());
             let (ip, mac) = (new.fixed.then_some(ip), None);
-            let found = find_retained_address(&held, &new, &RequestingContainer { ip, name, mac });
+            let found =
+                find_ip_retained_for_container(&held, &new, &RequestingContainer { ip, name, mac });
             assert_eq!(found.is_some(), is_returned, "{before} {starting}");
         }
     }

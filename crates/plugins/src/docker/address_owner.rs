@@ -12,7 +12,7 @@ use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_containers::{engine_status, runc_init};
 use netpipe_context::Context;
 use netpipe_registry::reservation_note::DockerContainerReservation;
-use netpipe_spec::{NetworkName, escape_truncated};
+use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_tenants::ipam::network;
 
 /// An address of one of this host's containers. Its methods change nothing if a link has the
@@ -87,7 +87,7 @@ fn list_reservations_in_networks(
     })
 }
 
-pub(super) fn list_reservations(ctx: &Context) -> Result<Vec<ContainerIpReservation>> {
+pub(super) fn list_container_ip_reservations(ctx: &Context) -> Result<Vec<ContainerIpReservation>> {
     let names = network::list(ctx)?.into_iter().map(|(name, _)| name);
     list_reservations_in_networks(ctx, &names.collect::<Vec<_>>())
 }
@@ -126,13 +126,13 @@ pub fn list_reservations_of_container(
     ctx: &Context,
     id: &str,
 ) -> Result<Vec<ContainerIpReservation>> {
-    let mut held = list_reservations(ctx)?;
+    let mut held = list_container_ip_reservations(ctx)?;
     held.retain(|held| held.belongs_to_container(id));
     Ok(held)
 }
 
 /// `ReleasePool`: frees the addresses kept for a removed network's containers.
-pub(super) fn release_pool(ctx: &Context, pool: &DockerPool) -> Result<()> {
+pub(super) fn free_ips_and_unregister_pool(ctx: &Context, pool: &DockerPool) -> Result<()> {
     for held in list_pool_reservations(ctx, pool)? {
         if held.holder.token != NEXT_POOL_TOKEN {
             held.free(ctx)?;
@@ -262,13 +262,13 @@ pub fn free_or_pass_to_successor(
 ///
 /// Docker may be about to use an address, or to replace a container. So only those change that were
 /// unused `before`, and with `at_once` all whose holder is known. Returns the other unused ones.
-pub fn free_unused_addresses(
+pub fn free_or_retain_unused_addresses(
     ctx: &Context,
     before: &[ContainerIpReservation],
     at_once: bool,
 ) -> Result<Vec<ContainerIpReservation>> {
     // Ask Docker after reading the addresses: a container exists before it has one.
-    let (addresses, mut unused) = (list_reservations(ctx)?, Vec::new());
+    let (addresses, mut unused) = (list_container_ip_reservations(ctx)?, Vec::new());
     if addresses.is_empty() || !is_container_list_reliable(ctx)? {
         return Ok(unused);
     }
@@ -303,7 +303,9 @@ pub fn free_unused_addresses(
 /// each to `done`. Only a running Docker that has networks of netpipe's is asked: a command may be
 /// given any engine.
 pub fn gc_removed_container_addresses(ctx: &Context, done: &mut Vec<String>) -> Result<()> {
-    let holders = list_reservations(ctx)?.into_iter().map(|held| held.holder);
+    let holders = list_container_ip_reservations(ctx)?
+        .into_iter()
+        .map(|held| held.holder);
     let kept = holders.filter(|holder| !holder.uses && !holder.id.is_empty());
     let mut ids: BTreeSet<_> = kept.map(|holder| holder.id).collect();
     let Some(mut engine) = ctx.connect_engine().ok().filter(|_| !ids.is_empty()) else {
@@ -323,7 +325,11 @@ pub fn gc_removed_container_addresses(ctx: &Context, done: &mut Vec<String>) -> 
     ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
     for id in ids {
         for held in free_or_pass_to_successor(ctx, list_reservations_of_container(ctx, &id)?)? {
-            let (ip, network, name) = (held.ip, held.network, escape_truncated(&held.holder.name));
+            let (ip, network, name) = (
+                held.ip,
+                held.network,
+                escape_and_truncate(&held.holder.name),
+            );
             done.push(format!(
                 "address {ip} of {network}: freed, its container {name} no longer exists"
             ));

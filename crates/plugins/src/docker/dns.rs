@@ -19,7 +19,7 @@ use netpipe_exec::dns::hosts_file;
 use netpipe_exec::dns::resolv_conf::{NetpipeNameserver, ResolvConf};
 use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_host::dns::server::{
-    choose_nameserver, is_disabled_by_label, is_dns_enabled_on_host, needs_netpipe_dns,
+    find_usable_netpipe_nameserver, is_disabled_by_label, is_dns_enabled_on_host, needs_netpipe_dns,
 };
 use netpipe_host::dns::{bypass_guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
@@ -81,7 +81,7 @@ pub fn block_embedded_dns_if_needed(
 }
 
 /// Gives a container its names in Docker's last call before the first instruction. Docker keeps the container
-/// locked meanwhile, so it cannot be asked. If this finds no container, [`update_after_network_change`] comes a moment
+/// locked meanwhile, so it cannot be asked. If this finds no container, [`refresh_container_nameserver`] comes a moment
 /// later.
 pub fn set_up_after_join(
     driver: &DockerDriver,
@@ -105,7 +105,7 @@ pub fn set_up_after_join(
         compose: labels::compose_project_and_service(&found.labels),
         ..ContainerDnsNamesAndServers::default()
     });
-    let endpoint = records::endpoint_id(record);
+    let endpoint = records::endpoint_id_of_attachment(record);
     driver.sandboxes.write_attachment(endpoint, record, dns);
     let request = DnsControlRequest::Endpoint(endpoint.into());
     if starting.is_none() || !is_dns_enabled_on_host(ctx) {
@@ -172,7 +172,7 @@ fn is_missing_or_invalid_file(error: &std::io::Error) -> bool {
 /// Follows a change of a running container's networks. If netpipe cannot answer inside the container, it stays
 /// first in resolv.conf while one of the networks reaches it. Reachability is tested when the container gains a
 /// link or loses the one in use.
-pub fn update_after_network_change(
+pub fn refresh_container_nameserver(
     ctx: &Context,
     container: &str,
     has_new_link: bool,
@@ -219,7 +219,7 @@ pub fn update_after_network_change(
             let mut own = records
                 .iter()
                 .filter(|record| can_query_gateway_dns(record));
-            let server = own.find_map(|record| choose_nameserver(ctx, record));
+            let server = own.find_map(|record| find_usable_netpipe_nameserver(ctx, record));
             let process = None;
             conf.listed = server.map(|server| NetpipeNameserver { server, process });
         }

@@ -70,7 +70,7 @@ pub fn create(
     if is_again {
         delete(driver, ctx, &call.endpoint)?;
     }
-    let mut network = records::load_network(ctx, &call.network)?;
+    let mut network = records::load_network_record(ctx, &call.network)?;
     let none = EndpointInterface::default();
     let own = call.interface.as_ref().unwrap_or(&none);
     let all = call.options.clone().unwrap_or_default();
@@ -110,7 +110,8 @@ pub fn create(
                 _ => error,
             }),
     };
-    let record = attached.inspect_err(|_| ifname::delete_state_file(ctx, &call.endpoint))?;
+    let record =
+        attached.inspect_err(|_| ifname::delete_requested_name_symlink(ctx, &call.endpoint))?;
     // Docker refuses an answer with a field that it has set itself.
     let mut answer = json!({});
     if link.mac.is_none() && !record.shares_parent_mac() {
@@ -273,7 +274,7 @@ pub fn handle_join(
 ) -> Result<Value> {
     let sandbox = find_accessible_netns_path(driver, &call.sandbox_key);
     driver.sandboxes.write_netns_path(&call.endpoint, &sandbox);
-    let mut network = records::load_network(ctx, &call.network)?;
+    let mut network = records::load_network_record(ctx, &call.network)?;
     let missing = || Error::not_found("netpipe has created no link for this container");
     let record = records::find_endpoint_attachment(ctx, &call.endpoint)?
         .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(missing))?;
@@ -356,7 +357,7 @@ fn list_reachable_off_host_gateways(
     let leads_out = match record.kind {
         LinkKind::Bridge => {
             let bridge = links::require_link(&mut host, &record.link)?;
-            neighbour_probe::has_external_ports(ctx, &mut host, &bridge)?
+            neighbour_probe::has_ports_to_unrecorded_hosts(ctx, &mut host, &bridge)?
         }
         _ => true,
     };
@@ -387,7 +388,7 @@ pub fn finish_join_on_oper_info(
     ctx: &Context,
     call: &NetworkOrEndpointRequest,
 ) -> Value {
-    let network = records::load_network(ctx, &call.network);
+    let network = records::load_network_record(ctx, &call.network);
     let is_declared = network.is_ok_and(|it| it.declaration.is_some() && !it.gives_addresses);
     // Docker would not show the error.
     if let Err(error) = finish_link_name_routes_and_dns(driver, ctx, &call.endpoint, is_declared) {
@@ -408,13 +409,13 @@ fn finish_link_name_routes_and_dns(
     let Some(sandbox) = driver.sandboxes.netns_path_if_unconnected(endpoint) else {
         return renamed;
     };
-    ifname::delete_state_file(ctx, endpoint);
+    ifname::delete_requested_name_symlink(ctx, endpoint);
     let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? else {
         return renamed;
     };
     let served = records::managed_network_of_attachment(ctx, &record)?;
     if is_declared && served.is_some() {
-        tenant::addresses::replace_docker_addresses(ctx, &record, &sandbox)?;
+        tenant::addresses::replace_docker_ips_with_recorded(ctx, &record, &sandbox)?;
     }
     if served.is_some_and(|spec| spec.internal) {
         add_internal_default_routes(
@@ -455,7 +456,7 @@ fn add_internal_default_routes(
 
 /// `DeleteEndpoint`: removes the link, and succeeds if there is none.
 pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()> {
-    ifname::delete_state_file(ctx, endpoint);
+    ifname::delete_requested_name_symlink(ctx, endpoint);
     driver.sandboxes.remove(endpoint);
     let mut has_run = false;
     // The agent may rename its record meanwhile.
@@ -495,11 +496,11 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
 /// that it has not loaded yet (`Endpoint.deleteEndpoint` in libnetwork).
 fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -> Result<()> {
     let _turn = lock_ignoring_poison(&driver.deletes_ended);
-    for record in records::list_attachments(ctx)? {
+    for record in records::list_endpoint_attachments(ctx)? {
         let state = || target_state::query_for_record(ctx, &record);
         if !record.awaits_engine_move()
             && state().is_ok_and(|it| !matches!(it, TargetState::Here(_)))
-            && let Err(error) = delete(driver, ctx, records::endpoint_id(&record))
+            && let Err(error) = delete(driver, ctx, records::endpoint_id_of_attachment(&record))
         {
             ctx.warn(format!("cannot remove {}: {error}", record.owner));
         }

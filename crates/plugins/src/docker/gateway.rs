@@ -17,7 +17,7 @@ use super::records;
 use crate::builtin_driver_options::first_usable_ip_of_subnet;
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_context::{Context, links};
-use netpipe_host::address::{neighbour_probe, unrecorded_use};
+use netpipe_host::address::{ip_and_mac_in_use, neighbour_probe};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_spec::{IfName, LinkArg, LinkKind};
 use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
@@ -177,7 +177,7 @@ fn may_be_auto_assigned_gateway(
 }
 
 fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
-    let own = unrecorded_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
+    let own = ip_and_mac_in_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
     Ok(own.contains(&ip) || neighbour_probe::is_address_in_use(ctx, ip, link)?)
 }
 
@@ -224,7 +224,7 @@ pub(super) fn drop_unanswering_gateways_from_record(
     }
     network.unsure = false;
     // The container starts also while a shared store is unreachable.
-    if let Err(error) = records::write_network(ctx, network) {
+    if let Err(error) = records::write_network_record(ctx, network) {
         ctx.warn(format!("cannot record the gateways of `{link}`: {error}"));
     }
     Ok(())

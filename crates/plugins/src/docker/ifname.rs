@@ -24,7 +24,7 @@ const TEMPORARY_NAME_PREFIX: &str = "npr";
 
 /// A symbolic link in the state directory, since another run of the agent may get Docker's next call.
 /// Its text is the name, behind the container's namespace once that is known.
-fn state_file_path(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
+fn requested_name_symlink_path(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
     let link = records::endpoint_link_name(endpoint)?;
     Ok(ctx.state_dir.join(format!("docker-{link}")))
 }
@@ -35,18 +35,18 @@ pub(super) fn save_requested_name(
     sandbox: &str,
     name: &IfName,
 ) -> Result<()> {
-    let file = state_file_path(ctx, endpoint)?;
+    let file = requested_name_symlink_path(ctx, endpoint)?;
     netpipe_base::file::replace_symlink(&file, Path::new(sandbox).join(name.as_str()))
 }
 
 fn load_requested_name(ctx: &Context, endpoint: &str) -> Option<(String, IfName)> {
-    let text = fs::read_link(state_file_path(ctx, endpoint).ok()?).ok()?;
+    let text = fs::read_link(requested_name_symlink_path(ctx, endpoint).ok()?).ok()?;
     let name = text.file_name()?.to_str()?.parse().ok()?;
     Some((text.parent()?.to_str()?.to_owned(), name))
 }
 
-pub(super) fn delete_state_file(ctx: &Context, endpoint: &str) {
-    let _ = state_file_path(ctx, endpoint).map(fs::remove_file);
+pub(super) fn delete_requested_name_symlink(ctx: &Context, endpoint: &str) {
+    let _ = requested_name_symlink_path(ctx, endpoint).map(fs::remove_file);
 }
 
 pub(super) fn resolve_sandbox_target(sandbox: &str) -> Result<ResolvedTarget> {

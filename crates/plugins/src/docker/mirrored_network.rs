@@ -76,7 +76,10 @@ pub fn connect_to_engine(socket: &Path) -> Result<EngineClient> {
 }
 
 /// The names that are served or kept, but not both in the same way.
-pub fn list_out_of_sync(ctx: &Context, socket: &Path) -> Result<BTreeSet<NetworkName>> {
+pub fn list_out_of_sync_network_names(
+    ctx: &Context,
+    socket: &Path,
+) -> Result<BTreeSet<NetworkName>> {
     let Some(there) = connect_to_engine(socket)?.list_docker_networks(None, &ctx.interrupt)? else {
         return Ok(BTreeSet::new());
     };
@@ -107,7 +110,7 @@ fn is_up_to_date(
     if kept.labels.get(MIRROR_LABEL) != wanted.map(format_subnets_and_gateways_label).as_ref() {
         return Ok(false);
     }
-    match super::records::load_network(ctx, &kept.id) {
+    match super::records::load_network_record(ctx, &kept.id) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         found => found.map(|_| true),
     }

@@ -40,7 +40,7 @@ use netpipe_context::records::{ELECTION_TIMEOUT, STORE_RESTART_TIMEOUT, STORE_TI
 use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_dns::DockerEndpointFiles;
 use netpipe_plan::RouteWithIfName;
-use netpipe_spec::{NetworkName, escape_truncated};
+use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
@@ -69,8 +69,8 @@ impl fmt::Display for DockerCleanupTask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Recovery => f.write_str("recovery of Docker's networks"),
-            Self::Endpoint(id) => write!(f, "removal of endpoint {:.12}", escape_truncated(id)),
-            Self::Network(id) => write!(f, "removal of network {:.12}", escape_truncated(id)),
+            Self::Endpoint(id) => write!(f, "removal of endpoint {:.12}", escape_and_truncate(id)),
+            Self::Network(id) => write!(f, "removal of network {:.12}", escape_and_truncate(id)),
             Self::Pool(pool) => write!(f, "release of pool {}", pool.subnet),
             Self::Addresses => f.write_str("release of Docker's addresses"),
         }
@@ -192,7 +192,8 @@ impl DockerDriver {
                 json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
             }
             (NETWORK_DRIVER_API, "GwAllocCheck") => self.run_with_store_or_copy(|ctx| {
-                let options = network::parse_options(ctx, &deserialize_request(body)?)?;
+                let options =
+                    network::parse_create_network_options(ctx, &deserialize_request(body)?)?;
                 self.pending.mark_creation_started(&options);
                 gateway::handle_gw_alloc_check(&self.spared, ctx, &options)
             })?,
@@ -296,7 +297,7 @@ impl DockerDriver {
     }
 
     fn delete_network(&self, id: String) -> Result<Value> {
-        let network = self.run_with_store_or_copy(|ctx| records::load_network(ctx, &id));
+        let network = self.run_with_store_or_copy(|ctx| records::load_network_record(ctx, &id));
         let answer = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
         if let (Ok(network), true) = (network, self.api_responds.load(Ordering::Relaxed)) {
             // The agent tries again after Docker's event, and reports.
@@ -339,9 +340,9 @@ impl DockerDriver {
             }
             // Its addresses go with its network.
             DockerCleanupTask::Pool(pool) if pool.has_placeholder_network() => Ok(()),
-            DockerCleanupTask::Pool(pool) => address_owner::release_pool(ctx, pool),
+            DockerCleanupTask::Pool(pool) => address_owner::free_ips_and_unregister_pool(ctx, pool),
             DockerCleanupTask::Addresses => {
-                address_owner::free_unused_addresses(ctx, &[], true).map(drop)
+                address_owner::free_or_retain_unused_addresses(ctx, &[], true).map(drop)
             }
         })
     }

@@ -50,7 +50,7 @@ pub(super) struct DockerIpamData {
     aux_addresses: Option<BTreeMap<String, String>>,
 }
 
-pub(super) fn parse_options(
+pub(super) fn parse_create_network_options(
     ctx: &Context,
     request: &CreateNetworkRequest,
 ) -> Result<DockerNetworkOptions> {
@@ -66,7 +66,7 @@ pub(super) fn create(
     ctx: &Context,
     request: &CreateNetworkRequest,
 ) -> Result<()> {
-    let mut wanted = parse_options(ctx, request)?;
+    let mut wanted = parse_create_network_options(ctx, request)?;
     let mut gateways = request
         .subnets()
         .filter(|subnet| subnet.is_from_netpipe_ipam());
@@ -191,7 +191,7 @@ fn record_and_create_host_links(
     args: &AttachLinkArgs,
     tunnel: Option<TunnelSpec>,
 ) -> Result<()> {
-    let _lock = object_claims::lock_object_users(ctx)?;
+    let _lock = object_claims::lock_all_claims_on_host(ctx)?;
     if let LinkArg::Link(LinkSpec { kind, name }) = &args.link
         && *kind == Some(LinkKind::Bridge)
     {
@@ -211,15 +211,15 @@ fn record_and_create_host_links(
         }
     }
 
-    records::write_network(ctx, &network)?;
+    records::write_network_record(ctx, &network)?;
     if let Some(name) = &network.bridge {
         bridge::create_if_missing(ctx, name, &args.options, &network.bridge_addresses)?;
     }
     if let Some(tunnel) = tunnel {
-        netpipe_tenants::tunnel::add(ctx, &tunnel)?;
+        netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &tunnel)?;
     }
     network.unfinished = false;
-    records::write_network(ctx, &network)
+    records::write_network_record(ctx, &network)
 }
 
 impl DockerIpamData {
@@ -318,7 +318,7 @@ impl CreateNetworkRequest {
         if let Some((name, spec)) = records::managed_network_named_by_link_arg(ctx, &args.link)? {
             // Docker's own allocator makes gateways up.
             given.retain(|_| gives_addresses);
-            check_matches_managed_network(&name, &spec, &wanted, &given)?;
+            reject_internal_or_gateway_mismatch(&name, &spec, &wanted, &given)?;
             wanted.internal = spec.internal;
         } else if wanted.on_host.is_none() {
             driver.spared.remove_from_gateway_list(&mut given);
@@ -326,7 +326,7 @@ impl CreateNetworkRequest {
         let is_sure = gives_addresses || given.is_empty() || wanted.on_host.is_some();
         let mut gateways: Vec<_> = given.iter().map(|gateway| gateway.ip()).collect();
         if let (true, Some(name)) = (gateways.is_empty(), &meant.network) {
-            gateways = ipam::require_network(ctx, name)?.gateways;
+            gateways = ipam::get_network_spec_or_fail(ctx, name)?.gateways;
         }
         if wanted.on_link {
             gateways.clear();
@@ -354,7 +354,7 @@ impl CreateNetworkRequest {
 }
 
 /// Refuses a new network of Docker's that contradicts the served one. `gateways` are the user's.
-fn check_matches_managed_network(
+fn reject_internal_or_gateway_mismatch(
     name: &NetworkName,
     spec: &NetworkSpec,
     wanted: &DockerNetworkOptions,
@@ -377,14 +377,15 @@ fn check_matches_managed_network(
 /// `DeleteNetwork`: removes the bridge and the tunnel unless they have other users, and then the
 /// record. The caller holds the [`lock_networks_and_delete_unfinished()`].
 pub fn delete(ctx: &Context, id: &str) -> Result<()> {
-    let mut network = match records::load_network(ctx, id) {
+    let mut network = match records::load_network_record(ctx, id) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         found => found?,
     };
     network.unfinished = true;
-    records::write_network(ctx, &network)?;
+    records::write_network_record(ctx, &network)?;
 
-    for (object, is_creator) in object_claims::objects_of_docker_network(ctx, &network)? {
+    for (object, is_creator) in object_claims::links_and_networks_of_docker_network(ctx, &network)?
+    {
         match release_bridge_tunnel_or_network(ctx, &network, &object, is_creator) {
             // An object that someone else has replaced or attached to stays.
             Err(error) if error.kind() == ErrorKind::Conflict => {
@@ -414,7 +415,7 @@ fn release_bridge_tunnel_or_network(
     object: &NetworkBridgeOrTunnelName,
     is_creator: bool,
 ) -> Result<()> {
-    let _lock = object_claims::lock_object_users(ctx)?;
+    let _lock = object_claims::lock_all_claims_on_host(ctx)?;
     let user = ObjectUser::Driver(network.id.clone());
     let is_last = || {
         Ok::<_, Error>(

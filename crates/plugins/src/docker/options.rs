@@ -5,17 +5,17 @@ use serde_json::Value;
 
 use super::deserialize_request;
 use crate::builtin_driver_options::{
-    self, BRIDGE_NAME_OPTION, DriverOptionMap, take_bool_option, take_single_supported_value,
-    take_text_option, unsupported_option_error,
+    self, BRIDGE_NAME_OPTION, DriverOptionMap, take_bool_option,
+    take_option_with_one_allowed_value, take_text_option, unsupported_option_error,
 };
-use crate::options::{has_link_option, take_attach_options, take_link_option};
+use crate::options::{has_attach_point_option, take_attach_options, take_link_option};
 use netpipe_base::{Error, Result};
 use netpipe_containers::networks::TENANT_OPTION;
 use netpipe_context::HostGlobalOptions;
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
     AccessLists, AttachLinkOptions, IfName, NicSubinterfaceMode, TenantExitSelector, TenantName,
-    Trunk, TunnelEncapOptions, escape_truncated,
+    Trunk, TunnelEncapOptions, escape_and_truncate,
 };
 
 const INTERNAL_OPTION: &str = "com.docker.network.internal";
@@ -131,7 +131,7 @@ impl DockerNetworkOptions {
         reject_dhcp_options(&all)?;
         let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut all)?;
         let has_tunnel = TUNNEL_OPTION_KEYS.iter().any(|key| all.contains_key(*key));
-        let mut is_plain = !has_link_option(&all) && !has_tunnel;
+        let mut is_plain = !has_attach_point_option(&all) && !has_tunnel;
         let mode = builtin_driver_options::get_nic_mode(&all);
         if bridge.is_some() && all.contains_key(TENANT_OPTION) {
             let why = format!(
@@ -207,7 +207,7 @@ fn take_tenant_option(all: &mut DriverOptionMap, names_link: bool) -> Result<Opt
     if names_link || ["vlan", "trunk"].iter().any(|key| all.contains_key(*key)) {
         let why = "the option `tenant` cannot be combined with a link, a mode, a VLAN or a tunnel";
         let others = netpipe_spec::join_with_commas(
-            all.keys().map(|key| netpipe_spec::escape_truncated(key)),
+            all.keys().map(|key| netpipe_spec::escape_and_truncate(key)),
         );
         return Err(Error::usage(why).with_hint(format!(
             "leave `tenant` out, or the option among these: {others}"
@@ -260,7 +260,7 @@ fn reject_dhcp_options(all: &DriverOptionMap) -> Result<()> {
 pub(super) fn dhcp_unsupported_error(key: &str) -> Error {
     let why = format!(
         "`{}`: a network of Docker's has no DHCP",
-        escape_truncated(key)
+        escape_and_truncate(key)
     );
     Error::usage(why).with_hint(DHCP_ALTERNATIVE_HINT)
 }
@@ -293,7 +293,7 @@ fn take_bridge_driver_options(
 ) -> Result<[bool; 2]> {
     all.retain(|key, _| !OPTIONS_HANDLED_BY_DOCKER.contains(&key.as_str()));
     for (key, done, hint) in FIXED_VALUE_OPTIONS {
-        take_single_supported_value(all, key, done, hint)?;
+        take_option_with_one_allowed_value(all, key, done, hint)?;
     }
     if take_bool_option(all, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
         return Err(
@@ -356,7 +356,7 @@ impl EndpointOptions {
         if let Some(key) = all.keys().find(|key| !key.starts_with("com.docker.")) {
             let why = format!(
                 "`{}` is no option of a container's connection",
-                escape_truncated(key)
+                escape_and_truncate(key)
             );
             return Err(Error::usage(why).with_hint("netpipe's options are those of the network"));
         }

@@ -19,7 +19,7 @@ use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::PLACEHOLDER_NETWORK_NAME;
 use netpipe_registry::record::{IpExcludedForEngineNetwork, NetworkRecord};
 use netpipe_spec::{
-    IfName, NetworkName, NetworkSpec, VlanId, check_assignable_address, escape_truncated,
+    IfName, NetworkName, NetworkSpec, VlanId, check_assignable_address, escape_and_truncate,
     subnets_overlap,
 };
 use netpipe_tenants::ipam::{self, address_with_subnet_prefix, network};
@@ -57,7 +57,7 @@ impl FromStr for DockerPool {
         let unknown = || {
             Error::usage(format!(
                 "`{}` is no pool of netpipe's",
-                escape_truncated(text)
+                escape_and_truncate(text)
             ))
         };
         let subnet = |text: &str| text.parse::<IpNetwork>().map_err(|_| unknown());
@@ -91,7 +91,7 @@ pub fn handle_request_pool(
 ) -> Result<Value> {
     let subnet = |text: &str| {
         let subnet = (!text.is_empty()).then(|| text.parse::<IpNetwork>());
-        let why = || format!("`{}` is no subnet", escape_truncated(text));
+        let why = || format!("`{}` is no subnet", escape_and_truncate(text));
         subnet.transpose().or_fail_with(why)
     };
     let mut named = None;
@@ -102,7 +102,7 @@ pub fn handle_request_pool(
             _ => {
                 return Err(Error::usage(format!(
                     "there is no option `{}`",
-                    escape_truncated(key)
+                    escape_and_truncate(key)
                 ))
                 .with_hint("the one that there is: --ipam-opt network=NAME"));
             }
@@ -144,7 +144,11 @@ pub fn handle_request_pool(
     for _ in 0..MAX_CAS_ATTEMPTS {
         let network = match &named {
             None => find_or_create_network(ctx, subnet)?,
-            Some(name) if ipam::require_network(ctx, name)?.subnets.contains(&subnet) => {
+            Some(name)
+                if ipam::get_network_spec_or_fail(ctx, name)?
+                    .subnets
+                    .contains(&subnet) =>
+            {
                 name.clone()
             }
             Some(name) => {
@@ -233,7 +237,7 @@ impl DockerPool {
 
     /// A network's gateway. Every host requests it and gets the same one.
     pub fn reserve_gateway(&self, ctx: &Context, wanted: Option<IpAddr>) -> Result<IpNetwork> {
-        let spec = ipam::require_network(ctx, &self.network)?;
+        let spec = ipam::get_network_spec_or_fail(ctx, &self.network)?;
         let mut gateways = spec.gateways.iter().copied();
         let known = gateways.find(|ip| self.subnet.contains(*ip));
         let ip = match wanted.or(known) {

@@ -71,7 +71,10 @@ impl RequestedPort {
 ///
 /// People write `-p 127.0.0.1:80:80 -p [::1]:80:80`, or the same with `0.0.0.0` and `[::]`, to get a port in both
 /// families. The IPv6 half of such a pair is left out where it cannot work, because clients fall back to IPv4.
-pub(super) fn parse(bindings: &[DockerPortBinding], has_ipv6: bool) -> Result<Vec<RequestedPort>> {
+pub(super) fn parse_requested_ports(
+    bindings: &[DockerPortBinding],
+    has_ipv6: bool,
+) -> Result<Vec<RequestedPort>> {
     let mut ports: Vec<_> = bindings
         .iter()
         .map(RequestedPort::parse)
@@ -121,7 +124,7 @@ pub(super) fn choose_host_ports_and_publish(
     merge_published_ports(&mut fixed, &record.labelled_ports);
     let open = Vec::from_iter(ports.iter().filter(|port| port.fixed_mapping().is_none()));
     if open.is_empty() {
-        return publish::set_ports(ctx, record, fixed);
+        return publish::replace_published_ports(ctx, record, fixed);
     }
     let (mut earlier, mut left) = (record.publish.as_slice(), MAX_PUBLISH_ATTEMPTS);
     loop {
@@ -141,7 +144,7 @@ pub(super) fn choose_host_ports_and_publish(
             all = PortMapping::merge_into_ranges(all);
         }
         (earlier, left) = (&[], left - 1);
-        match publish::set_ports(ctx, record, all) {
+        match publish::replace_published_ports(ctx, record, all) {
             // A container that starts at the same time may have chosen the same.
             Err(error) if error.kind() == ErrorKind::Conflict && left > 0 => {}
             done => return done,
@@ -175,7 +178,7 @@ fn find_free_port_in_range(
 
 #[cfg(test)]
 mod tests {
-    use super::{DockerPortBinding, PortMapping, parse, restrict_to_ip_family};
+    use super::{DockerPortBinding, PortMapping, parse_requested_ports, restrict_to_ip_family};
 
     fn sample_binding(host_ip: &str, host_port: u16) -> DockerPortBinding {
         DockerPortBinding {
@@ -200,7 +203,7 @@ mod tests {
             (("127.0.0.1", 1), ("::1", 1), true, 1),
             (("192.0.2.1", 1), ("2001:db8::1", 1), false, 2),
         ] {
-            let ports = parse(
+            let ports = parse_requested_ports(
                 &[sample_binding(v6.0, v6.1), sample_binding(v4.0, v4.1)],
                 has_ipv6,
             )
@@ -220,7 +223,7 @@ mod tests {
             (false, "0.0.0.0:1:80/tcp 192.0.2.1:2:80/tcp"),
             (true, "[::]:1:80/tcp [::]:3:80/tcp"),
         ] {
-            let mut ports = parse(&all, true).unwrap();
+            let mut ports = parse_requested_ports(&all, true).unwrap();
             restrict_to_ip_family(&mut ports, ipv6);
             assert_eq!(format_ports(&ports), left);
         }
@@ -230,7 +233,7 @@ mod tests {
     fn a_chosen_port_is_found_again_but_a_named_one_is_not_taken_for_it() {
         let earlier: [PortMapping; 2] =
             ["8080:80", "62000-62001:79-80"].map(|text| text.parse().unwrap());
-        let any = parse(&[sample_binding("", 0)], true).unwrap()[0];
+        let any = parse_requested_ports(&[sample_binding("", 0)], true).unwrap()[0];
         assert_eq!(any.find_previous_mapping(&earlier), "62001:80".parse().ok());
         assert_eq!(any.find_previous_mapping(&earlier[..1]), None);
     }

@@ -84,7 +84,7 @@ pub(super) fn program_external_connectivity(
         }
     }
     retry_after_deleting_stale(driver, ctx, || {
-        publish_and_record_gateways(ctx, endpoint, &ports, &gateways)
+        publish_ports_and_record_gateways(ctx, endpoint, &ports, &gateways)
     })
 }
 
@@ -97,7 +97,7 @@ fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
         )
 }
 
-/// [`publish_and_record_gateways`] for an endpoint that cannot share ports, and may have them only until the next one
+/// [`publish_ports_and_record_gateways`] for an endpoint that cannot share ports, and may have them only until the next one
 /// joins.
 fn publish_or_warn_on_conflict(
     ctx: &Context,
@@ -105,13 +105,13 @@ fn publish_or_warn_on_conflict(
     ports: &[RequestedPort],
     gateways: &[IpAddr],
 ) -> Result<()> {
-    match publish_and_record_gateways(ctx, endpoint, ports, gateways) {
+    match publish_ports_and_record_gateways(ctx, endpoint, ports, gateways) {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             ctx.warn(format!(
                 "{error}; a backend shares its ports only if a routed network of its tenant gets the default \
                  route, so give that network a higher `gw_priority` than the others"
             ));
-            publish_and_record_gateways(ctx, endpoint, &[], gateways)
+            publish_ports_and_record_gateways(ctx, endpoint, &[], gateways)
         }
         done => done,
     }
@@ -122,12 +122,12 @@ pub fn revoke_external_connectivity(ctx: &Context, endpoint: &str) -> Result<()>
     if records::find_attachment_and_managed_network(ctx, endpoint)?.is_none() {
         return Ok(());
     }
-    publish_and_record_gateways(ctx, endpoint, &[], &[])
+    publish_ports_and_record_gateways(ctx, endpoint, &[], &[])
 }
 
 /// Publishes a running container's ports on an endpoint that has got a default route without a call. After a
 /// restart with `live-restore`, Docker 29 has forgotten which endpoints it has joined, and makes none.
-pub(super) fn publish_after_route_change(
+pub(super) fn publish_on_new_default_route_link(
     ctx: &Context,
     container: &Container,
     sandbox: &Target,
@@ -160,7 +160,12 @@ pub(super) fn publish_after_route_change(
                 &routes.own,
                 routes.ipv6_elsewhere,
             )?;
-            publish_and_record_gateways(ctx, records::endpoint_id(&record), &ports, &routes.own)?;
+            publish_ports_and_record_gateways(
+                ctx,
+                records::endpoint_id_of_attachment(&record),
+                &ports,
+                &routes.own,
+            )?;
         }
     }
     Ok(())
@@ -199,7 +204,7 @@ fn partition_publishable_ports(
     ipv6_elsewhere: bool,
 ) -> Result<(Vec<RequestedPort>, Vec<RequestedPort>)> {
     let has_ipv6 = record.addresses.iter().any(|own| own.is_ipv6());
-    let mut ports = port_bindings::parse(asked, has_ipv6)?;
+    let mut ports = port_bindings::parse_requested_ports(asked, has_ipv6)?;
     let routes = |ipv6| gateways.iter().any(|ip| ip.is_ipv6() == ipv6);
     match (routes(false), routes(true)) {
         (false, true) => port_bindings::restrict_to_ip_family(&mut ports, true),
@@ -237,7 +242,7 @@ fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
 }
 
 /// Publishes an endpoint's ports, and records the default routes that Docker sets, for a repair.
-fn publish_and_record_gateways(
+fn publish_ports_and_record_gateways(
     ctx: &Context,
     endpoint: &str,
     ports: &[RequestedPort],

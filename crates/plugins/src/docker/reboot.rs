@@ -47,14 +47,14 @@ impl PostRebootIpRetentionFlags {
 
 /// Does what Docker's calls would have done at the shutdown.
 fn drop_old_endpoints_and_retain_ips(ctx: &Context, boot_id: &str) -> Result<()> {
-    let records = records::list_attachments(ctx)?;
+    let records = records::list_endpoint_attachments(ctx)?;
     for record in records.iter().filter(|record| record.boot_id != boot_id) {
         // One record must not keep all containers from starting.
         if let Err(error) = recover::remove_orphaned_attachment(ctx, record) {
             tracing::warn!(%error, owner = %record.owner, "cannot keep a container's address after the reboot");
         }
     }
-    let mut used = address_owner::list_reservations(ctx)?
+    let mut used = address_owner::list_container_ip_reservations(ctx)?
         .into_iter()
         .filter(|held| held.holder.uses);
     used.try_for_each(|held| held.retain_for_restart_or_free(ctx))

@@ -8,7 +8,7 @@ use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::keys;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, EngineNetworkName};
-use netpipe_spec::{IfName, LinkArg, NetworkName, NetworkSpec, Target, escape_truncated};
+use netpipe_spec::{IfName, LinkArg, NetworkName, NetworkSpec, Target, escape_and_truncate};
 use netpipe_tenants::ipam::network::find;
 
 /// The length of the endpoint id's prefix in names.
@@ -17,7 +17,12 @@ const SHORT_ID_LEN: usize = 12;
 fn to_short_id(id: &str) -> Result<&str> {
     let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
     let short = id.get(..SHORT_ID_LEN).filter(|_| is_id);
-    short.ok_or_else(|| Error::usage(format!("`{}` is no id of Docker's", escape_truncated(id))))
+    short.ok_or_else(|| {
+        Error::usage(format!(
+            "`{}` is no id of Docker's",
+            escape_and_truncate(id)
+        ))
+    })
 }
 
 /// An endpoint's link name on the host, until Docker moves it.
@@ -40,14 +45,14 @@ pub fn driver_call_for_unknown_container(endpoint: &str) -> Result<NetworkDriver
     })
 }
 
-pub fn write_network(ctx: &Context, network: &DockerNetworkRecord) -> Result<()> {
+pub fn write_network_record(ctx: &Context, network: &DockerNetworkRecord) -> Result<()> {
     to_short_id(&network.id)?;
     let registry = ctx.registry()?;
     let key = keys::docker_network_key(&ctx.host, &network.id);
     registry.upsert_record(registry.get_record(&key)?.as_ref(), network)
 }
 
-pub fn load_network(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
+pub fn load_network_record(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
     let key = keys::docker_network_key(&ctx.host, id);
     ctx.registry()?.get_record(&key)?.ok_or_else(|| {
         Error::not_found("this network was created with another store than netpipe uses now")
@@ -93,7 +98,7 @@ pub fn find_attachment_and_managed_network(
     Ok(managed_network_of_attachment(ctx, &record)?.map(|spec| (record, spec)))
 }
 
-pub fn endpoint_id(record: &AttachmentRecord) -> &str {
+pub fn endpoint_id_of_attachment(record: &AttachmentRecord) -> &str {
     let network = record.engine_network.as_ref();
     network.map_or("", |network| &network.container)
 }
@@ -101,7 +106,7 @@ pub fn endpoint_id(record: &AttachmentRecord) -> &str {
 /// The attachment of an endpoint.
 pub fn find_endpoint_attachment(ctx: &Context, endpoint: &str) -> Result<Option<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    let is_endpoint = |record: &AttachmentRecord| endpoint_id(record) == endpoint;
+    let is_endpoint = |record: &AttachmentRecord| endpoint_id_of_attachment(record) == endpoint;
     // Until its container is known, it has a placeholder name.
     let new =
         registry.attachments_of_target(&driver_call_for_unknown_container(endpoint)?.target)?;
@@ -113,7 +118,7 @@ pub fn find_endpoint_attachment(ctx: &Context, endpoint: &str) -> Result<Option<
 }
 
 /// The attachments of all endpoints on this host.
-pub fn list_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+pub fn list_endpoint_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     ctx.registry()?
         .find_attachments(&[AttachmentFilter::DockerNetwork])
 }

@@ -88,13 +88,13 @@ fn listen_on_default_socket(
     let is_own = settings.state_dir == HostGlobalOptions::default().state_dir_or_default()
         && !is_agent_in_docker_container();
     let is_of_systemd = path.exists() && Path::new("/run/systemd/system").exists();
-    let listener = (is_own && !is_of_systemd).then(|| listen(path))?;
+    let listener = (is_own && !is_of_systemd).then(|| bind_unix_socket(path))?;
     let listener = listener.inspect_err(|error| tracing::info!(%error, "Docker is not served"));
     Some((listener.ok()?, path))
 }
 
 /// Serves Docker beside the agent's other work, if there is a socket for it.
-pub fn start(
+pub fn start_plugin_server_thread(
     options: &HostGlobalOptions,
     settings: &ResolvedHostOptions,
     path: Option<&Path>,
@@ -102,7 +102,7 @@ pub fn start(
     warn: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<DockerPluginServer> {
     let found = match path {
-        Some(path) => Some((listen(path)?, Some(path))),
+        Some(path) => Some((bind_unix_socket(path)?, Some(path))),
         None => match fd_store::socket_activated_listener() {
             Some(listener) => Some((listener, None)),
             None => {
@@ -161,7 +161,7 @@ pub fn start(
 
 /// Tells the calls that wait in systemd's socket why the agent does not start. Unanswered, each would
 /// hold Docker's own start for 15 seconds.
-pub fn fail_waiting_requests(error: &Error) {
+pub fn send_startup_error_to_queued_calls(error: &Error) {
     let listener =
         fd_store::socket_activated_listener().filter(|socket| socket.set_nonblocking(true).is_ok());
     let body = error_response(&error.to_string()).to_string();
@@ -179,7 +179,7 @@ pub fn fail_waiting_requests(error: &Error) {
     }
 }
 
-fn listen(path: &Path) -> Result<UnixListener> {
+fn bind_unix_socket(path: &Path) -> Result<UnixListener> {
     let cannot = || format!("cannot listen at `{}`", path.display());
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory).or_fail_with(cannot)?;

@@ -25,7 +25,8 @@ use netpipe_spec::labels::{
     PUBLISH_LABEL, declares_service_backend, merge_published_ports, prefix_error_with_label,
 };
 use netpipe_spec::{
-    BackendHealth, NetworkSpec, PortMapping, RouteSpec, ServicesAndPorts, Target, escape_truncated,
+    BackendHealth, NetworkSpec, PortMapping, RouteSpec, ServicesAndPorts, Target,
+    escape_and_truncate,
 };
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services;
@@ -123,7 +124,7 @@ pub(super) fn apply_at_join(
         let claimed =
             services::allocate::find_missing_services(ctx, record.network.as_ref(), &own.services)?;
         lock_ignoring_poison(&driver.new_services)
-            .insert(records::endpoint_id(record).into(), claimed);
+            .insert(records::endpoint_id_of_attachment(record).into(), claimed);
         let attempt = || add_services_and_ports(ctx, record, &links, &own, BackendHealth::Starting);
         let new = match attempt() {
             // A container that has ended may still have the port.
@@ -144,7 +145,7 @@ pub(super) fn apply_at_join(
             let hint = "specify Docker's socket with `netpipe setup --engine unix:///PATH`";
             let new = agent::raise_or_clear_failure_warning(
                 API_UNREACHABLE_WARNING,
-                Some(escape_truncated(&found.container.name)),
+                Some(escape_and_truncate(&found.container.name)),
                 hint,
             );
             new.into_iter().for_each(|text| ctx.warn(text));
@@ -159,7 +160,7 @@ pub(super) fn apply_at_join(
 }
 
 fn warn_labels_not_applied(ctx: &Context, container: &str, error: &Error) {
-    let (name, why) = (escape_truncated(container), format_error_line(error));
+    let (name, why) = (escape_and_truncate(container), format_error_line(error));
     ctx.warn_once(format!(
         "container `{name}` is running, but some of its labels were not applied: {why}"
     ));
@@ -228,7 +229,7 @@ fn publish_label_ports(
     let mut all = record.publish.clone();
     all.retain(|port| !record.labelled_ports.contains(port));
     merge_published_ports(&mut all, ports);
-    publish::set_ports(ctx, record, all)
+    publish::replace_published_ports(ctx, record, all)
         .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))?;
     edit_stored_attachment_fields(ctx, record, |it| it.labelled_ports = ports.to_vec())
 }
@@ -239,7 +240,7 @@ fn edit_stored_attachment_fields(
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
-    let after = record_update::write_without_applying(ctx, &record.owner, change)?;
+    let after = record_update::update_attachment_record_only(ctx, &record.owner, change)?;
     after.ok_or_else(|| Error::not_found("the container has left the network"))
 }
 
@@ -255,12 +256,13 @@ fn add_reply_and_service_routes(
     };
     let mut moved = record.clone();
     moved.owner.ifname = link.name.parse()?;
-    let steps = policy_routing_step::plan_additions(&moved, &site.inside).into_iter();
+    let steps =
+        policy_routing_step::plan_route_and_rule_additions(&moved, &site.inside).into_iter();
     let mut steps = Vec::from_iter(steps.map(Step::Policy));
     for spec in record
         .routes
         .iter()
-        .filter(|it| multihomed::is_service_route(it))
+        .filter(|it| multihomed::is_host_route_to_service_ip(it))
     {
         let (dev, route) = (moved.owner.ifname.clone(), (*spec).into());
         if !site.inside.has_route(&dev, &route) {
@@ -291,7 +293,7 @@ pub(super) fn remove_service_routes_during_join(
             .iter()
             .copied()
             .chain(record.engine_local_address());
-        if multihomed::is_service_route(&spec)
+        if multihomed::is_host_route_to_service_ip(&spec)
             && own.any(|own| own.contains(route.destination.ip()))
             && let Some(name) = site.inside.link_name(route.link)
         {
@@ -301,7 +303,8 @@ pub(super) fn remove_service_routes_during_join(
     }
     let steps = Vec::from_iter(lifted.iter().cloned().map(Step::DelRoute));
     if !lifted.is_empty() {
-        lock_ignoring_poison(&driver.lifted).insert(records::endpoint_id(record).into(), lifted);
+        lock_ignoring_poison(&driver.lifted)
+            .insert(records::endpoint_id_of_attachment(record).into(), lifted);
     }
     first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))
 }
@@ -314,7 +317,8 @@ pub(super) fn restore_service_routes(
     record: &AttachmentRecord,
     sandbox: &Path,
 ) -> Result<()> {
-    let lifted = lock_ignoring_poison(&driver.lifted).remove(records::endpoint_id(record));
+    let lifted =
+        lock_ignoring_poison(&driver.lifted).remove(records::endpoint_id_of_attachment(record));
     if lifted.is_none() && record.backend.is_none() && record.labelled_ports.is_empty() {
         return Ok(());
     }
@@ -389,7 +393,8 @@ pub(super) fn apply_to_running_container(ctx: &Context, found: &Container) -> Re
     let _lock = ctx.lock_target(&target)?;
     for endpoint in found.endpoints.iter().filter(|_| !offer.is_empty()) {
         let mut all = ctx.registry()?.attachments_of_target(&target)?.into_iter();
-        let Some(record) = all.find(|it| records::endpoint_id(it) == endpoint.id) else {
+        let Some(record) = all.find(|it| records::endpoint_id_of_attachment(it) == endpoint.id)
+        else {
             continue;
         };
         let links = list_other_attachments(ctx, &record, &found.id, record.netns_cookie)?;

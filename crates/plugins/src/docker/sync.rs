@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::address_owner::{self, ContainerIpReservation};
-use super::records::{self, endpoint_id};
+use super::records::{self, endpoint_id_of_attachment};
 use super::{DockerDriver, access, dns, endpoint, ports, service_labels};
 use netpipe_attach::change::{remove, repair};
 use netpipe_attach::engine_network::{
@@ -56,7 +56,7 @@ pub fn compare_records_with_docker(ctx: &Context) -> Result<UnsyncedContainersAn
     }
     let listed = address_owner::list_containers_with_retries(ctx, None, || true)?;
     Ok(diff_records_and_containers(
-        &records::list_attachments(ctx)?,
+        &records::list_endpoint_attachments(ctx)?,
         &listed,
     ))
 }
@@ -77,7 +77,10 @@ fn diff_records_and_containers(
     }
     let mut found = UnsyncedContainersAndEndpoints::default();
     for record in records {
-        let (name, endpoint) = (record.owner.target.to_string(), endpoint_id(record));
+        let (name, endpoint) = (
+            record.owner.target.to_string(),
+            endpoint_id_of_attachment(record),
+        );
         let stale = match by_endpoint.get(endpoint) {
             Some(container)
                 if has_container_details_filled_in(record) && container.name == name =>
@@ -117,7 +120,8 @@ impl DockerDriver {
         if !overdue.addresses.is_empty() && keeps_addresses() {
             overdue.addresses.clear();
         }
-        let addresses = address_owner::free_unused_addresses(ctx, &overdue.addresses, false)?;
+        let addresses =
+            address_owner::free_or_retain_unused_addresses(ctx, &overdue.addresses, false)?;
         if endpoints.is_empty() && addresses.is_empty() {
             return Ok(None);
         }
@@ -174,13 +178,15 @@ impl DockerDriver {
             return Ok(Vec::new());
         }
         let synced = records.into_iter().filter_map(|record| {
-            let is_recorded = |endpoint: &&ContainerEndpoint| endpoint.id == endpoint_id(&record);
+            let is_recorded =
+                |endpoint: &&ContainerEndpoint| endpoint.id == endpoint_id_of_attachment(&record);
             match found.endpoints.iter().find(is_recorded) {
                 Some(endpoint) => {
-                    sync_endpoint(ctx, &record, &found, endpoint, &sandbox).transpose()
+                    sync_endpoint_record_from_container(ctx, &record, &found, endpoint, &sandbox)
+                        .transpose()
                 }
                 None if record.sandbox.as_ref() == Some(&sandbox) => self
-                    .delete_orphaned_endpoint(ctx, endpoint_id(&record))
+                    .delete_orphaned_endpoint(ctx, endpoint_id_of_attachment(&record))
                     .err()
                     .map(Err),
                 None => None,
@@ -193,7 +199,7 @@ impl DockerDriver {
                 .map(Err),
         );
         synced.extend(
-            ports::publish_after_route_change(ctx, &found, &sandbox)
+            ports::publish_on_new_default_route_link(ctx, &found, &sandbox)
                 .err()
                 .map(Err),
         );
@@ -201,7 +207,7 @@ impl DockerDriver {
     }
 }
 
-fn sync_endpoint(
+fn sync_endpoint_record_from_container(
     ctx: &Context,
     record: &AttachmentRecord,
     found: &Container,
@@ -219,7 +225,7 @@ fn sync_endpoint(
         drop(locks);
         let now = records::find_endpoint_attachment(ctx, &endpoint.id)?.filter(|now| now != record);
         return now.map_or(Ok(None), |now| {
-            sync_endpoint(ctx, &now, found, endpoint, sandbox)
+            sync_endpoint_record_from_container(ctx, &now, found, endpoint, sandbox)
         });
     }
     let record = &access::apply_access_lists_after_start(ctx, record, found)?;
@@ -329,7 +335,8 @@ fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> R
         }
         _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &former),
     };
-    let aside = records::driver_call_for_unknown_container(endpoint_id(&former))?.target;
+    let aside =
+        records::driver_call_for_unknown_container(endpoint_id_of_attachment(&former))?.target;
     rekey_record_and_update_link_mark(ctx, &former, &place, aside)
 }
 

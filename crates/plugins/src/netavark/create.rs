@@ -14,12 +14,12 @@ use super::network::{
 };
 use crate::bridge;
 use crate::builtin_driver_options::{self, DriverOptionMap, first_usable_ip_of_subnet};
-use crate::options::has_link_option;
+use crate::options::has_attach_point_option;
 use netpipe_attach::engine_host;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{Context, StoreAccessMode, WarningPrinter, links};
 use netpipe_spec::{
-    AttachLinkArgs, IfName, LinkArg, NetworkName, escape_truncated, subnets_overlap,
+    AttachLinkArgs, IfName, LinkArg, NetworkName, escape_and_truncate, subnets_overlap,
 };
 use netpipe_sys::route::{self, Route};
 use netpipe_sys::signal::Interrupt;
@@ -59,7 +59,12 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         _ => args.options.network.as_ref(),
     };
     if let Some(name) = registered {
-        builtin_driver_options::require_subnets_in_network(ctx, name, &list_subnets(network), "")?;
+        builtin_driver_options::require_subnets_in_network(
+            ctx,
+            name,
+            &subnets_of_network(network),
+            "",
+        )?;
     }
     let has_addresses = registered.is_some() || !args.options.subnets.is_empty();
     let driver = match network.ipam_driver() {
@@ -79,7 +84,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
     let given: Vec<_> = network.subnets().filter_map(|one| one.gateway).collect();
     notes.insert(USER_GATEWAYS_KEY.into(), join_ips_with_spaces(&given));
     if link == LinkChoice::Own && driver == "netpipe" {
-        fill_missing_subnets(ctx, network, has_addresses)?;
+        fill_missing_subnets_at_random(ctx, network, has_addresses)?;
     }
     let has_gateways =
         registered.is_some() || !args.options.gateways.iter().all(|ip| given.contains(ip));
@@ -109,14 +114,14 @@ fn join_ips_with_spaces(all: &[IpAddr]) -> String {
     all.join(" ")
 }
 
-fn list_subnets(network: &NetavarkNetwork) -> Vec<IpNetwork> {
+fn subnets_of_network(network: &NetavarkNetwork) -> Vec<IpNetwork> {
     network.subnets().map(|one| one.subnet).collect()
 }
 
 fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
     let mut keys = network.ipam_options.iter().flat_map(BTreeMap::keys);
     if let Some(key) = keys.find(|key| !["driver", USER_GATEWAYS_KEY].contains(&key.as_str())) {
-        let why = format!("there is no IPAM option `{}`", escape_truncated(key));
+        let why = format!("there is no IPAM option `{}`", escape_and_truncate(key));
         return Err(Error::usage(why).with_hint("leave it out"));
     }
     match network.ipam_driver() {
@@ -127,7 +132,7 @@ fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
         None | Some("dhcp" | "host-local" | "netpipe" | "none") => Ok(()),
         Some(driver) => Err(Error::usage(format!(
             "there is no IPAM driver `{}`",
-            escape_truncated(driver)
+            escape_and_truncate(driver)
         ))
         .with_hint("those for netpipe are dhcp, host-local and none")),
     }
@@ -137,7 +142,7 @@ fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
 fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<LinkChoice> {
     let translated = network.translated_options()?;
     let mut options = network.options.take().unwrap_or_default();
-    let link = if has_link_option(&translated.all) {
+    let link = if has_attach_point_option(&translated.all) {
         let named = |name: &&IfName| translated.all.values().any(|value| value == name.as_str());
         if let Some(name) = translated.interface.as_ref().filter(|name| !named(name)) {
             ctx.warn(format!(
@@ -170,8 +175,9 @@ fn fill_default_bridge_or_parent(
     let found = found.transpose()?.flatten();
     let has_vlan = told.all.contains_key("vlan");
     // A VLAN of a bridge may have the subnet that the host has elsewhere.
-    let shared = builtin_driver_options::find_host_subnet_overlap(ctx, &list_subnets(network))?
-        .filter(|_| !has_vlan);
+    let shared =
+        builtin_driver_options::find_host_subnet_overlap(ctx, &subnets_of_network(network))?
+            .filter(|_| !has_vlan);
     let uplink = engine_host::find_default_route_interface(ctx)?;
     // Podman refuses a bridge in a subnet of the host.
     let both = shared.as_ref().zip(uplink.as_ref());
@@ -179,7 +185,7 @@ fn fill_default_bridge_or_parent(
     let is_managed = !(is_on_nic || told.is_unmanaged || has_vlan || network.internal);
     let lacks_gateway = is_managed && shared.is_none() && network.subnets().next().is_some();
     if let Some(bridge) = found.as_ref().filter(|it| it.is_bridge() && lacks_gateway) {
-        let name = escape_truncated(&bridge.name);
+        let name = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
             "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, give it \
              one: netpipe bridge add {name} --address ADDRESS"
@@ -237,12 +243,12 @@ fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<b
 
 /// Gives a bridge's network the subnets that it lacks. A plugin is not told those of Podman's other
 /// networks. Podman takes the lowest free one from 10.89.0.0 on, so these are random ones far above.
-fn fill_missing_subnets(
+fn fill_missing_subnets_at_random(
     ctx: &Context,
     network: &mut NetavarkNetwork,
     has_addresses: bool,
 ) -> Result<()> {
-    let own = list_subnets(network);
+    let own = subnets_of_network(network);
     let lacks = |v4: bool| network.ipv6_enabled && own.iter().all(|one| one.is_ipv4() != v4);
     let wanted = [!has_addresses || lacks(true), lacks(false)];
     let routes = list_host_routes(ctx)?
@@ -321,7 +327,7 @@ fn warn_of_missing_nat_dns_or_ipv6(ctx: &Context, network: &NetavarkNetwork, lin
                 .into(),
         );
     }
-    let subnets = list_subnets(network);
+    let subnets = subnets_of_network(network);
     if network.ipv6_enabled && !subnets.is_empty() && !subnets.iter().any(IpNetwork::is_ipv6) {
         ctx.warn("--ipv6 gives no address without a --subnet for IPv6".into());
     }

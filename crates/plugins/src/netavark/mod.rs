@@ -28,11 +28,11 @@ use netpipe_context::{
 };
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, EngineNetworkName};
-use netpipe_spec::labels::{intended_access_label, requests_discovery_api_access};
+use netpipe_spec::labels::{guess_access_label_from_typo, requests_discovery_api_access};
 use netpipe_spec::{
     AccessLists, AddressSpec, AttachLinkOptions, AttachRequest, ContainerLabels, DhcpHostname,
     IPV6_MIN_MTU, IfName, LinkKind, NetworkSpec, ServicesAndPorts, Sysctl, Target,
-    escape_truncated,
+    escape_and_truncate,
 };
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_sys::signal::Interrupt;
@@ -142,7 +142,7 @@ impl PerContainerOptions {
             warn(&format!(
                 "`{}` has no effect on a container's connection: netpipe's options are those of the \
                  network",
-                escape_truncated(key)
+                escape_and_truncate(key)
             ));
         }
         Ok(())
@@ -154,11 +154,14 @@ fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists
     let mut labels = BTreeMap::new();
     for key in Vec::from_iter(options.keys().cloned()) {
         let label = format!("netpipe.{}", key.trim_start_matches("netpipe."));
-        let Some(known) = intended_access_label(&label) else {
+        let Some(known) = guess_access_label_from_typo(&label) else {
             continue;
         };
         if label != known {
-            let error = Error::usage(format!("there is no option `{}`", escape_truncated(&key)));
+            let error = Error::usage(format!(
+                "there is no option `{}`",
+                escape_and_truncate(&key)
+            ));
             let known = known.trim_start_matches("netpipe.");
             return Err(error.with_hint(format!("did you mean `{known}`?")));
         }
@@ -219,8 +222,8 @@ fn handle_setup(
             && !health::agent_watches_engine(ctx, None)
         {
             // Podman shows a plugin's output only if it fails.
-            let warning = health::unmonitored_warning(&record.owner.target);
-            syslog::warn(&warning);
+            let warning = health::unwatched_health_check_warning(&record.owner.target);
+            syslog::send_warning(&warning);
             ctx.warn(warning);
         }
         let given = network
@@ -241,8 +244,8 @@ fn handle_setup(
         let given = given.map(|given| if own.is_empty() { given } else { own });
         let agent = given
             .is_none()
-            .then(|| netpipe_dns::choose_nameserver(ctx, &record));
-        Ok(build_status_block(&record, given, agent.flatten()))
+            .then(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record));
+        Ok(build_setup_response_json(&record, given, agent.flatten()))
     };
     ctx.for_origin(RequestOrigin::Driver(call))
         .run_final_operation(warn, |ctx| ctx.retry_after_store_outage(work))
@@ -289,7 +292,7 @@ fn connect_container(
         // Not an error, for another network of the container may publish them.
         ctx.warn(format!(
             "network `{}` publishes no ports (-p), because it has no NAT",
-            escape_truncated(&network.name)
+            escape_and_truncate(&network.name)
         ));
     }
     spec.internal |= network.internal;
@@ -302,7 +305,13 @@ fn connect_container(
             .count())
     };
     let is_last = offer.is_empty() || connected()? + 1 >= container.networks as usize;
-    let others = service_labels::apply_to_request(ctx, offer, &mut request, &spec, is_last)?;
+    let others = service_labels::add_services_and_ports_to_request(
+        ctx,
+        offer,
+        &mut request,
+        &spec,
+        is_last,
+    )?;
     let record = engine_network::attach_for_plugin_call(ctx, &request.validated()?)?.record;
     service_labels::deregister_other_links_as_backends(ctx, &record, &others);
     Ok(record)
@@ -379,7 +388,7 @@ fn delete_bridge_if_unused(ctx: &Context, network: &NetavarkNetwork) {
 
 /// The description of a connected container, as netavark has it. Without `given` DNS servers or the
 /// `agent`, it has those of its leases.
-fn build_status_block(
+fn build_setup_response_json(
     record: &AttachmentRecord,
     given: Option<Vec<IpAddr>>,
     agent: Option<IpAddr>,

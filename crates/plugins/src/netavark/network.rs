@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::builtin_driver_options::{
-    self, DriverOptionMap, take_bool_option, take_single_supported_value, unsupported_option_error,
+    self, DriverOptionMap, take_bool_option, take_option_with_one_allowed_value,
+    unsupported_option_error,
 };
-use crate::options::{PluginNetworkOptions, has_link_option};
+use crate::options::{PluginNetworkOptions, has_attach_point_option};
 use netpipe_base::{Error, Result};
 use netpipe_containers::networks::TENANT_OPTION;
 use netpipe_context::{Context, HostGlobalOptions};
@@ -122,7 +123,7 @@ impl NetavarkNetwork {
         }
         let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut all)?;
         for (key, done, hint) in FIXED_VALUE_OPTIONS {
-            take_single_supported_value(&mut all, key, done, hint)?;
+            take_option_with_one_allowed_value(&mut all, key, done, hint)?;
         }
         let mode = all.get("mode").and_then(Value::as_str);
         let is_unmanaged = mode == Some("unmanaged");
@@ -143,7 +144,7 @@ impl NetavarkNetwork {
         let TranslatedOptions {
             mut all, interface, ..
         } = self.translated_options()?;
-        if let Some(name) = interface.filter(|_| !has_link_option(&all)) {
+        if let Some(name) = interface.filter(|_| !has_attach_point_option(&all)) {
             all.insert("parent".into(), name.as_str().into());
         }
         PluginNetworkOptions::parse(all)
@@ -162,7 +163,9 @@ impl NetavarkNetwork {
             _ => options.attach.network,
         };
         if let Some(name) = name.filter(|_| self.subnets().next().is_none()) {
-            let known = ipam::require_network(ctx, &name)?.subnets.into_iter();
+            let known = ipam::get_network_spec_or_fail(ctx, &name)?
+                .subnets
+                .into_iter();
             let known = known.map(|subnet| NetavarkSubnet {
                 subnet,
                 gateway: None,

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use netpipe_attach::change::resolv_conf::record_container_dns_servers;
 use netpipe_containers::StartingContainer;
 use netpipe_context::{Context, agent};
-use netpipe_dns::{choose_nameserver, needs_netpipe_dns, netns_upstreams};
+use netpipe_dns::{find_usable_netpipe_nameserver, needs_netpipe_dns, netns_upstreams};
 use netpipe_exec::dns::resolv_conf::{self, NetpipeNameserver, ResolvConf};
 use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_host::dns::server::is_disabled_by_label;
@@ -80,7 +80,7 @@ pub fn set_agent_as_first_nameserver(
     });
     let Some(server) = records
         .iter()
-        .find_map(|record| choose_nameserver(ctx, record))
+        .find_map(|record| find_usable_netpipe_nameserver(ctx, record))
     else {
         return;
     };

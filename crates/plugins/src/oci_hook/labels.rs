@@ -77,7 +77,7 @@ impl<'l> OciHookLabels<'l> {
     ) -> Result<Vec<AttachRequest>> {
         let lines = self.lines.iter();
         let requests = lines.map(|(number, line)| {
-            let request = parse_attach_line(line)
+            let request = parse_label_as_attach_args(line)
                 .and_then(|args| attach::build_request(ctx, target.clone(), args));
             let mut request = request.map_err(|error| {
                 prefix_error_with_label(&format!("{ATTACH_LABEL}, line {number}"), error)
@@ -199,7 +199,7 @@ pub(super) fn add_services_and_ports_to_requests(
 
 /// Parses a line, which has the words of `netpipe attach` after the target. Global options, such as
 /// --state-dir, are not among them.
-fn parse_attach_line(line: &str) -> Result<AttachLinkArgs> {
+fn parse_label_as_attach_args(line: &str) -> Result<AttachLinkArgs> {
     const ATTACH_SYNTAX_HINT: &str =
         "write LINK ADDRESS… as for `netpipe attach`, such as br0 10.0.0.5/24";
     let refuse = |why: &str| Error::usage(why).with_hint(ATTACH_SYNTAX_HINT);

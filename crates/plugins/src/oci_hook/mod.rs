@@ -21,7 +21,7 @@ use netpipe_host::setup::runc_wrapper::{HOOK_IGNORE_ERRORS_ENV_VAR, HOOK_TIMEOUT
 use netpipe_spec::labels::{
     OPTIONAL_LABEL, PUBLISH_LABEL, parse_bool_label, requests_discovery_api_access,
 };
-use netpipe_spec::{NetworkName, ServicesAndPorts, Target, escape_truncated};
+use netpipe_spec::{NetworkName, ServicesAndPorts, Target, escape_and_truncate};
 use netpipe_sys::netns::PinnedProcDir;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
@@ -41,11 +41,12 @@ pub fn connect_starting_container(
 ) -> Result<Vec<AttachOutcome>> {
     let interrupt = Interrupt::install_handlers()?;
     interrupt.set_alarm(RUN_TIMEOUT_SECS)?;
-    let starting = StartingContainer::from_oci_state_json(&read_oci_state_from_stdin(&interrupt)?)?;
+    let starting =
+        StartingContainer::from_oci_state_json(&read_oci_state_bytes_from_stdin(&interrupt)?)?;
     // Engines show a hook's output only if it fails.
     let warn = |text: &str| {
         warn(text);
-        syslog::warn(&format!("container {}: {text}", starting.container.name));
+        syslog::send_warning(&format!("container {}: {text}", starting.container.name));
     };
     let labels = OciHookLabels::parse(&starting.container.labels);
     let has_lists = starting.container.labels.has_access_lists();
@@ -101,14 +102,16 @@ pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
     let cannot = || "cannot set the agent as a container's DNS server".to_owned();
     let listing: PrependAgentNameserverEdit = serde_json::from_str(json).or_fail_with(cannot)?;
     let done = listing.wait_and_apply().or_fail_with(cannot);
-    done.inspect_err(|error| syslog::warn(&format!("{error}: {json}")))
+    done.inspect_err(|error| syslog::send_warning(&format!("{error}: {json}")))
 }
 
 /// Whether this process is the hook of a container that asks for nothing, which has to start whatever
 /// has failed here. The failure goes to the system's log then.
 pub fn log_if_ignore_errors_env_is_set(error: &str) -> bool {
     let container = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR);
-    let log = |id: String| syslog::warn(&format!("container {}: {error}", escape_truncated(&id)));
+    let log = |id: String| {
+        syslog::send_warning(&format!("container {}: {error}", escape_and_truncate(&id)));
+    };
     container.map(log).is_ok()
 }
 
@@ -179,7 +182,7 @@ fn attach_requested_links(
 }
 
 /// Reads what the runtime writes. Fails at once on a terminal.
-fn read_oci_state_from_stdin(interrupt: &Interrupt) -> Result<Vec<u8>> {
+fn read_oci_state_bytes_from_stdin(interrupt: &Interrupt) -> Result<Vec<u8>> {
     let mut input = std::io::stdin().lock();
     let no_state = || Error::usage("there is no state of a container on standard input");
     if input.is_terminal() {

@@ -103,7 +103,7 @@ impl ServiceCatalog {
             let value = value.as_ref();
             if key.starts_with(&attachments) {
                 all.add_backend(key, value);
-            } else if let Some(name) = keys::parse_service(key) {
+            } else if let Some(name) = keys::parse_tenant_and_service_name(key) {
                 if let Ok(record) = decode(key, value) {
                     all.services.entry(name).or_default().record = Some(record);
                 }

@@ -93,7 +93,7 @@ impl Registry<'_> {
     pub fn services(&self) -> Result<BTreeMap<ServiceId, ServiceRecord>> {
         let all = self.list_readable_records(
             &keys::services_ports_and_drains_prefix(),
-            keys::parse_service,
+            keys::parse_tenant_and_service_name,
         )?;
         Ok(all.into_iter().collect())
     }
@@ -105,7 +105,7 @@ impl Registry<'_> {
             .into_iter();
         let all = pairs.filter_map(|pair| {
             Some(StoredService {
-                id: keys::parse_service(&pair.key)?,
+                id: keys::parse_tenant_and_service_name(&pair.key)?,
                 record: decode(&pair.key, &pair.value).ok()?,
                 revision: pair.mod_revision,
             })
@@ -245,7 +245,7 @@ impl Registry<'_> {
         ))?;
         let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for pair in &read.kvs {
-            if let Some((_, name)) = keys::parse_service(&pair.key) {
+            if let Some((_, name)) = keys::parse_tenant_and_service_name(&pair.key) {
                 let record = decode::<ServiceRecord>(&pair.key, &pair.value).ok();
                 by_name.entry(name.to_string()).or_default().push(record);
             }
@@ -287,7 +287,7 @@ impl Registry<'_> {
         let knows_all = known.restored.map_or(known.is_whole, |it| it.is_outdated);
         let (mut own, mut others) = (BTreeMap::new(), BTreeMap::new());
         for (key, value) in known.pairs {
-            if let Some(id) = keys::parse_service(key).filter(|_| knows_all) {
+            if let Some(id) = keys::parse_tenant_and_service_name(key).filter(|_| knows_all) {
                 others.extend(decode(key, value).map(|it: ServiceRecord| (id, it.addresses)));
             } else if let Some(record) = AttachmentRecord::decode_if_backend(key, value) {
                 let addresses = record.services().map(|service| service.addresses.clone());
@@ -326,7 +326,7 @@ impl Registry<'_> {
         for (key, value) in known.pairs {
             if let Some(host) = keys::parse_drained_host(key)
                 && (*key == own
-                    || self.kv.get(&keys::agent_key(&host))?.is_none()
+                    || self.kv.get(&keys::running_agent_key(&host))?.is_none()
                         && self.kv.get(&keys::node_enrolment_key(&host))?.is_some())
                 && self.kv.get(key)?.is_none()
             {

@@ -58,7 +58,9 @@ impl InboundSource {
                 return Err(invalid_value_error(word, "a client", hint));
             }
             _ => match word.parse() {
-                Ok(name) if word != "from" && suggest::intended_keyword(word).is_none() => {
+                Ok(name)
+                    if word != "from" && suggest::keyword_for_synonym_or_typo(word).is_none() =>
+                {
                     Self::Name(name)
                 }
                 _ => return Err(invalid_value_error(written, "a client", SOURCE_SYNTAX_HINT)),
@@ -106,7 +108,7 @@ impl AccessEntryGrammar for InboundEntry {
     }
 
     fn lint_warnings(entries: &[Self]) -> Vec<String> {
-        lint::inbound_warnings(entries)
+        lint::misleading_inbound_entry_warnings(entries)
     }
 
     fn intersection(&self, other: &Self) -> Vec<Self> {

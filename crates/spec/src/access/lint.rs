@@ -35,7 +35,7 @@ pub(super) fn looks_like_address_range(name: &str) -> bool {
     })
 }
 
-fn negation_warning(word: &InboundSource) -> String {
+fn ineffective_negation_warning(word: &InboundSource) -> String {
     format!(
         "`{word}` excludes nobody: it counts as a container's name, and each client in its entry is allowed"
     )
@@ -56,14 +56,15 @@ pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> 
         .find(|who| is_source_name_one_of(NEGATION_WORDS, who));
     let hint = "list only the clients to allow; all others are denied";
     found.or(verb).map_or(Ok(()), |word| {
-        Err(Error::usage(negation_warning(word)).with_hint(hint))
+        Err(Error::usage(ineffective_negation_warning(word)).with_hint(hint))
     })
 }
 
-pub(super) fn inbound_warnings(entries: &[InboundEntry]) -> Vec<String> {
+pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec<String> {
     let before_others = entries.iter().flat_map(|it| it.from.iter().rev().skip(1));
     let verbs = before_others.filter(|who| is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, who));
-    let mut all = Vec::from_iter(verbs.map(|it| negation_warning(it) + "; put such a name last"));
+    let mut all =
+        Vec::from_iter(verbs.map(|it| ineffective_negation_warning(it) + "; put such a name last"));
     for who in entries.iter().flat_map(|entry| &entry.from) {
         if is_source_name_one_of(UNSUPPORTED_KEYWORDS, who) {
             all.push(format!(

@@ -26,7 +26,7 @@ use std::str::FromStr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{escape_truncated, invalid_value_error};
+use crate::{escape_and_truncate, invalid_value_error};
 use netpipe_base::{Error, Result};
 
 /// The most entries of a list. A packet may pass one rule for each.
@@ -221,7 +221,7 @@ fn parse_subnet(word: &str) -> Result<IpNetwork> {
     if subnet.ip() != subnet.network() {
         return Err(Error::usage(format!(
             "subnet `{}` has host bits set",
-            escape_truncated(word)
+            escape_and_truncate(word)
         ))
         .with_hint("for one address, leave the prefix length out"));
     }
@@ -234,7 +234,9 @@ fn parse_subnet(word: &str) -> Result<IpNetwork> {
 
 fn parse_subnet_lenient(word: &str) -> Option<IpNetwork> {
     match word.split_once('/') {
-        Some((ip, prefix)) => IpNetwork::new(ip.parse().ok()?, crate::parse_digits(prefix)?).ok(),
+        Some((ip, prefix)) => {
+            IpNetwork::new(ip.parse().ok()?, crate::parse_digits_only_number(prefix)?).ok()
+        }
         None => word.parse::<std::net::IpAddr>().ok().map(Into::into),
     }
 }

@@ -67,7 +67,9 @@ impl OutboundDestination {
             "lan" => return Ok(Self::Lan),
             "internet" => return Ok(Self::Internet),
             _ if looks_like_address(word) => return parse_subnet(word).map(Self::Subnet),
-            _ if PortRange::looks_like_ports(word) || suggest::intended_keyword(word).is_some() => {
+            _ if PortRange::looks_like_ports(word)
+                || suggest::keyword_for_synonym_or_typo(word).is_some() =>
+            {
                 return refuse(DESTINATION_SYNTAX_HINT);
             }
             _ if lint::is_english_negation_word(word) => {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{PortProtocol, invalid_value_error, parse_digits};
+use crate::{PortProtocol, invalid_value_error, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
 /// `80`, `53/udp` or `8000-8099`. Without a protocol, they are TCP's.
@@ -43,8 +43,8 @@ impl FromStr for PortRange {
             let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
             let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
             let ports = Self {
-                first: parse_digits(first)?,
-                last: parse_digits(last)?,
+                first: parse_digits_only_number(first)?,
+                last: parse_digits_only_number(last)?,
                 protocol: protocol.parse().ok()?,
             };
             (1..=ports.last).contains(&ports.first).then_some(ports)

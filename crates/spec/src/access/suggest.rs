@@ -5,7 +5,7 @@ use super::outbound::split_host_and_ports;
 use super::{PortRange, format_subnet, parse_subnet_lenient};
 
 /// The keyword that a word is a mistake for. Such a word is not taken as a container's name.
-pub(super) fn intended_keyword(word: &str) -> Option<&'static str> {
+pub(super) fn keyword_for_synonym_or_typo(word: &str) -> Option<&'static str> {
     match word {
         "*" | "all" | "anywhere" | "anyone" | "everyone" | "everything" => Some("any"),
         "localhost" => Some("host"),
@@ -19,7 +19,7 @@ pub(super) fn intended_keyword(word: &str) -> Option<&'static str> {
 fn correct_keyword_subnet_or_port(written: &str) -> String {
     let written = written.trim_matches(['"', '\'']);
     let lower = written.to_ascii_lowercase();
-    if let Some(keyword) = intended_keyword(&lower) {
+    if let Some(keyword) = keyword_for_synonym_or_typo(&lower) {
         return keyword.to_owned();
     }
     if let Some(subnet) = parse_subnet_lenient(&lower) {

@@ -9,8 +9,8 @@ use strsim::osa_distance;
 
 use crate::access::{AccessEntryGrammar, AccessList, MAX_SUGGESTION_BYTES};
 use crate::{
-    AccessLists, ParsedServiceLabel, PortMapping, ServiceName, escape_truncated, find_similar_name,
-    join_with_commas,
+    AccessLists, ParsedServiceLabel, PortMapping, ServiceName, escape_and_truncate,
+    find_similar_name, join_with_commas,
 };
 use netpipe_base::{Error, Result};
 
@@ -65,7 +65,7 @@ const ACCESS_LABEL_MISSPELLINGS: [(&str, &str); 2] = [
 
 /// The label that a name is, or is a mistake for. Other labels may belong to the user's own tools, so they do
 /// not fail a start.
-pub fn intended_access_label(name: &str) -> Option<&'static str> {
+pub fn guess_access_label_from_typo(name: &str) -> Option<&'static str> {
     const LABEL_NAMESPACE: &str = "netpipe";
     let lower: String = name.chars().take(64).collect::<String>().to_lowercase();
     let lower = lower.replace(LABEL_NAMESPACE, ".netpipe.");
@@ -94,7 +94,7 @@ fn unknown_label_error(name: &str) -> Option<Error> {
     (start.eq_ignore_ascii_case("netpipe.") && LabelDefinition::find(name).is_none()).then(|| {
         let error = Error::usage(format!(
             "unknown netpipe label `{}`",
-            escape_truncated(name)
+            escape_and_truncate(name)
         ));
         error.with_hint(match find_similar_name(name, known.clone()) {
             Some(near) => format!("did you mean `{near}`?"),
@@ -123,7 +123,7 @@ pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
     if is_switch && !value.trim().is_empty() && parse_bool_label(value).is_none() {
         let why = format!(
             "label {name}: `{}` is not true or false",
-            escape_truncated(value.trim())
+            escape_and_truncate(value.trim())
         );
         return Err(Error::usage(why));
     }
@@ -202,7 +202,7 @@ pub fn is_marked_as_image_label(name: &str) -> bool {
 
 /// Whether a label gives an access list, or was meant to.
 pub fn is_access_list_label(name: &str) -> bool {
-    intended_access_label(name).is_some()
+    guess_access_label_from_typo(name).is_some()
 }
 
 /// Whether these labels are meant to make their container a backend. The form `NAME:PORT` is not.
@@ -236,7 +236,7 @@ fn parse_access_lists(all: &BTreeMap<String, String>) -> Result<AccessLists> {
         .iter()
         .filter(|(name, _)| !is_marked_as_image_label(name))
     {
-        if let Some(label) = intended_access_label(name).filter(|label| *label != name) {
+        if let Some(label) = guess_access_label_from_typo(name).filter(|label| *label != name) {
             return Err(mistyped_access_label_error(name, value, label));
         }
     }
@@ -291,7 +291,7 @@ fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
     let list = list.or(outbound.map(|list| list.to_string()));
     let error = Error::usage(format!(
         "unknown netpipe label `{}`",
-        escape_truncated(name)
+        escape_and_truncate(name)
     ));
     let error = error.with_hint(format!("did you mean `{label}`?"));
     match list.filter(|list| list.len() <= MAX_SUGGESTION_BYTES) {
@@ -317,7 +317,7 @@ mod tests {
             (others, None),
         ] {
             for name in names.split('|') {
-                assert_eq!(intended_access_label(name), label, "{name}");
+                assert_eq!(guess_access_label_from_typo(name), label, "{name}");
             }
         }
     }

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use super::super::ip::is_ipv6_link_local;
 use super::super::{
-    RouteSpec, StaticAddress, check_assignable_address, escape_truncated, invalid_value_error,
+    RouteSpec, StaticAddress, check_assignable_address, escape_and_truncate, invalid_value_error,
 };
 use super::PipeworkIpFamily;
 use super::dhcp::DhcpClientArgs;
@@ -56,7 +56,7 @@ impl PipeworkAddress {
             };
             return Err(Error::usage(format!(
                 "`{}` is {is}, and -a {asked} is given",
-                escape_truncated(word)
+                escape_and_truncate(word)
             ))
             .with_hint("leave -a out: the address says which family it is of"));
         }
@@ -70,7 +70,7 @@ fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
         return Ok(None);
     }
     if !text.contains('/') {
-        let text = escape_truncated(text);
+        let text = escape_and_truncate(text);
         return Err(
             Error::usage(format!("the address `{text}` should include a netmask"))
                 .with_hint(format!("maybe you meant {text}/24?")),

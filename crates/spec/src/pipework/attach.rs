@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::super::{
     AddressSpec, AttachRequest, IfName, LinkKind, LinkMode, LinkSpec, LiteralOrHashedMac, Mac,
-    NicSubinterfaceMode, StaticAddress, Target, escape_truncated,
+    NicSubinterfaceMode, StaticAddress, Target, escape_and_truncate,
 };
 use super::address::{PipeworkAddress, onlink_route_for_gateway};
 use super::{DEFAULT_IFNAME, InterfaceOptions};
@@ -220,8 +220,11 @@ impl PipeworkAttachArgs {
             (LinkKind::Ipoib, _) => {
                 let key = format!("0x{text}").parse();
                 request.pkey = Some(key.map_err(|_| {
-                    Error::usage(format!("`@{}` is not a partition", escape_truncated(text)))
-                        .with_hint("on an InfiniBand interface it is a key in hex, as in @8001")
+                    Error::usage(format!(
+                        "`@{}` is not a partition",
+                        escape_and_truncate(text)
+                    ))
+                    .with_hint("on an InfiniBand interface it is a key in hex, as in @8001")
                 })?);
             }
             (LinkKind::Phys, Some(vlan)) => request.link = self::build_link_spec(kind, &vlan),

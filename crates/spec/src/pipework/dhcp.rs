@@ -1,7 +1,9 @@
 //! pipework's DHCP clients: their names, and those of their options that netpipe's own client
 //! has an equivalent for.
 
-use super::super::{DhcpClientId, DhcpOptions, DhcpTimeout, escape_truncated, parse_digits};
+use super::super::{
+    DhcpClientId, DhcpOptions, DhcpTimeout, escape_and_truncate, parse_digits_only_number,
+};
 use netpipe_base::{Error, Result};
 
 /// A DHCP client as the command line describes it.
@@ -233,7 +235,7 @@ impl DhcpArgParser<'_> {
         self.warnings.push(format!(
             "{} has `{}`, which netpipe's DHCP client has no equivalent for: it is ignored",
             self.name,
-            escape_truncated(what)
+            escape_and_truncate(what)
         ));
     }
 
@@ -248,9 +250,12 @@ impl DhcpArgParser<'_> {
             value.ok_or_else(|| {
                 Error::usage(format!(
                     "{} of {name} needs a value",
-                    escape_truncated(option)
+                    escape_and_truncate(option)
                 ))
-                .with_hint(format!("as in {name}:{} VALUE", escape_truncated(option)))
+                .with_hint(format!(
+                    "as in {name}:{} VALUE",
+                    escape_and_truncate(option)
+                ))
             })
         };
         match means {
@@ -304,10 +309,10 @@ impl DhcpArgParser<'_> {
 }
 
 fn parse_flag_value_as_number(option: &str, text: &str) -> Result<u32> {
-    parse_digits(text).ok_or_else(|| {
+    parse_digits_only_number(text).ok_or_else(|| {
         Error::usage(format!(
             "{option} takes a number, not `{}`",
-            escape_truncated(text)
+            escape_and_truncate(text)
         ))
         .with_hint(format!("as in udhcpc:{option} 5"))
     })

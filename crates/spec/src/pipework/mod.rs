@@ -10,7 +10,7 @@ pub use address::PipeworkAddress;
 pub use attach::{ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, TranslatedAttachRequest};
 pub use dhcp::DhcpClientArgs;
 
-use crate::{IfName, Target, escape_truncated, invalid_value_error};
+use crate::{IfName, Target, escape_and_truncate, invalid_value_error};
 use netpipe_base::{Error, Result};
 
 /// The forms of a command line, as the script shows them, for help and hints.
@@ -76,7 +76,7 @@ pub enum PipeworkIpFamily {
 }
 
 /// A usage error with the forms as its hint.
-fn usage_error(message: impl Into<String>) -> Error {
+fn usage_error_with_synopsis(message: impl Into<String>) -> Error {
     Error::usage(message).with_hint(format!("the forms are:\n  {}", USAGE.replace('\n', "\n  ")))
 }
 
@@ -84,12 +84,12 @@ fn usage_error(message: impl Into<String>) -> Error {
 ///
 /// # Errors
 /// A usage error that names the word.
-pub fn parse(words: Vec<OsString>) -> Result<ParsedCommandLine> {
+pub fn parse_command_line(words: Vec<OsString>) -> Result<ParsedCommandLine> {
     let mut words = ArgReader {
         left: words.into_iter(),
         warnings: Vec::new(),
     };
-    let line = parse_action(&mut words)?;
+    let line = parse_args_into_action(&mut words)?;
     Ok(ParsedCommandLine {
         line,
         warnings: words.warnings,
@@ -106,9 +106,9 @@ fn iproute_command_for(word: &str) -> Option<&'static [&'static str]> {
     }
 }
 
-fn parse_action(words: &mut ArgReader) -> Result<PipeworkAction> {
+fn parse_args_into_action(words: &mut ArgReader) -> Result<PipeworkAction> {
     let Some(mut first) = words.next_arg()? else {
-        return Err(usage_error("pipework needs arguments"));
+        return Err(usage_error_with_synopsis("pipework needs arguments"));
     };
     if first == "--wait" {
         let options = words.parse_options()?;
@@ -119,20 +119,20 @@ fn parse_action(words: &mut ArgReader) -> Result<PipeworkAction> {
     }
     let direct = first == "--direct-phys";
     if direct {
-        first = words
-            .next_arg()?
-            .ok_or_else(|| usage_error("--direct-phys needs a network interface after it"))?;
+        first = words.next_arg()?.ok_or_else(|| {
+            usage_error_with_synopsis("--direct-phys needs a network interface after it")
+        })?;
     }
     let options = words.parse_options()?;
     let guest = match words.next_arg()? {
         Some(guest) if !guest.is_empty() => guest.parse()?,
-        _ => return Err(usage_error("no GUEST is given")),
+        _ => return Err(usage_error_with_synopsis("no GUEST is given")),
     };
     if let Some(program) = iproute_command_for(&first) {
         let mut command: Vec<OsString> = program.iter().map(Into::into).collect();
         command.extend(words.left.by_ref());
         if command.len() == program.len() {
-            return Err(usage_error(format!(
+            return Err(usage_error_with_synopsis(format!(
                 "`{first}` needs arguments after GUEST"
             )));
         }
@@ -165,9 +165,9 @@ impl ArgReader {
             let option = match word.to_str() {
                 Some(option @ ("-i" | "-l" | "-a")) => option.to_owned(),
                 Some(option) if option.starts_with('-') && option.len() > 1 => {
-                    return Err(usage_error(format!(
+                    return Err(usage_error_with_synopsis(format!(
                         "there is no option `{}`",
-                        escape_truncated(option)
+                        escape_and_truncate(option)
                     )));
                 }
                 _ => break,
@@ -175,7 +175,7 @@ impl ArgReader {
             self.left.next();
             let value = self
                 .next_arg()?
-                .ok_or_else(|| usage_error(format!("{option} needs a value")))?;
+                .ok_or_else(|| usage_error_with_synopsis(format!("{option} needs a value")))?;
             let given = match option.as_str() {
                 _ if value.is_empty() => continue,
                 "-i" => options.ifname.replace(value.parse()?).is_some(),
@@ -195,7 +195,7 @@ impl ArgReader {
 
     fn parse_address(&mut self, family: Option<PipeworkIpFamily>) -> Result<PipeworkAddress> {
         let Some(address) = self.next_arg()?.filter(|word| !word.is_empty()) else {
-            return Err(usage_error("no ADDRESS is given"));
+            return Err(usage_error_with_synopsis("no ADDRESS is given"));
         };
         let (address, left_out) = PipeworkAddress::parse(&address, family)?;
         self.warnings.extend(left_out);
@@ -206,8 +206,10 @@ impl ArgReader {
     fn skip_rest_with_warnings(&mut self, place: &str) {
         for word in self.left.by_ref().filter(|word| !word.is_empty()) {
             let word = word.to_string_lossy();
-            self.warnings
-                .push(format!("`{}` {place} is ignored", escape_truncated(&word)));
+            self.warnings.push(format!(
+                "`{}` {place} is ignored",
+                escape_and_truncate(&word)
+            ));
         }
     }
 }

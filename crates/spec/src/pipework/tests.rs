@@ -1,16 +1,16 @@
 use super::{
     ExistingLinkKind, HostLinkArg, ParsedCommandLine, PipeworkAction, PipeworkAttachArgs,
-    TranslatedAttachRequest, parse,
+    TranslatedAttachRequest, parse_command_line,
 };
 use crate::IfName;
 use netpipe_base::Result;
 
-fn parse_command_line(line: &str) -> Result<ParsedCommandLine> {
-    parse(line.split(' ').map(Into::into).collect())
+fn split_and_parse(line: &str) -> Result<ParsedCommandLine> {
+    parse_command_line(line.split(' ').map(Into::into).collect())
 }
 
 fn parse_attach_args(line: &str) -> PipeworkAttachArgs {
-    let PipeworkAction::Plug(plug) = parse_command_line(line).unwrap().line else {
+    let PipeworkAction::Plug(plug) = split_and_parse(line).unwrap().line else {
         panic!("{line} plugs nothing in");
     };
     *plug
@@ -135,7 +135,7 @@ fn every_form_has_its_meaning() {
 #[test]
 fn waiting_and_programs_have_words_of_their_own() {
     for (line, ifname) in [("--wait", "eth1"), ("--wait -i ib0", "ib0")] {
-        let PipeworkAction::Wait(name) = parse_command_line(line).unwrap().line else {
+        let PipeworkAction::Wait(name) = split_and_parse(line).unwrap().line else {
             panic!("{line}");
         };
         assert_eq!(name.as_str(), ifname);
@@ -151,7 +151,7 @@ fn waiting_and_programs_have_words_of_their_own() {
         ),
         ("tc web -s qdisc show", "tc -s qdisc show"),
     ] {
-        let PipeworkAction::Run(run) = parse_command_line(line).unwrap().line else {
+        let PipeworkAction::Run(run) = split_and_parse(line).unwrap().line else {
             panic!("{line}");
         };
         let words: Vec<_> = run
@@ -188,7 +188,7 @@ fn what_has_no_equivalent_is_a_warning() {
         ("--wait -i ib0 web", "`web` behind --wait"),
         ("br1 -a 6 web dhcp", "-a is for an address"),
     ] {
-        let warnings = parse_command_line(line).unwrap().warnings.join("\n");
+        let warnings = split_and_parse(line).unwrap().warnings.join("\n");
         assert!(warnings.contains(wanted), "{line}: {warnings}");
     }
 }
@@ -196,7 +196,7 @@ fn what_has_no_equivalent_is_a_warning() {
 /// The parts of a DHCP word: host name, client id, seconds to wait and whether it stays; and the
 /// ignored ones.
 fn summarize_dhcp_arg(word: &str) -> String {
-    let parsed = parse(vec!["br1".into(), "web".into(), word.into()]).unwrap();
+    let parsed = parse_command_line(vec!["br1".into(), "web".into(), word.into()]).unwrap();
     let PipeworkAction::Plug(plug) = parsed.line else {
         panic!("{word}");
     };
@@ -252,7 +252,7 @@ fn what_cannot_be_meant_is_refused() {
                  br1 a/b 0/0 | mac:26:2e web 0/0 | a/b web 0/0 | --direct-phys | \
                  --nonsense br1 web 0/0 | route | route web | br1 web udhcpc:-H";
     for bad in lines.split(" | ").chain([""]) {
-        assert!(parse_command_line(bad).is_err(), "{bad} was accepted");
+        assert!(split_and_parse(bad).is_err(), "{bad} was accepted");
     }
     for (line, there) in [
         ("eth9 web 0/0", ExistingLinkKind::Missing),

@@ -122,9 +122,11 @@ fn parse_attachment(
             _ => found.report_missing_key("address", hint, problems),
         }
     }
-    let config = parse_link_config(&found, problems);
-    let shapes = ["shape", "peer-shape"].map(|key| parse_shape(&found, key, problems));
-    let wait = found.parse_one_with("wait", problems, parse_wait).flatten();
+    let config = parse_attach_link_options(&found, problems);
+    let shapes = ["shape", "peer-shape"].map(|key| parse_traffic_shape(&found, key, problems));
+    let wait = found
+        .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
+        .flatten();
     let (target, link) = (target?, link?);
     let is_host_word = target == TargetArg::HostWord;
     let mut request =
@@ -202,7 +204,10 @@ fn build_attach_request(
     request
 }
 
-fn parse_link_config(found: &MappingFields<'_>, problems: &mut FileProblems) -> AttachLinkOptions {
+fn parse_attach_link_options(
+    found: &MappingFields<'_>,
+    problems: &mut FileProblems,
+) -> AttachLinkOptions {
     // Files have their own message for a bad number, and may give sysctls as a mapping.
     let options = ATTACH_OPTIONS.read_options(found, &["metric", "sysctl"], problems);
     let config = AttachLinkOptions {
@@ -243,7 +248,7 @@ fn parse_sysctls(found: &MappingFields<'_>, problems: &mut FileProblems) -> Vec<
     read.collect()
 }
 
-fn parse_wait(text: &str) -> Result<Option<u32>> {
+fn parse_wait_as_bool_or_seconds(text: &str) -> Result<Option<u32>> {
     let hint = "write true, or a number of seconds from 1 to 86400";
     match parse_yaml_bool(text) {
         Some(waits) => Ok(waits.then_some(DEFAULT_WAIT_SECS)),
@@ -251,7 +256,7 @@ fn parse_wait(text: &str) -> Result<Option<u32>> {
     }
 }
 
-fn parse_shape(
+fn parse_traffic_shape(
     found: &MappingFields<'_>,
     key: &str,
     problems: &mut FileProblems,

@@ -13,7 +13,7 @@ pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
     check_unique_ifnames(topology, problems);
     check_veths_defined_once(topology, problems);
     check_unique_addresses(topology, problems);
-    check_network_conflicts(topology, problems);
+    check_network_bridges_and_subnets(topology, problems);
     check_host_link_conflicts(topology, problems);
 }
 
@@ -135,7 +135,7 @@ fn check_unique_addresses(topology: &Topology, problems: &mut FileProblems) {
 }
 
 /// No two networks are on the same VLAN of a bridge by the same subnet.
-fn check_network_conflicts(topology: &Topology, problems: &mut FileProblems) {
+fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FileProblems) {
     let tunnels = topology.tunnels.iter().map(|one| &one.spec.name);
     let tunnels: HashSet<&IfName> = tunnels.collect();
     let mut held = HashMap::new();
@@ -209,11 +209,11 @@ fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
             problems.add(tunnel.spot, &path, error);
         }
     }
-    check_link_cycles(topology, problems);
+    check_link_stacking_cycles(topology, problems);
 }
 
 /// The links below each link of the host, by the file.
-fn check_link_cycles(topology: &Topology, problems: &mut FileProblems) {
+fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) {
     let mut below: HashMap<&IfName, Vec<&IfName>> = HashMap::new();
     for bridge in &topology.bridges {
         let ports = bridge.ports.iter().map(|port| &port.name);
@@ -231,7 +231,7 @@ fn check_link_cycles(topology: &Topology, problems: &mut FileProblems) {
         .collect();
     let mut done = HashSet::new();
     for (name, ..) in declared_host_links(topology) {
-        for mut way in find_link_cycles(name, &below, &mut done) {
+        for mut way in find_link_stacking_cycles(name, &below, &mut done) {
             // From one that the file says more of than that it is there.
             let told = way.iter().position(|one| places.contains_key(one));
             way.rotate_left(told.unwrap_or_default());
@@ -261,7 +261,7 @@ const CYCLE_REPORT_LIMIT: usize = 8;
 
 /// The cycles found on the way down from a link, each from the first of its links that was
 /// come to. Each link is gone through once, so that the time is that of the file's length.
-fn find_link_cycles<'t>(
+fn find_link_stacking_cycles<'t>(
     start: &'t IfName,
     below: &HashMap<&'t IfName, Vec<&'t IfName>>,
     done: &mut HashSet<&'t IfName>,

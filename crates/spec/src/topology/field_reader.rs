@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use super::problem::{FilePosition, FileProblems};
 use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
-use crate::{escape_truncated, invalid_value_error, join_with_commas, parse_digits};
+use crate::{escape_and_truncate, invalid_value_error, join_with_commas, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
 /// A key that a mapping may have.
@@ -113,7 +113,7 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
 fn unknown_key_error(key: &str, known: &[AllowedYamlKey]) -> Error {
     let spellings = known.iter().map(|key| [Some(key.name), key.plural]);
     let names = spellings.flatten().flatten();
-    let error = Error::usage(format!("unknown key `{}`", escape_truncated(key)));
+    let error = Error::usage(format!("unknown key `{}`", escape_and_truncate(key)));
     match find_similar_key(key, names.clone()) {
         Some(near) => error.with_hint(format!("did you mean `{near}`?")),
         None => {
@@ -237,7 +237,7 @@ impl<'n> MappingFields<'n> {
             parse_yaml_bool(text).ok_or_else(|| {
                 Error::usage(format!(
                     "`{}` is neither true nor false",
-                    escape_truncated(text)
+                    escape_and_truncate(text)
                 ))
                 .with_hint("write true, or leave it out")
             })
@@ -268,8 +268,8 @@ impl<'n> MappingFields<'n> {
 /// The path of a part.
 pub(super) fn join_key_path(path: &str, key: &str) -> String {
     match path.is_empty() {
-        true => escape_truncated(key),
-        false => format!("{path}.{}", escape_truncated(key)),
+        true => escape_and_truncate(key),
+        false => format!("{path}.{}", escape_and_truncate(key)),
     }
 }
 
@@ -312,11 +312,12 @@ pub(super) fn parse_scalar<T>(
 /// A number.
 pub(super) fn parse_u32(text: &str) -> Result<u32> {
     let hint = "write digits, up to 4294967295";
-    parse_digits(text).ok_or_else(|| invalid_value_error(text, "a number", hint))
+    parse_digits_only_number(text).ok_or_else(|| invalid_value_error(text, "a number", hint))
 }
 
 /// A number of seconds to wait, up to `longest`.
 pub(super) fn parse_wait_seconds(text: &str, longest: u32, hint: &str) -> Result<u32> {
-    let seconds = crate::parse_seconds(text).filter(|seconds| (1..=longest).contains(seconds));
+    let seconds =
+        crate::parse_duration_as_seconds(text).filter(|seconds| (1..=longest).contains(seconds));
     seconds.ok_or_else(|| invalid_value_error(text, "a time to wait", hint))
 }

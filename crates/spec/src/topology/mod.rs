@@ -75,7 +75,7 @@ impl Topology {
             FORMAT_VERSION => Ok(()),
             _ => Err(Error::usage(format!(
                 "version `{}` is not known",
-                crate::escape_truncated(text)
+                crate::escape_and_truncate(text)
             ))
             .with_hint(format!("this netpipe reads version {FORMAT_VERSION}"))),
         });
@@ -85,7 +85,7 @@ impl Topology {
             networks: sections::parse_networks(found.value_node("network"), problems),
             bridges: sections::parse_bridges(found.value_node("bridge"), problems),
             tunnels: sections::parse_tunnels(found.value_node("tunnel"), problems),
-            vlans: sections::parse_vlans(found.value_node("vlan"), problems),
+            vlans: sections::parse_port_vlans(found.value_node("vlan"), problems),
             attachments: attachment::parse_attachments(found.value_node("attachment"), problems),
         };
         for TunnelItem { spec, .. } in &mut topology.tunnels {

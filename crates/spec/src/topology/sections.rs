@@ -276,7 +276,7 @@ fn parse_tunnel(
     Some(spec)
 }
 
-pub(super) fn parse_vlans(
+pub(super) fn parse_port_vlans(
     node: Option<&YamlNode>,
     problems: &mut FileProblems,
 ) -> Vec<PortVlanItem> {

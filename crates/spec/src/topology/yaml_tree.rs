@@ -11,7 +11,7 @@ use std::rc::Rc;
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle, Span, Tag};
 
 use super::problem::{FilePosition, FileProblems};
-use crate::escape_truncated;
+use crate::escape_and_truncate;
 use netpipe_base::Error;
 
 /// How deep a document may be: a topology needs seven levels.
@@ -119,7 +119,7 @@ impl OpenMapping {
                 self.entries.push(YamlMapEntry { spot, key, node });
             }
             Some((spot, key, _)) => {
-                let error = Error::usage(format!("`{}` is given twice", escape_truncated(&key)))
+                let error = Error::usage(format!("`{}` is given twice", escape_and_truncate(&key)))
                     .with_hint("leave one of the two out");
                 problems.add(spot, "", error);
             }
@@ -190,7 +190,7 @@ impl TreeBuilder<'_> {
         let at = marker_to_position(span.start);
         match event {
             Event::Scalar(text, style, anchor, tag) => {
-                check_tag(at, tag.as_deref())?;
+                reject_unsupported_yaml_tag(at, tag.as_deref())?;
                 let value = YamlValue::from_scalar(&text, style);
                 let merges = style == ScalarStyle::Plain && text == "<<";
                 let node = Rc::new(YamlNode {
@@ -207,11 +207,11 @@ impl TreeBuilder<'_> {
                 self.add_completed_node(whole, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
-                check_tag(at, tag.as_deref())?;
+                reject_unsupported_yaml_tag(at, tag.as_deref())?;
                 self.open_collection(at, anchor, CollectionItems::List(Vec::new()))
             }
             Event::MappingStart(anchor, tag) => {
-                check_tag(at, tag.as_deref())?;
+                reject_unsupported_yaml_tag(at, tag.as_deref())?;
                 self.open_collection(at, anchor, CollectionItems::Map(OpenMapping::default()))
             }
             Event::SequenceEnd | Event::MappingEnd => self.close_collection(),
@@ -381,7 +381,7 @@ fn apply_merge_key(
 }
 
 /// Refuses a tag that says more than a grammar would.
-fn check_tag(at: FilePosition, tag: Option<&Tag>) -> Result<(), FatalParseError> {
+fn reject_unsupported_yaml_tag(at: FilePosition, tag: Option<&Tag>) -> Result<(), FatalParseError> {
     const ALLOWED_TAGS: [&str; 6] = ["str", "int", "bool", "null", "map", "seq"];
     match tag {
         Some(tag)
@@ -391,7 +391,7 @@ fn check_tag(at: FilePosition, tag: Option<&Tag>) -> Result<(), FatalParseError>
                 at,
                 Error::usage(format!(
                     "the tag `{}` is not supported",
-                    escape_truncated(&tag.to_string())
+                    escape_and_truncate(&tag.to_string())
                 ))
                 .with_hint("leave it out; quote a text that starts with `!`"),
             ))

@@ -50,7 +50,7 @@ fn has_checksum_trailer(size: u64) -> bool {
 }
 
 /// Compares a file with the checksum at its end; returns whether it has one.
-pub fn verify_checksum(path: &Path) -> Result<bool> {
+pub fn verify_snapshot_sha256_if_present(path: &Path) -> Result<bool> {
     let cannot = || format!("cannot read `{}`", path.display());
     let mut file = File::open(path).or_fail_with(cannot)?;
     if !has_checksum_trailer(file.metadata().or_fail_with(cannot)?.len()) {

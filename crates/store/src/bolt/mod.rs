@@ -9,7 +9,7 @@ mod checksum;
 mod read;
 mod write;
 
-pub use checksum::{SnapshotChecksumVerifier, verify_checksum};
+pub use checksum::{SnapshotChecksumVerifier, verify_snapshot_sha256_if_present};
 pub use read::{BoltReader, BucketNameOrKeyValue};
 pub use write::BoltWriter;
 

@@ -63,7 +63,7 @@ impl<'f> BoltWriter<'f> {
         };
         let mut value = vec![0; BUCKET_HEADER_BYTES];
         if pairs.above.is_none() && PAGE_HEADER_BYTES + pairs.size <= MAX_INLINE_BUCKET_BYTES {
-            value.extend(encode_page(0, 0, &pairs.elements)?);
+            value.extend(encode_branch_or_leaf_page(0, 0, &pairs.elements)?);
         } else {
             let root = pairs.write_remaining_pages(&mut self.pages)?;
             value[..8].copy_from_slice(&root.to_le_bytes());
@@ -123,7 +123,7 @@ impl PageWriter<'_> {
     /// Writes a page of a tree; returns the element that leads to it.
     fn write_elements(&mut self, elements: &[PageElement]) -> io::Result<PageElement> {
         let size = PAGE_HEADER_BYTES + elements.iter().map(PageElement::encoded_len).sum::<usize>();
-        let page = encode_page(self.next, size.div_ceil(PAGE_BYTES) - 1, elements)?;
+        let page = encode_branch_or_leaf_page(self.next, size.div_ceil(PAGE_BYTES) - 1, elements)?;
         let first = elements.first().ok_or(io::ErrorKind::InvalidInput)?;
         Ok(PageElement {
             key: first.key.clone(),
@@ -213,7 +213,11 @@ fn encode_page_header(id: u64, kind: u16, count: u16, overflow: u32) -> Vec<u8> 
 }
 
 /// A page of a tree: its elements, then their keys and values.
-fn encode_page(id: u64, overflow: usize, elements: &[PageElement]) -> io::Result<Vec<u8>> {
+fn encode_branch_or_leaf_page(
+    id: u64,
+    overflow: usize,
+    elements: &[PageElement],
+) -> io::Result<Vec<u8>> {
     let too_large = |_| io::Error::from(io::ErrorKind::FileTooLarge);
     let number = |number| u32::try_from(number).map_err(too_large);
     let kind = match elements.first().map(|element| &element.body) {

@@ -121,7 +121,7 @@ impl KvCache {
             .name("kv-cache".into())
             .spawn(move || {
                 cache.thread.get_or_init(|| thread::current().id());
-                watch_loop::watch_until_stopped(&cache);
+                watch_loop::keep_cache_synced_until_stopped(&cache);
             });
         started.or_fail_with(cannot)?;
         let _stop = Arc::new(StopThreadOnDrop(Arc::clone(&shared)));

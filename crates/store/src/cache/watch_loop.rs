@@ -18,7 +18,7 @@ const LIST_PAGE_KEYS: i64 = 500;
 const RECONNECT_BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
 /// Runs until the last [`super::KvCache`] is dropped.
-pub(super) fn watch_until_stopped(cache: &CacheInner) {
+pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
     let mut pause = RECONNECT_BACKOFF_RANGE[0];
     loop {
         let (began, mut was_connected) = (Instant::now(), false);

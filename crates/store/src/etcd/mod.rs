@@ -26,5 +26,7 @@ pub use grpc_error::{
 };
 pub use namespace::KeyNamespace;
 pub use store::EtcdKv;
-pub use transport::{FailoverTransport, find_tls_hint, is_streaming_or_blocking_rpc, was_not_sent};
+pub use transport::{
+    FailoverTransport, hint_for_tls_error_text, is_streaming_or_blocking_rpc, was_not_sent,
+};
 pub use watch::request_requiring_leader;

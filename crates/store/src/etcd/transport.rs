@@ -160,7 +160,7 @@ impl FailoverTransport {
             all => format!("no member of the store answers ({})", all.join(", ")),
         };
         let error = Error::unreachable(format!("{which}: {why}"));
-        if let Some(hint) = find_tls_hint(why) {
+        if let Some(hint) = hint_for_tls_error_text(why) {
             return error.with_hint(hint);
         }
         let error = error.with_hint("start it, or name members that run with --kv");
@@ -172,7 +172,7 @@ impl FailoverTransport {
 }
 
 /// The remedy for a failure of TLS, which shows that the member runs. Only rustls's text passes gRPC.
-pub fn find_tls_hint(why: &str) -> Option<&'static str> {
+pub fn hint_for_tls_error_text(why: &str) -> Option<&'static str> {
     const WRONG_CA_HINT: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert (--cacert for `netpipe kv`)";
     const TLS_ERROR_HINTS: [(&str, &str); 9] = [
         ("UnknownIssuer", WRONG_CA_HINT),

@@ -62,7 +62,7 @@ pub(super) fn recover_after_crash<D: StorageFile>(disk: &Arc<D>) -> KvResult<()>
 
 /// Writes every change of the tables into it, durably, as a generation, and removes what a
 /// compaction has ended. It is made if there is nothing.
-pub(super) fn write_checkpoint<D: StorageFile>(
+pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
     disk: &Arc<D>,
     tables: &mut MvccTables,
     generation: u64,

@@ -155,7 +155,7 @@ impl<D: StorageFile> StorageEngine<D> {
                 bytes += row.key.len() + row.row.len();
                 tables.replay_change(row.table, &row.key, Some(&row.row));
             }
-            checkpoint_db::write_checkpoint(&disk, &mut tables, generation)?;
+            checkpoint_db::checkpoint_tables_into_redb(&disk, &mut tables, generation)?;
             generation += 1;
         }
         file_header::write(&*disk, true)?;
@@ -229,7 +229,11 @@ impl<D: StorageFile> StorageEngine<D> {
             self.disk.set_len(CHECKPOINT_DB_OFFSET)?;
         }
         mark_old_revisions_compacted(&mut self.tables, RETAINED_REVISIONS)?;
-        checkpoint_db::write_checkpoint(&self.disk, &mut self.tables, self.generation + 1)?;
+        checkpoint_db::checkpoint_tables_into_redb(
+            &self.disk,
+            &mut self.tables,
+            self.generation + 1,
+        )?;
         if first {
             file_header::write(&*self.disk, true)?;
             self.disk.sync()?;

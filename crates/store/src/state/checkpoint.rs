@@ -9,7 +9,7 @@ use crate::{KvResult, Revision};
 
 use super::codec::{encode_change_log_key, encode_history_key};
 use super::events::ChangeLogRow;
-use super::layered_table::{self, ChangeLayer, table_definition};
+use super::layered_table::{self, ChangeLayer, redb_table_definition};
 use super::tables::{
     CHANGES_TABLE, HISTORY_TABLE, META_TABLE, REVISIONS_ROW_KEY, StoreRevisions, TABLE_NAMES,
 };
@@ -37,7 +37,7 @@ impl ChangesToCheckpoint {
 /// returns by how many bytes its rows are less now, and whether there is more to be removed.
 pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i64, bool)> {
     let compacted = match txn
-        .open_table(table_definition(META_TABLE))?
+        .open_table(redb_table_definition(META_TABLE))?
         .get(REVISIONS_ROW_KEY)?
     {
         Some(row) => StoreRevisions::decode(row.value())?.compacted,
@@ -45,8 +45,8 @@ pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i
     };
     let end = encode_change_log_key(compacted, 0);
     let bounds = (Bound::Unbounded, Bound::Excluded(end.as_slice()));
-    let mut changes = txn.open_table(table_definition(CHANGES_TABLE))?;
-    let mut history = txn.open_table(table_definition(HISTORY_TABLE))?;
+    let mut changes = txn.open_table(redb_table_definition(CHANGES_TABLE))?;
+    let mut history = txn.open_table(redb_table_definition(HISTORY_TABLE))?;
     let mut less = 0;
     let ended = changes.extract_from_if::<&[u8], _>(bounds, |_, _| true)?;
     for entry in ended.take(limit) {
@@ -64,7 +64,7 @@ pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i
 
 /// Reads one row of the table of numbers about the store.
 pub fn read_meta_row(txn: &ReadTransaction, key: &[u8]) -> KvResult<Option<Vec<u8>>> {
-    match txn.open_table(table_definition(META_TABLE)) {
+    match txn.open_table(redb_table_definition(META_TABLE)) {
         Ok(table) => Ok(table.get(key)?.map(|row| row.value().to_vec())),
         Err(TableError::TableDoesNotExist(_)) => Ok(None),
         Err(error) => Err(error.into()),
@@ -74,7 +74,7 @@ pub fn read_meta_row(txn: &ReadTransaction, key: &[u8]) -> KvResult<Option<Vec<u
 /// Writes one row of the table of numbers about the store: for the owner of the tables, which must
 /// leave `store` and `generation` alone.
 pub fn put_meta_row(txn: &WriteTransaction, key: &[u8], row: &[u8]) -> KvResult<()> {
-    txn.open_table(table_definition(META_TABLE))?
+    txn.open_table(redb_table_definition(META_TABLE))?
         .insert(key, row)?;
     Ok(())
 }

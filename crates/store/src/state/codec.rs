@@ -27,7 +27,7 @@ pub(super) fn split_leading_unix_millis(bytes: &[u8]) -> KvResult<(UnixMillis, &
 const RECORD_HEADER_BYTES: usize = 32;
 
 /// Everything of a [`KeyValue`] but the key: a row of `current`.
-pub(super) fn encode_record(numbers: &KeyValue, value: &[u8]) -> Vec<u8> {
+pub(super) fn encode_mvcc_version(numbers: &KeyValue, value: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(RECORD_HEADER_BYTES + value.len());
     for number in [
         numbers.create_revision,
@@ -41,12 +41,12 @@ pub(super) fn encode_record(numbers: &KeyValue, value: &[u8]) -> Vec<u8> {
     row
 }
 
-pub(super) fn value_bytes_of_encoded_record(record: &[u8]) -> &[u8] {
+pub(super) fn value_of_encoded_mvcc_version(record: &[u8]) -> &[u8] {
     record.get(RECORD_HEADER_BYTES..).unwrap_or_default()
 }
 
-/// Reads [`encode_record`]'s row back; the value is copied only if it is wanted.
-pub(super) fn decode_record(key: &[u8], row: &[u8], with_value: bool) -> KvResult<KeyValue> {
+/// Reads [`encode_mvcc_version`]'s row back; the value is copied only if it is wanted.
+pub(super) fn decode_mvcc_version(key: &[u8], row: &[u8], with_value: bool) -> KvResult<KeyValue> {
     let (create_revision, row) = split_leading_i64(row)?;
     let (mod_revision, row) = split_leading_i64(row)?;
     let (version, row) = split_leading_i64(row)?;

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use crate::{KeyValue, KvError, KvResult, Revision};
 
 use super::codec::{
-    damaged_store_error, decode_record, encode_change_log_key, encode_history_key,
+    damaged_store_error, decode_mvcc_version, encode_change_log_key, encode_history_key,
     split_leading_i64,
 };
 use super::key_span::KeySpan;
@@ -131,7 +131,7 @@ impl MvccReader<'_> {
         // A version that a compaction at this very revision ended may or may not exist.
         let prev_kv =
             if prev_kv && !change.record.is_empty() && revision > self.compacted_revision() {
-                Some(decode_record(change.key, change.record, true)?)
+                Some(decode_mvcc_version(change.key, change.record, true)?)
             } else {
                 None
             };
@@ -154,9 +154,9 @@ impl MvccReader<'_> {
         revision: Revision,
     ) -> KvResult<Option<KeyValue>> {
         if let Some(row) = self.tables().current.get(key)? {
-            let kv = decode_record(key, row.value(), false)?;
+            let kv = decode_mvcc_version(key, row.value(), false)?;
             if kv.mod_revision == revision {
-                return decode_record(key, row.value(), true).map(Some);
+                return decode_mvcc_version(key, row.value(), true).map(Some);
             }
         }
         let place = encode_history_key(key, revision);
@@ -164,7 +164,7 @@ impl MvccReader<'_> {
             return Ok(None);
         };
         let row = self.tables().find_superseding_change(end.value())?;
-        decode_record(key, ChangeLogRow::decode(row.value())?.record, true).map(Some)
+        decode_mvcc_version(key, ChangeLogRow::decode(row.value())?.record, true).map(Some)
     }
 }
 
@@ -193,7 +193,7 @@ impl<'a> ChangeLogRow<'a> {
         if self.record.is_empty() {
             return Ok(0);
         }
-        Ok(decode_record(&[], self.record, false)?.mod_revision)
+        Ok(decode_mvcc_version(&[], self.record, false)?.mod_revision)
     }
 
     pub(super) fn decode(row: &'a [u8]) -> KvResult<Self> {

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use crate::{KvResult, Revision};
 
 use super::codec::{
-    damaged_store_error, decode_history_key, decode_record, encode_change_log_key,
+    damaged_store_error, decode_history_key, decode_mvcc_version, encode_change_log_key,
     split_leading_i64,
 };
 use super::events::{ChangeLogRow, KvEvent};
@@ -98,7 +98,7 @@ impl MvccReader<'_> {
         };
         for entry in self.tables().current.range(all)? {
             let (key, row) = entry?;
-            let begun = decode_record(&[], row.value(), false)?.mod_revision;
+            let begun = decode_mvcc_version(&[], row.value(), false)?.mod_revision;
             note((begun, key.value().to_vec()));
         }
         for entry in self.tables().history.range(all)? {

@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{KvResult, RangeRequest, Revision};
 
-use super::codec::{decode_record, split_leading_i64};
+use super::codec::{decode_mvcc_version, split_leading_i64};
 use super::events::ChangeLogRow;
 use super::key_span::KeyBounds;
 use super::read::{self, MvccReader};
@@ -44,7 +44,9 @@ impl HashAccumulator {
     /// Adds a row of a table, if the same row is on every member.
     fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
-            CURRENT_TABLE if decode_record(&[], row, false)?.mod_revision <= self.revision => {
+            CURRENT_TABLE
+                if decode_mvcc_version(&[], row, false)?.mod_revision <= self.revision =>
+            {
                 self.add_tagged_hash(b'v', key, row);
             }
             CHANGES_TABLE => {

@@ -5,11 +5,11 @@ use redb::{ReadableTable as _, Table, WriteTransaction};
 use crate::{KeyValue, KvResult, LeaseId, Revision};
 
 use super::codec::{
-    damaged_store_error, decode_record, encode_change_log_key, encode_history_key,
-    encode_lease_deadline_key, encode_lease_index_key, encode_lease_key, encode_record,
+    damaged_store_error, decode_mvcc_version, encode_change_log_key, encode_history_key,
+    encode_lease_deadline_key, encode_lease_index_key, encode_lease_key, encode_mvcc_version,
 };
 use super::events::{ChangeLogRow, KvEvent, KvEventKind};
-use super::layered_table::{self, RedbByteSlice, table_definition};
+use super::layered_table::{self, RedbByteSlice, redb_table_definition};
 use super::lease::LeaseRow;
 use super::tables::{
     CHANGES_TABLE, CURRENT_TABLE, HISTORY_TABLE, LEASES_TABLE, META_TABLE, REVISIONS_ROW_KEY,
@@ -36,12 +36,12 @@ impl<'t> HistoryImporter<'t> {
     /// Begins with the revision of the last compaction, or 0.
     pub fn begin(txn: &'t WriteTransaction, compacted: Revision) -> KvResult<Self> {
         Ok(Self {
-            current: txn.open_table(table_definition(CURRENT_TABLE))?,
-            history: txn.open_table(table_definition(HISTORY_TABLE))?,
-            changes: txn.open_table(table_definition(CHANGES_TABLE))?,
-            leases: txn.open_table(table_definition(LEASES_TABLE))?,
-            meta: txn.open_table(table_definition(META_TABLE))?,
-            system: txn.open_table(table_definition(SYSTEM_TABLE))?,
+            current: txn.open_table(redb_table_definition(CURRENT_TABLE))?,
+            history: txn.open_table(redb_table_definition(HISTORY_TABLE))?,
+            changes: txn.open_table(redb_table_definition(CHANGES_TABLE))?,
+            leases: txn.open_table(redb_table_definition(LEASES_TABLE))?,
+            meta: txn.open_table(redb_table_definition(META_TABLE))?,
+            system: txn.open_table(redb_table_definition(SYSTEM_TABLE))?,
             compacted,
             last: (0, 0),
             live: 0,
@@ -58,12 +58,12 @@ impl<'t> HistoryImporter<'t> {
         self.last = (revision, sub);
         let before = self.current.get(key)?.map(|row| row.value().to_vec());
         let (kind, row) = match event.kind {
-            KvEventKind::Put => (CHANGE_KIND_PUT, Some(encode_record(kv, &kv.value))),
+            KvEventKind::Put => (CHANGE_KIND_PUT, Some(encode_mvcc_version(kv, &kv.value))),
             KvEventKind::Delete => (CHANGE_KIND_DELETE, None),
         };
         self.live += layered_table::put_or_delete_row(&mut self.current, key, row.as_deref())?;
         let old = match &before {
-            Some(record) => decode_record(&[], record, false)?,
+            Some(record) => decode_mvcc_version(&[], record, false)?,
             None => KeyValue::default(),
         };
         for (lease, row) in [(old.lease, None), (kv.lease, Some(&[][..]))] {

@@ -47,7 +47,7 @@ pub(super) struct LayeredTable {
 }
 
 /// About what a change takes in memory.
-fn estimate_change_bytes(key: usize, change: &ValueOrTombstone) -> usize {
+fn estimate_change_memory_bytes(key: usize, change: &ValueOrTombstone) -> usize {
     ROW_OVERHEAD_BYTES + key + change.as_ref().map_or(0, Vec::len)
 }
 
@@ -83,7 +83,7 @@ impl LayeredTable {
             let opened = self
                 .image
                 .as_ref()
-                .map(|txn| txn.open_table(table_definition(self.name)));
+                .map(|txn| txn.open_table(redb_table_definition(self.name)));
             let table = match opened {
                 Some(Ok(table)) => Some(table),
                 None | Some(Err(TableError::TableDoesNotExist(_))) => None,
@@ -146,9 +146,9 @@ impl LayeredTable {
         change: ValueOrTombstone,
     ) -> Option<ValueOrTombstone> {
         let length = key.len();
-        self.weight += estimate_change_bytes(length, &change);
+        self.weight += estimate_change_memory_bytes(length, &change);
         let old = self.over.insert(key, change)?;
-        self.weight -= estimate_change_bytes(length, &old);
+        self.weight -= estimate_change_memory_bytes(length, &old);
         Some(old)
     }
 
@@ -181,7 +181,7 @@ impl LayeredTable {
                 Some(change) => drop(self.set_in_top_layer(key, change)),
                 None => {
                     if let Some(change) = self.over.remove(&key) {
-                        self.weight -= estimate_change_bytes(key.len(), &change);
+                        self.weight -= estimate_change_memory_bytes(key.len(), &change);
                     }
                 }
             }
@@ -229,7 +229,7 @@ pub(super) fn write_layer_to_redb(
     if layer.is_empty() {
         return Ok(0);
     }
-    let mut table = txn.open_table(table_definition(name))?;
+    let mut table = txn.open_table(redb_table_definition(name))?;
     let mut grown = 0;
     for (key, change) in layer {
         grown += put_or_delete_row(&mut table, key, change.as_deref())?;
@@ -257,7 +257,9 @@ pub(super) fn stored_row_size(key: &[u8], row: &[u8]) -> i64 {
     i64::try_from(key.len() + row.len() + LENGTH_FIELDS_BYTES).unwrap_or(i64::MAX)
 }
 
-pub(super) fn table_definition(name: &str) -> TableDefinition<'_, RedbByteSlice, RedbByteSlice> {
+pub(super) fn redb_table_definition(
+    name: &str,
+) -> TableDefinition<'_, RedbByteSlice, RedbByteSlice> {
     TableDefinition::new(name)
 }
 

@@ -36,8 +36,8 @@ pub(crate) use key_span::KeySpan;
 pub use range_scan::RangeScan;
 pub use read::MvccReader;
 pub use snapshot_rows::{
-    SnapshotCursor, SnapshotRow, encode_next_rows, import_rows, iter_rows_of_all_tables,
-    iter_uncompacted_rows,
+    SnapshotCursor, SnapshotRow, encode_next_rows, import_rows_into_empty_db,
+    iter_rows_of_all_tables, iter_uncompacted_rows,
 };
 pub use tables::MvccTables;
 pub use txn_validation::{check_txn_is_well_formed, check_txn_size_limits};

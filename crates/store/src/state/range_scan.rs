@@ -9,7 +9,7 @@ use std::ops::Bound;
 use crate::{KvError, KvResult, LeaseId, RangeRequest, RangeResponse, Revision};
 
 use super::codec::{
-    decode_history_key, decode_record, escape_key_preserving_order, split_leading_i64,
+    decode_history_key, decode_mvcc_version, escape_key_preserving_order, split_leading_i64,
 };
 use super::events::ChangeLogRow;
 use super::key_span::KeySpan;
@@ -108,7 +108,7 @@ impl<'a> RangeScan<'a> {
     ) -> KvResult<bool> {
         // Most often no lease is, and then a row needs no look.
         let is_hidden = |row: &[u8]| -> KvResult<bool> {
-            Ok(!hidden.is_empty() && hidden.contains(&decode_record(&[], row, false)?.lease))
+            Ok(!hidden.is_empty() && hidden.contains(&decode_mvcc_version(&[], row, false)?.lease))
         };
         if let KeySpan::Point(key) = self.span {
             if let Some(row) = tables.current.get(key)?
@@ -162,7 +162,7 @@ impl<'a> RangeScan<'a> {
                 if *left == 0 {
                     return Ok(self.set_resume_key(key));
                 }
-                if decode_record(&[], row, false)?.mod_revision > self.at {
+                if decode_mvcc_version(&[], row, false)?.mod_revision > self.at {
                     *left = left.saturating_sub(ROW_LOOKUP_COST_BYTES);
                     continue;
                 }

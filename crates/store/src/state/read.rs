@@ -8,7 +8,7 @@ use crate::{
     SortOrder, SortTarget,
 };
 
-use super::codec::decode_record;
+use super::codec::decode_mvcc_version;
 use super::range_scan::RangeScan;
 use super::tables::{MvccTables, StoreRevisions};
 use super::{UnixMillis, lease};
@@ -165,7 +165,7 @@ impl<'a> RangeResponseBuilder<'a> {
             return Ok(0);
         }
         let with_value = !self.request.keys_only || self.request.sort_target == SortTarget::Value;
-        let kv = decode_record(key, row, with_value)?;
+        let kv = decode_mvcc_version(key, row, with_value)?;
         let copied = kv.key.len() + kv.value.len();
         if self.passes_revision_filters(&kv) {
             self.kvs.push(kv);

@@ -16,7 +16,7 @@ impl MvccReader<'_> {
         txn_validation::check_txn_is_well_formed(txn)?;
         let succeeded =
             txn_compare::choose_branches(self.tables(), self.revisions(), txn)?.succeeded;
-        let walks = txn_compare::branch_ops(txn, succeeded)
+        let walks = txn_compare::success_or_failure_ops(txn, succeeded)
             .iter()
             .map(|op| match op {
                 Op::Range(range) => self.begin_range_scan(range),

@@ -10,7 +10,7 @@ use super::UnixMillis;
 use super::codec::{
     damaged_store_error, encode_change_log_key, encode_lease_deadline_key, split_leading_i64,
 };
-use super::layered_table::{stored_row_size, table_definition};
+use super::layered_table::{redb_table_definition, stored_row_size};
 use super::lease::LeaseRow;
 use super::tables::{
     CHANGES_TABLE, HISTORY_TABLE, LEASES_TABLE, META_TABLE, MvccTables, REVISIONS_ROW_KEY,
@@ -45,7 +45,7 @@ pub fn encode_next_rows(
     out: &mut Vec<u8>,
 ) -> KvResult<bool> {
     while let Some(name) = TABLE_NAMES.get(place.table) {
-        let table = match txn.open_table(table_definition(name)) {
+        let table = match txn.open_table(redb_table_definition(name)) {
             Ok(table) => table,
             Err(TableError::TableDoesNotExist(_)) => {
                 (place.table, place.after) = (place.table + 1, None);
@@ -112,7 +112,7 @@ impl SnapshotRow {
 }
 
 /// Writes rows into a database that has none; returns about how many bytes they take.
-pub fn import_rows(
+pub fn import_rows_into_empty_db(
     txn: &WriteTransaction,
     rows: impl Iterator<Item = KvResult<SnapshotRow>>,
 ) -> KvResult<u64> {
@@ -128,7 +128,7 @@ pub fn import_rows(
         let name = name.ok_or_else(|| {
             KvError::from_storage_error(crate::damaged_store_error("a table is unknown"))
         })?;
-        let mut open = txn.open_table(table_definition(name))?;
+        let mut open = txn.open_table(redb_table_definition(name))?;
         let same = |next: &KvResult<SnapshotRow>| next.as_ref().is_ok_and(|row| row.table == table);
         let of_table = std::iter::from_fn(|| rows.next_if(same));
         live = live.saturating_add_signed(insert_table_rows(&mut open, of_table)?);

@@ -30,7 +30,7 @@ pub(super) fn choose_branches(
     for compare in &txn.compares {
         succeeded = succeeded && evaluate_compare(tables, meta, compare)?;
     }
-    let nested = branch_ops(txn, succeeded)
+    let nested = success_or_failure_ops(txn, succeeded)
         .iter()
         .filter_map(|op| match op {
             Op::Txn(nested) => Some(choose_branches(tables, meta, nested)),
@@ -40,7 +40,7 @@ pub(super) fn choose_branches(
     Ok(ChosenBranches { succeeded, nested })
 }
 
-pub(super) fn branch_ops(txn: &Txn, succeeded: bool) -> &[Op] {
+pub(super) fn success_or_failure_ops(txn: &Txn, succeeded: bool) -> &[Op] {
     if succeeded {
         &txn.success
     } else {

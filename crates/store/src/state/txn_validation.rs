@@ -31,8 +31,8 @@ pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
     {
         return Ok(());
     }
-    check_duplicate_keys(&txn.success)?;
-    check_duplicate_keys(&txn.failure)?;
+    reject_keys_written_twice(&txn.success)?;
+    reject_keys_written_twice(&txn.failure)?;
     Ok(())
 }
 
@@ -83,7 +83,7 @@ type PutsAndDeletes<'a> = (HashSet<&'a [u8]>, Vec<KeySpan<'a>>);
 /// Refuses a list that could change one key twice. Two deletes of a key are fine, for the second
 /// finds nothing; so are changes in the opposite branches of one nested transaction. The order of
 /// the checks is that of etcd's `checkIntervals`, which decides what is refused.
-fn check_duplicate_keys(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
+fn reject_keys_written_twice(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
     let mut puts = HashSet::new();
     let mut deletes: Vec<KeySpan<'_>> = ops
         .iter()
@@ -94,8 +94,8 @@ fn check_duplicate_keys(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
         .collect();
     for op in ops {
         let Op::Txn(nested) = op else { continue };
-        let (then_puts, then_deletes) = check_duplicate_keys(&nested.success)?;
-        let (else_puts, else_deletes) = check_duplicate_keys(&nested.failure)?;
+        let (then_puts, then_deletes) = reject_keys_written_twice(&nested.success)?;
+        let (else_puts, else_deletes) = reject_keys_written_twice(&nested.failure)?;
         let nested_puts: HashSet<_> = then_puts.union(&else_puts).copied().collect();
         for key in nested_puts {
             insert_unique_put_key(&mut puts, &deletes, key)?;

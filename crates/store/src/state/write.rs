@@ -8,13 +8,13 @@ use crate::{
 };
 
 use super::codec::{
-    decode_record, encode_change_log_key, encode_history_key, encode_record,
-    value_bytes_of_encoded_record,
+    decode_mvcc_version, encode_change_log_key, encode_history_key, encode_mvcc_version,
+    value_of_encoded_mvcc_version,
 };
 use super::events::{ChangeLogRow, KvEvent};
 use super::layered_table::RowBytes;
 use super::tables::{MvccTables, REVISIONS_ROW_KEY, StoreRevisions};
-use super::txn_compare::{ChosenBranches, branch_ops, choose_branches};
+use super::txn_compare::{ChosenBranches, choose_branches, success_or_failure_ops};
 use super::{UnixMillis, lease, read, txn_validation};
 
 pub(super) const CHANGE_KIND_PUT: u8 = 0;
@@ -102,7 +102,7 @@ impl<'t> MvccWriter<'t> {
     /// Checks what the branch taken refers to, before any of it is done.
     fn check_branch(&self, txn: &Txn, path: &ChosenBranches) -> KvResult<()> {
         let mut nested = path.nested.iter();
-        for op in branch_ops(txn, path.succeeded) {
+        for op in success_or_failure_ops(txn, path.succeeded) {
             match op {
                 Op::Put(put) => {
                     if put.lease != 0 && lease::find(&self.tables.leases, put.lease)?.is_none() {
@@ -128,7 +128,7 @@ impl<'t> MvccWriter<'t> {
     fn execute_branch(&mut self, txn: &Txn, path: &ChosenBranches) -> KvResult<TxnResponse> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
-        for op in branch_ops(txn, path.succeeded) {
+        for op in success_or_failure_ops(txn, path.succeeded) {
             responses.push(match op {
                 Op::Put(put) => OpResponse::Put(self.put(put)?),
                 Op::DeleteRange(delete) => OpResponse::Delete(self.delete_range(delete)?),
@@ -156,18 +156,18 @@ impl<'t> MvccWriter<'t> {
         let revision = self.meta.revision + 1;
         let previous = self.tables.current.get(&put.key)?;
         let record = previous.as_ref().map(RowBytes::value);
-        let old = record.map(|record| decode_record(&[], record, false));
+        let old = record.map(|record| decode_mvcc_version(&[], record, false));
         let old = old.transpose()?;
         let numbers = metadata_after_put(put, old.as_ref(), revision);
         let old = old.unwrap_or_default();
         let value = match record {
-            Some(record) if put.ignore_value => value_bytes_of_encoded_record(record),
+            Some(record) if put.ignore_value => value_of_encoded_mvcc_version(record),
             _ => put.value.as_slice(),
         };
-        let row = encode_record(&numbers, value);
+        let row = encode_mvcc_version(&numbers, value);
         let wanted = put.prev_kv || self.events.is_some();
         let prev_kv = match record {
-            Some(record) if wanted => Some(decode_record(&put.key, record, true)?),
+            Some(record) if wanted => Some(decode_mvcc_version(&put.key, record, true)?),
             _ => None,
         };
         let change = ChangeLogRow {
@@ -177,7 +177,7 @@ impl<'t> MvccWriter<'t> {
         };
         let change = change.encode();
         if let Some(events) = &mut self.events {
-            let kv = decode_record(&put.key, &row, true)?;
+            let kv = decode_mvcc_version(&put.key, &row, true)?;
             events.push(KvEvent::new_put(kv, prev_kv.clone()));
         }
         drop(previous);
@@ -211,7 +211,7 @@ impl<'t> MvccWriter<'t> {
         let change = ChangeLogRow {
             kind: CHANGE_KIND_DELETE,
             key: &kv.key,
-            record: &encode_record(kv, &kv.value),
+            record: &encode_mvcc_version(kv, &kv.value),
         };
         self.append_to_change_log(&kv.key, kv.mod_revision, change.encode());
         if let Some(events) = &mut self.events {
@@ -250,7 +250,7 @@ impl<'t> MvccWriter<'t> {
         self.tables
             .current
             .get(key)?
-            .map(|row| decode_record(key, row.value(), true))
+            .map(|row| decode_mvcc_version(key, row.value(), true))
             .transpose()
     }
 }

@@ -19,7 +19,7 @@ use crate::netlink::attribute::{AttributeReader, AttributeWriter, parse_c_string
 const UDATA_COMMENT: u8 = 0;
 
 /// Writes the attributes of the new rule that follow its table and chain.
-pub(super) fn encode_rule(body: &mut AttributeWriter, subject: &AcceptRuleMatch) {
+pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &AcceptRuleMatch) {
     body.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
         match subject {
             AcceptRuleMatch::Bridge(bridge) => {
@@ -39,7 +39,7 @@ pub(super) fn encode_rule(body: &mut AttributeWriter, subject: &AcceptRuleMatch)
     });
     body.put(
         NFTA_RULE_USERDATA,
-        &encode_comment(&subject.owner_comment()),
+        &encode_userdata_comment(&subject.owner_comment()),
     );
 }
 
@@ -61,7 +61,7 @@ fn prefix_to_netmask(prefix: usize, length: usize) -> Vec<u8> {
 }
 
 /// The comment as nft stores it: type, length with the NUL, text, NUL.
-pub(super) fn encode_comment(mark: &str) -> Vec<u8> {
+pub(super) fn encode_userdata_comment(mark: &str) -> Vec<u8> {
     let len = u8::try_from(mark.len() + 1).unwrap_or(u8::MAX);
     let mut bytes = vec![UDATA_COMMENT, len];
     bytes.extend_from_slice(mark.as_bytes());
@@ -69,7 +69,7 @@ pub(super) fn encode_comment(mark: &str) -> Vec<u8> {
     bytes
 }
 
-/// Reads a rule from the kernel: `Some` if it is exactly the rule [`encode_rule`] makes. A rule
+/// Reads a rule from the kernel: `Some` if it is exactly the rule [`encode_nft_accept_rule`] makes. A rule
 /// with anything more or less to it, or without the mark, is somebody else's. The first part is
 /// the handle, which is never given twice in a table.
 pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRuleMatch)> {
@@ -82,13 +82,13 @@ pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRu
     }
     let mark = rule
         .find(NFTA_RULE_USERDATA)
-        .and_then(parse_comment)
+        .and_then(parse_userdata_comment)
         .or(shape.comment)?;
     let subject = shape.matched_traffic()?;
     (shape.accepts && mark == subject.owner_comment()).then_some((handle, subject))
 }
 
-pub(super) fn parse_comment(mut data: &[u8]) -> Option<&str> {
+pub(super) fn parse_userdata_comment(mut data: &[u8]) -> Option<&str> {
     while let [kind, len, rest @ ..] = data {
         let (value, tail) = rest.split_at_checked(usize::from(*len))?;
         if *kind == UDATA_COMMENT {
@@ -278,7 +278,7 @@ mod tests {
     ) -> Option<AcceptRuleMatch> {
         let mut writer = AttributeWriter::default();
         writer.put(NFTA_RULE_HANDLE, &9u64.to_be_bytes());
-        encode_rule(&mut writer, subject);
+        encode_nft_accept_rule(&mut writer, subject);
         let mut bytes = writer.0;
         edit(&mut bytes);
         parse_own_rule(AttributeReader(&bytes)).map(|(_, subject)| subject)

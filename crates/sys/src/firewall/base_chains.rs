@@ -5,7 +5,7 @@
 use super::accept_rule::{FirewallBackend, IpFamily, IptablesChainName, IptablesFilterTable};
 use super::forward_state::{ChainPolicy, FilterTableForwardPolicy};
 use super::nfnetlink::NfnetlinkSocket;
-use super::table::{TABLE_NAME_PREFIX, family_name};
+use super::table::{TABLE_NAME_PREFIX, nfproto_to_nft_family_name};
 use super::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::AttributeReader;
@@ -75,7 +75,7 @@ pub(super) struct BaseChain {
 
 impl BaseChain {
     pub(super) fn family_name(&self) -> &'static str {
-        family_name(self.family)
+        nfproto_to_nft_family_name(self.family)
     }
 
     pub(super) fn is_iptables_filter_chain(&self) -> bool {
@@ -97,7 +97,7 @@ pub(super) fn list_foreign_tables(
             NFPROTO_INET | NFPROTO_BRIDGE | NFPROTO_IPV4 | NFPROTO_IPV6
         );
         let counts = is_awake && sees_ip && !name.starts_with(TABLE_NAME_PREFIX);
-        counts.then(|| (family_name(family), name.to_owned()))
+        counts.then(|| (nfproto_to_nft_family_name(family), name.to_owned()))
     };
     nf.dump(NFT_MSG_GETTABLE, 0, |_| {}, read)
 }
@@ -106,7 +106,10 @@ pub(super) fn list_foreign_tables(
 pub(super) fn list_foreign_base_chains(nf: &mut NfnetlinkSocket) -> KernelResult<Vec<BaseChain>> {
     let tables = list_foreign_tables(nf)?;
     let read = |family, chain: AttributeReader<'_>| {
-        let table = (family_name(family), chain.find_str(NFTA_TABLE)?.to_owned());
+        let table = (
+            nfproto_to_nft_family_name(family),
+            chain.find_str(NFTA_TABLE)?.to_owned(),
+        );
         tables.contains(&table).then_some(BaseChain {
             family,
             table: table.1,

@@ -1,7 +1,7 @@
 //! Rules that stop packets, with their counters: what grows while packets are sent has stopped them.
 
 use super::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
-use super::table::family_name;
+use super::table::nfproto_to_nft_family_name;
 use super::uapi::*;
 use crate::netlink::attribute::AttributeReader;
 use netpipe_base::{Result, ResultExt as _};
@@ -20,7 +20,12 @@ pub struct DropRule {
 impl DropRule {
     /// The commands that show it and remove it.
     pub fn list_and_delete_commands(&self) -> [String; 2] {
-        let chain = format!("{} {} {}", family_name(self.family), self.table, self.chain);
+        let chain = format!(
+            "{} {} {}",
+            nfproto_to_nft_family_name(self.family),
+            self.table,
+            self.chain
+        );
         [
             format!("nft -a list chain {chain}"),
             format!("nft delete rule {chain} handle {}", self.handle),

@@ -96,7 +96,7 @@ fn read_policy_and_br_netfilter(
         .into_iter()
         .collect();
     let mut unread = None;
-    match iptables_legacy::read_filter_table(family) {
+    match iptables_legacy::read_forward_policy_and_rules(family) {
         Ok(found) => filters.extend(found.map(|found| found.filter)),
         Err(error) => {
             unread = Some(UnreadableTableWarning {

@@ -59,8 +59,10 @@ pub(super) fn has_filter_table(family: IpFamily) -> Result<bool> {
     }
 }
 
-pub(super) fn read_filter_table(family: IpFamily) -> Result<Option<ForwardRulesSnapshot>> {
-    Ok(dump_filter_table(family)?.map(|listing| parse_filter_table(family, &listing)))
+pub(super) fn read_forward_policy_and_rules(
+    family: IpFamily,
+) -> Result<Option<ForwardRulesSnapshot>> {
+    Ok(dump_filter_table(family)?.map(|listing| parse_forward_policy_and_rules(family, &listing)))
 }
 
 /// The filter table as text; none if it is not in use.
@@ -84,7 +86,7 @@ pub(super) fn dump_filter_table(family: IpFamily) -> Result<Option<String>> {
 const NAT_TABLE_ARG: &str = "--table=nat";
 
 /// IPv4's table `nat` as text; none if it is not in use, or cannot be read.
-pub(super) fn dump_nat_table() -> Option<String> {
+pub(super) fn dump_ipv4_nat_table() -> Option<String> {
     let names = procfile::read("/proc/thread-self/net/ip_tables_names").ok()?;
     names.lines().find(|name| *name == "nat")?;
     let save = format!("{}-save", find_iptables_binary(IpFamily::V4)?.display());
@@ -92,11 +94,11 @@ pub(super) fn dump_nat_table() -> Option<String> {
 }
 
 /// netpipe's own rules. A missing program means none, for netpipe adds with it.
-pub(super) fn list_own_rules(family: IpFamily) -> Result<Vec<ForwardAcceptRule>> {
+pub(super) fn list_own_accept_rules(family: IpFamily) -> Result<Vec<ForwardAcceptRule>> {
     if !has_filter_table(family)? || find_iptables_binary(family).is_none() {
         return Ok(Vec::new());
     }
-    let listed = read_filter_table(family)?.map_or(Vec::new(), |found| found.listed);
+    let listed = read_forward_policy_and_rules(family)?.map_or(Vec::new(), |found| found.listed);
     Ok(foreign_rules::select_own_rules(
         listed,
         family,
@@ -107,7 +109,7 @@ pub(super) fn list_own_rules(family: IpFamily) -> Result<Vec<ForwardAcceptRule>>
 /// Appends a rule to its chain and removes earlier ones for the same packets, unless one is already
 /// in position.
 pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()> {
-    let Some(found) = read_filter_table(rule.family)? else {
+    let Some(found) = read_forward_policy_and_rules(rule.family)? else {
         return append_or_delete_rule("-A", rule);
     };
     if is_own_rule_after_blockers(&found.listed, &rule.subject) {
@@ -122,8 +124,8 @@ pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()
     earlier.try_for_each(|own| append_or_delete_rule("-D", &own))
 }
 
-pub(super) fn remove_rule(rule: &ForwardAcceptRule) -> Result<()> {
-    let copies = list_own_rules(rule.family)?
+pub(super) fn remove_own_accept_rule(rule: &ForwardAcceptRule) -> Result<()> {
+    let copies = list_own_accept_rules(rule.family)?
         .into_iter()
         .filter(|have| have == rule)
         .count();
@@ -132,7 +134,7 @@ pub(super) fn remove_rule(rule: &ForwardAcceptRule) -> Result<()> {
             continue;
         };
         // Somebody else may have removed it since it was listed.
-        if list_own_rules(rule.family)?.contains(rule) {
+        if list_own_accept_rules(rule.family)?.contains(rule) {
             return Err(error);
         }
         break;
@@ -151,7 +153,10 @@ fn append_or_delete_rule(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
 
 /// Reads what `iptables -S` prints: `-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`; or the same from
 /// `iptables-save`, which has `:FORWARD DROP [0:0]` and `:DOCKER-USER - [0:0]`.
-pub(super) fn parse_filter_table(family: IpFamily, listing: &str) -> ForwardRulesSnapshot {
+pub(super) fn parse_forward_policy_and_rules(
+    family: IpFamily,
+    listing: &str,
+) -> ForwardRulesSnapshot {
     let mut filter = FilterTableForwardPolicy {
         backend: FirewallBackend::Legacy,
         forward_policy: None,
@@ -172,7 +177,9 @@ pub(super) fn parse_filter_table(family: IpFamily, listing: &str) -> ForwardRule
                 };
                 for (chain, rules) in IptablesChainName::ALL.iter().zip(&mut chains) {
                     let rest = of(chain).filter(|rest| rest.starts_with(' '));
-                    rules.extend(rest.and_then(|rest| parse_rule_line(family, line, rest)));
+                    rules.extend(
+                        rest.and_then(|rest| parse_own_or_blocking_rule(family, line, rest)),
+                    );
                 }
             }
         }
@@ -184,7 +191,11 @@ pub(super) fn parse_filter_table(family: IpFamily, listing: &str) -> ForwardRule
 }
 
 /// One of netpipe's rules, or what may stop packets; `rest` is the line behind the chain.
-fn parse_rule_line(family: IpFamily, line: &str, rest: &str) -> Option<ForwardChainEntry> {
+fn parse_own_or_blocking_rule(
+    family: IpFamily,
+    line: &str,
+    rest: &str,
+) -> Option<ForwardChainEntry> {
     if let Some(ForwardAcceptRule { chain, subject, .. }) = parse_own_rule(family, line) {
         let handle = 0;
         return Some(ForwardChainEntry::Own {
@@ -340,7 +351,9 @@ mod tests {
     #[test]
     fn a_rule_that_may_stop_packets_is_known_by_its_interfaces() {
         let other = |rule: &str| {
-            let listed = parse_filter_table(IpFamily::V4, rule).listed.pop()?;
+            let listed = parse_forward_policy_and_rules(IpFamily::V4, rule)
+                .listed
+                .pop()?;
             match listed {
                 ForwardChainEntry::Other(other) => Some((other.input, other.output)),
                 other => panic!("{other:?}"),
@@ -377,7 +390,7 @@ mod tests {
 
     #[test]
     fn reads_a_listing() {
-        let snapshot = parse_filter_table(
+        let snapshot = parse_forward_policy_and_rules(
             IpFamily::V4,
             "-P INPUT ACCEPT\n-P FORWARD DROP\n-N DOCKER-USER\n\
              -A FORWARD -j DOCKER-USER\n\

@@ -13,7 +13,7 @@
 //!
 //! Rules of others that are appended later come behind netpipe's, and earlier netpipes put
 //! theirs at the head of DOCKER-USER or FORWARD. If such a place keeps packets from a rule that
-//! may stop them, the rule counts as missing, and [`add_accept_rules`] moves it to the end.
+//! may stop them, the rule counts as missing, and [`ensure_forward_accept_rules`] moves it to the end.
 //!
 //! Everything here acts on the network namespace of the calling thread, and blocks.
 //!
@@ -80,7 +80,7 @@ pub use simulate::{
 pub use table::{
     DesiredChainsAndElements, ExpiringSetElement, NfHook, NftChain, NftFamily, NftRule, NftTable,
     NftTableDiff, NftTablePatch, NftTableSnapshot, OpenNftTable, PortIngressTable,
-    SocketOwnedTable, build_connmark_cache_rules, docker_dns,
+    SocketOwnedTable, build_skip_if_allowed_nft_rules, docker_dns,
 };
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
@@ -187,7 +187,7 @@ fn plan_forward_accept_rules(
     if nft.is_forward_policy_drop(family)? {
         dropping.push((FirewallBackend::Nft, nft.list_forward_rules(family)?));
     }
-    let legacy = iptables_legacy::read_filter_table(family)?
+    let legacy = iptables_legacy::read_forward_policy_and_rules(family)?
         .filter(|legacy| legacy.filter.is_forward_policy_drop());
     dropping.extend(legacy.map(|legacy| (FirewallBackend::Legacy, legacy.listed)));
     let mut rules = Vec::new();
@@ -207,8 +207,8 @@ fn plan_forward_accept_rules(
 }
 
 /// Those of these rules for whose packets there is none of netpipe's yet, wherever it is: what
-/// [`add_accept_rules`] adds, and does not only move.
-pub fn rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
+/// [`ensure_forward_accept_rules`] adds, and does not only move.
+pub fn accept_rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,
 {
@@ -228,7 +228,7 @@ where
 ///
 /// # Errors
 /// The chain does not exist, or the kernel or `iptables-legacy` refuses; nothing changed.
-pub fn add_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
+pub fn ensure_forward_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
 where
     ForwardAcceptRule: From<&'a R>,
 {
@@ -257,7 +257,7 @@ where
 ///
 /// # Errors
 /// The kernel or `iptables-legacy` refuses; the rule may still be there.
-pub fn remove_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
+pub fn remove_forward_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
 where
     ForwardAcceptRule: From<&'a R>,
 {
@@ -268,7 +268,7 @@ where
         outcome = NftBackend::open().and_then(|mut nft| nft.remove_rules(&modern));
     }
     for rule in legacy {
-        let removed = iptables_legacy::remove_rule(rule);
+        let removed = iptables_legacy::remove_own_accept_rule(rule);
         outcome = outcome.and(removed);
     }
     outcome
@@ -287,7 +287,7 @@ fn list_own_accept_rules() -> Result<BTreeSet<ForwardAcceptRule>> {
     let mut nft = NftBackend::open()?;
     for family in IpFamily::ALL {
         found.extend(nft.list_own_rules(family)?);
-        found.extend(iptables_legacy::list_own_rules(family)?);
+        found.extend(iptables_legacy::list_own_accept_rules(family)?);
     }
     Ok(found)
 }

@@ -20,16 +20,16 @@ const NFNL_BATCH_GENID: u16 = 1;
 /// Bytes of `struct nfgenmsg`: family, version, and a number in the network's order.
 const NFGENMSG_BYTES: usize = 4;
 
-pub(super) fn build_change_request(
+pub(super) fn build_acked_nft_request(
     kind: u16,
     flags: u16,
     family: u8,
     body: impl FnOnce(&mut AttributeWriter),
 ) -> NetlinkRequest {
-    build_request(kind, flags | NLM_F_ACK, family, body)
+    build_nft_request(kind, flags | NLM_F_ACK, family, body)
 }
 
-fn build_request(
+fn build_nft_request(
     kind: u16,
     flags: u16,
     family: u8,
@@ -86,7 +86,7 @@ impl NfnetlinkSocket {
     ) -> KernelResult<Vec<T>> {
         let found = self
             .0
-            .send_request(build_request(kind, NLM_F_DUMP, family, body), |body| {
+            .send_request(build_nft_request(kind, NLM_F_DUMP, family, body), |body| {
                 parse(*body.first()?, AttributeReader(body.get(NFGENMSG_BYTES..)?))
             });
         match found {
@@ -104,7 +104,7 @@ impl NfnetlinkSocket {
     ) -> KernelResult<Option<T>> {
         let found = self
             .0
-            .send_request(build_request(kind, 0, family, body), |body| {
+            .send_request(build_nft_request(kind, 0, family, body), |body| {
                 parse(AttributeReader(body.get(NFGENMSG_BYTES..)?))
             });
         match found {

@@ -195,7 +195,7 @@ fn build_own_rule_delete_requests(
             subject,
         } if *subject == rule.subject && from.contains(chain) => {
             let family = rule.family.nfproto();
-            Some(nfnetlink::build_change_request(
+            Some(nfnetlink::build_acked_nft_request(
                 NFT_MSG_DELRULE,
                 0,
                 family,
@@ -212,9 +212,9 @@ fn build_own_rule_delete_requests(
 
 fn build_append_request(rule: &ForwardAcceptRule) -> NetlinkRequest {
     let flags = NLM_F_CREATE | NLM_F_APPEND;
-    nfnetlink::build_change_request(NFT_MSG_NEWRULE, flags, rule.family.nfproto(), |body| {
+    nfnetlink::build_acked_nft_request(NFT_MSG_NEWRULE, flags, rule.family.nfproto(), |body| {
         encode_table_and_chain(body, rule.table, rule.chain);
-        accept_rule_codec::encode_rule(body, &rule.subject);
+        accept_rule_codec::encode_nft_accept_rule(body, &rule.subject);
     })
 }
 

@@ -116,7 +116,7 @@ pub fn list_dnat_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
             )
         })?;
     all.extend(
-        iptables_legacy::dump_nat_table()
+        iptables_legacy::dump_ipv4_nat_table()
             .unwrap_or_default()
             .lines()
             .filter_map(|line| {

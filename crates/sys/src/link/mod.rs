@@ -398,7 +398,7 @@ pub fn set_down_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResul
 ///
 /// # Errors
 /// EEXIST if the name is taken there, EINVAL if it is of a kind that cannot move.
-pub fn set_netns(
+pub fn move_to_netns_and_rename(
     netlink: &mut NetlinkSocket,
     index: u32,
     netns: BorrowedFd<'_>,
@@ -473,7 +473,7 @@ pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
 }
 
 /// The index of an interface that must be there.
-pub fn require_index(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
+pub fn require_index_by_name(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
     find(netlink, name)?
         .map(|link| link.index)
         .ok_or_else(|| Errno::ENODEV.into())

@@ -13,7 +13,7 @@ const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 pub const GENLMSGHDR_BYTES: usize = 4;
 
 /// A socket, and the number of a family; none if the kernel lacks that.
-pub fn open_family(name: &str) -> KernelResult<Option<(NetlinkSocket, u16)>> {
+pub fn open_socket_and_resolve_family(name: &str) -> KernelResult<Option<(NetlinkSocket, u16)>> {
     let mut netlink = NetlinkSocket::open_protocol(NETLINK_GENERIC)?;
     let mut body = AttributeWriter::with_header(&[CTRL_CMD_GETFAMILY, 1, 0, 0]);
     body.put_str(CTRL_ATTR_FAMILY_NAME, name);

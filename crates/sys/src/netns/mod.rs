@@ -328,7 +328,7 @@ impl PinnedProcDir {
 
 /// Makes a new network namespace with its loopback down and gives its descriptor;
 /// it lives as long as something refers to it.
-pub fn create() -> Result<OwnedFd> {
+pub fn create_unnamed() -> Result<OwnedFd> {
     let thread = std::thread::Builder::new().name("netns".into()).spawn(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
         open_current()

@@ -43,7 +43,7 @@ pub fn add(name: &str) -> Result<()> {
 }
 
 fn create_and_mount_netns(path: &Path) -> Result<()> {
-    let namespace = netns::create()?;
+    let namespace = netns::create_unnamed()?;
     let from = format!("/proc/thread-self/fd/{}", namespace.as_raw_fd());
     bind_mount(Path::new(&from), path, MsFlags::MS_BIND).map_err(|errno| {
         error_with_root_hint(format!("cannot mount on `{}`", path.display()), errno)

@@ -85,11 +85,13 @@ pub fn bind_mount_etc_netns(name: &str) -> Vec<String> {
     };
     entries
         .flatten()
-        .filter_map(|entry| bind_mount(&entry.path(), &Path::new("/etc").join(entry.file_name())))
+        .filter_map(|entry| {
+            bind_mount_or_return_warning(&entry.path(), &Path::new("/etc").join(entry.file_name()))
+        })
         .collect()
 }
 
-fn bind_mount(from: &Path, over: &Path) -> Option<String> {
+fn bind_mount_or_return_warning(from: &Path, over: &Path) -> Option<String> {
     let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
     mount(Some(from), over, None::<&str>, flags, None::<&str>)
         .err()

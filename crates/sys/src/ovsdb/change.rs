@@ -11,7 +11,7 @@ use super::read::{self, OWNER_MARK_EXTERNAL_ID};
 use super::{value, vlan};
 use crate::signal::Interrupt;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_spec::{IfName, Mac, PortVlanMode, escape_truncated};
+use netpipe_spec::{IfName, Mac, PortVlanMode, escape_and_truncate};
 
 const DELETE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -159,7 +159,7 @@ pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
 }
 
 /// Changes a setting of a bridge, and waits until the switch has applied it.
-pub fn update_bridge(
+pub fn apply_bridge_setting(
     client: &mut OvsdbClient,
     name: &IfName,
     setting: OvsBridgeSetting,
@@ -244,7 +244,7 @@ pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str)
     let reference = value::encode_uuid(&port.uuid);
     let condition = json!([["ports", "includes", reference]]);
     let delete = json!([["ports", "delete", value::encode_set([reference])]]);
-    commit_deletion(
+    commit_deletion_and_wait(
         client,
         &[build_mutate_op("Bridge", &condition, &delete)],
         name,
@@ -276,7 +276,7 @@ pub fn delete_bridge_if_owned(
         build_assert_rows_op("Bridge", &by_uuid, "ports", &json!([{ "ports": ports }])),
         build_mutate_op("Open_vSwitch", &json!([]), &delete),
     ];
-    commit_deletion(client, &operations, name)
+    commit_deletion_and_wait(client, &operations, name)
 }
 
 /// Sets the owner's mark of a bridge; an empty text removes it.
@@ -343,7 +343,11 @@ fn commit_undo(client: &mut OvsdbClient, operations: &[Value]) -> Result<bool> {
 
 /// Commits a deletion. A deletion in the database is final, so a switch that does not follow causes
 /// only a warning.
-fn commit_deletion(client: &mut OvsdbClient, operations: &[Value], name: &IfName) -> Result<bool> {
+fn commit_deletion_and_wait(
+    client: &mut OvsdbClient,
+    operations: &[Value],
+    name: &IfName,
+) -> Result<bool> {
     let config = commit_and_bump_next_cfg(client, operations)?.map_err(|refusal| {
         Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
             .with_cause(refusal)
@@ -372,7 +376,7 @@ fn wait_applied_and_check_interface(
         .with_hint("see if ovs-vswitchd runs, and its log"));
     }
     let why = match read::find_interface(client, name)?.map(|found| (found.error, found.ofport)) {
-        Some((Some(text), _)) => escape_truncated(&text),
+        Some((Some(text), _)) => escape_and_truncate(&text),
         Some((None, Some(0..))) => return Ok(()),
         Some(_) => "ovs-vswitchd cannot use it".into(),
         None => "something else deleted it meanwhile".into(),
@@ -392,7 +396,7 @@ fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
     let bridge = match read::find_port_and_bridge(client, name) {
         Ok(Some((bridge, _))) => format!(
             " of the Open vSwitch bridge `{}`",
-            escape_truncated(&bridge)
+            escape_and_truncate(&bridge)
         ),
         _ => " of Open vSwitch".into(),
     };

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::transport::OvsdbConnection;
 use crate::signal::Interrupt;
 use netpipe_base::{Error, Result};
-use netpipe_spec::{OvsdbRemote, escape_truncated};
+use netpipe_spec::{OvsdbRemote, escape_and_truncate};
 
 /// The database of every Open vSwitch (ovs-vswitchd.conf.db(5)).
 const DATABASE_NAME: &str = "Open_vSwitch";
@@ -51,12 +51,12 @@ pub struct OvsdbTransactionError {
 impl fmt::Display for OvsdbTransactionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.details.is_empty() {
-            true => write!(f, "{}", escape_truncated(&self.name)),
+            true => write!(f, "{}", escape_and_truncate(&self.name)),
             false => write!(
                 f,
                 "{}: {}",
-                escape_truncated(&self.name),
-                escape_truncated(&self.details)
+                escape_and_truncate(&self.name),
+                escape_and_truncate(&self.details)
             ),
         }
     }
@@ -239,7 +239,7 @@ impl OvsdbClient {
         Error::failed(format!(
             "the OVSDB server at `{}` refuses: {}",
             self.remote,
-            escape_truncated(&text)
+            escape_and_truncate(&text)
         ))
         .with_hint("it may be the server of another database, such as OVN's: give the switch's with --ovs-db unix:/PATH")
     }

@@ -131,7 +131,7 @@ pub fn query_bridge_and_datapaths(
             .map(|kind| build_select_op("Interface", &json!([["type", "==", kind]]), "_uuid")),
     );
     let answers = run_selects(client, &asked)?;
-    let types = result_rows(&answers[0])
+    let types = select_result_rows(&answers[0])
         .next()
         .map(|row| &row["datapath_types"]);
     let text = |value: &Value| value.as_str().map(str::to_owned);
@@ -144,12 +144,12 @@ pub fn query_bridge_and_datapaths(
                     .collect()
             })
             .unwrap_or_default(),
-        bridge: result_rows(&answers[1])
+        bridge: select_result_rows(&answers[1])
             .next()
             .map(|row| parse_bridge_row(row, Vec::new())),
         tunnels: answers[2..]
             .iter()
-            .any(|answer| result_rows(answer).next().is_some()),
+            .any(|answer| select_result_rows(answer).next().is_some()),
     })
 }
 
@@ -163,13 +163,13 @@ pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
             build_select_op("Interface", &json!([]), INTERFACE_COLUMNS),
         ],
     )?;
-    let mut interfaces: BTreeMap<String, OvsInterfaceRow> = result_rows(&answers[2])
+    let mut interfaces: BTreeMap<String, OvsInterfaceRow> = select_result_rows(&answers[2])
         .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
-    let mut ports: BTreeMap<String, OvsPortRow> = result_rows(&answers[1])
+    let mut ports: BTreeMap<String, OvsPortRow> = select_result_rows(&answers[1])
         .map(|row| (row_uuid(row), parse_port_row(row, &mut interfaces)))
         .collect();
-    let mut all: Vec<OvsBridgeRow> = result_rows(&answers[0])
+    let mut all: Vec<OvsBridgeRow> = select_result_rows(&answers[0])
         .map(|row| {
             let own = parse_uuid_set(&row["ports"]);
             let mut own: Vec<_> = own.iter().filter_map(|uuid| ports.remove(uuid)).collect();
@@ -193,16 +193,16 @@ pub fn find_port_and_bridge(
             build_select_op("Interface", &by_name, INTERFACE_COLUMNS),
         ],
     )?;
-    let Some(row) = result_rows(&answers[0]).next() else {
+    let Some(row) = select_result_rows(&answers[0]).next() else {
         return Ok(None);
     };
-    let mut interfaces = result_rows(&answers[1])
+    let mut interfaces = select_result_rows(&answers[1])
         .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
     let port = parse_port_row(row, &mut interfaces);
     let includes = json!([["ports", "includes", value::encode_uuid(&port.uuid)]]);
     let answers = run_selects(client, &[build_select_op("Bridge", &includes, "name")])?;
-    let bridge = result_rows(&answers[0])
+    let bridge = select_result_rows(&answers[0])
         .next()
         .map(|row| string_or_empty(&row["name"]));
     Ok(bridge.map(|bridge| (bridge, port)))
@@ -221,7 +221,7 @@ pub(super) fn find_bridge_with_port_uuids(
             BRIDGE_COLUMNS_WITH_PORTS,
         )],
     )?;
-    let found = result_rows(&answers[0]).next();
+    let found = select_result_rows(&answers[0]).next();
     Ok(found.map(|row| {
         (
             parse_bridge_row(row, Vec::new()),
@@ -239,7 +239,9 @@ pub(super) fn find_interface(
         client,
         &[build_select_op("Interface", &by_name, INTERFACE_COLUMNS)],
     )?;
-    Ok(result_rows(&answers[0]).next().map(parse_interface_row))
+    Ok(select_result_rows(&answers[0])
+        .next()
+        .map(parse_interface_row))
 }
 
 fn build_select_op(table: &str, condition: &Value, columns: &str) -> Value {
@@ -260,7 +262,7 @@ fn run_selects(client: &mut OvsdbClient, operations: &[Value]) -> Result<Vec<Val
     })
 }
 
-fn result_rows(answer: &Value) -> impl Iterator<Item = &Value> {
+fn select_result_rows(answer: &Value) -> impl Iterator<Item = &Value> {
     let rows = answer.get("rows").and_then(Value::as_array);
     rows.into_iter().flatten()
 }

@@ -150,10 +150,10 @@ pub fn list_addresses_of_all_links(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<(u32, RawAddress)>> {
     let all = AddressMessage::default();
-    netlink.dump_with_parser(&RouteNetlinkMessage::GetAddress(all), parse_message)
+    netlink.dump_with_parser(&RouteNetlinkMessage::GetAddress(all), parse_address_message)
 }
 
-pub(super) fn parse_message(body: &[u8]) -> Option<(u32, RawAddress)> {
+pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
     let link = parse_u32(body.get(4..IFADDRMSG_BYTES)?)?;
     let mut address = None;
     let mut local = None;
@@ -196,7 +196,7 @@ pub(super) fn parse_message(body: &[u8]) -> Option<(u32, RawAddress)> {
     Some((link, address))
 }
 
-pub(super) fn build_message(link: u32, address: &RawAddress) -> AddressMessage {
+pub(super) fn build_address_message(link: u32, address: &RawAddress) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = address.ip.ip().into();
     message.header.prefix_len = address.ip.prefix();
@@ -237,7 +237,7 @@ pub fn add_address(
     link: u32,
     address: &RawAddress,
 ) -> KernelResult<()> {
-    netlink.create_object(&RouteNetlinkMessage::NewAddress(build_message(
+    netlink.create_object(&RouteNetlinkMessage::NewAddress(build_address_message(
         link, address,
     )))
 }
@@ -248,7 +248,7 @@ pub fn replace_address(
     link: u32,
     address: &RawAddress,
 ) -> KernelResult<()> {
-    let message = RouteNetlinkMessage::NewAddress(build_message(link, address));
+    let message = RouteNetlinkMessage::NewAddress(build_address_message(link, address));
     netlink.send_change(&message, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
@@ -257,7 +257,7 @@ pub fn delete_address(
     link: u32,
     address: &RawAddress,
 ) -> KernelResult<bool> {
-    let mut message = build_message(link, address);
+    let mut message = build_address_message(link, address);
     // The label would be compared (`inet_rtm_deladdr`), and says nothing more.
     let told = |attribute: &AddressAttribute| match attribute {
         AddressAttribute::Other(nla) => {
@@ -271,7 +271,7 @@ pub fn delete_address(
 
 #[cfg(test)]
 mod tests {
-    use super::{RawAddress, build_message, parse_message};
+    use super::{RawAddress, build_address_message, parse_address_message};
     use netlink_packet_core::Emitable;
 
     #[test]
@@ -279,10 +279,10 @@ mod tests {
         let text = r#"{"ip":"10.0.0.2/24","scope":0,"flags":512,"label":"eth0:1",
             "lifetime":[60,120],"kept":[[4,"0a0000ff"],[9,"64000000"],[1,"00"]]}"#;
         let address: RawAddress = serde_json::from_str(text).unwrap();
-        let sent = build_message(7, &address);
+        let sent = build_address_message(7, &address);
         let mut bytes = vec![0; sent.buffer_len()];
         sent.emit(&mut bytes);
-        let (link, mut back) = parse_message(&bytes).unwrap();
+        let (link, mut back) = parse_address_message(&bytes).unwrap();
         assert_eq!(link, 7);
         // An attribute of another kind was not sent.
         back.kept.push((1, "00".into()));
@@ -301,11 +301,11 @@ mod tests {
     fn what_is_cut_off_never_panics() {
         let text = r#"{"ip":"fd00::2/64","scope":0,"flags":0}"#;
         let address: RawAddress = serde_json::from_str(text).unwrap();
-        let sent = build_message(7, &address);
+        let sent = build_address_message(7, &address);
         let mut bytes = vec![0; sent.buffer_len()];
         sent.emit(&mut bytes);
         for end in 0..bytes.len() {
-            let _ = parse_message(&bytes[..end]);
+            let _ = parse_address_message(&bytes[..end]);
         }
     }
 }

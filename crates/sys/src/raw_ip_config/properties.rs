@@ -44,17 +44,18 @@ fn addresses_round_trip_through_a_record() {
     assert!(
         samples
             .iter()
-            .all(|body| address::parse_message(body).is_some())
+            .all(|body| address::parse_address_message(body).is_some())
     );
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|body| {
-        let Some((link, mut read)) = address::parse_message(body) else {
+        let Some((link, mut read)) = address::parse_address_message(body) else {
             return;
         };
         assert!(read.to_string().starts_with(&read.ip.ip().to_string()));
         let record = serde_json::to_string(&read).unwrap();
         let recorded: RawAddress = serde_json::from_str(&record).unwrap();
-        let again =
-            address::parse_message(&message_to_bytes(&address::build_message(link, &recorded)));
+        let again = address::parse_address_message(&message_to_bytes(
+            &address::build_address_message(link, &recorded),
+        ));
         read.passing = false;
         read.flags |= if read.ip.is_ipv6() { IFA_F_NODAD } else { 0 };
         assert_eq!(again, Some((link, read)));
@@ -96,7 +97,7 @@ fn routes_round_trip_through_a_record() {
             let record = serde_json::to_string(&read).unwrap();
             let recorded: RawRoute = serde_json::from_str(&record).unwrap();
             let again = route::parse_kernel_route_per_next_hop(&message_to_bytes(
-                &route::build_message(link, &recorded),
+                &route::build_route_message(link, &recorded),
             ));
             (read.expires, read.shared, read.next_hop_id) = (None, false, None);
             assert_eq!(again, Some(vec![(link, read)]));

@@ -327,7 +327,7 @@ fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
     all
 }
 
-pub(super) fn build_message(link: u32, route: &RawRoute) -> RouteMessage {
+pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
     header.address_family = route.destination.ip().into();
@@ -382,7 +382,7 @@ fn add_route_with_flags(
     route: &RawRoute,
     flags: u16,
 ) -> KernelResult<()> {
-    let mut message = build_message(link, route);
+    let mut message = build_route_message(link, route);
     if let Some(left) = route.expires {
         let value = DefaultNla::new(RTA_EXPIRES, left.to_ne_bytes().to_vec());
         message.attributes.push(RouteAttribute::Other(value));
@@ -395,7 +395,7 @@ pub fn delete_route(
     link: u32,
     route: &RawRoute,
 ) -> KernelResult<bool> {
-    let mut message = build_message(link, route);
+    let mut message = build_route_message(link, route);
     if let Some(id) = route.next_hop_id {
         // The kernel refuses a next-hop object together with an interface or a gateway.
         let attributes = &mut message.attributes;
@@ -408,11 +408,11 @@ pub fn delete_route(
 
 #[cfg(test)]
 mod tests {
-    use super::{RawRoute, build_message, parse_kernel_route_per_next_hop};
+    use super::{RawRoute, build_route_message, parse_kernel_route_per_next_hop};
     use netlink_packet_core::Emitable;
 
     fn route_to_message_bytes(route: &RawRoute) -> Vec<u8> {
-        let sent = build_message(7, route);
+        let sent = build_route_message(7, route);
         let mut bytes = vec![0; sent.buffer_len()];
         sent.emit(&mut bytes);
         bytes

@@ -11,7 +11,7 @@ use crate::route::static_route::{self, StaticRoute};
 /// Between the rules for the tables `local` and `main`. The kernel finds a rule again only if it has a priority.
 const RULE_PRIORITY: u32 = 1000;
 
-fn build_fwmark_rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
+fn build_fwmark_ip_rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
     RoutingRule {
         ipv6: route.to.is_ipv6(),
         priority: Some(RULE_PRIORITY),
@@ -46,7 +46,7 @@ pub fn replace_route_and_add_rule(
         mark,
     ));
     netlink.send_change(&new, NLM_F_CREATE | NLM_F_REPLACE)?;
-    match build_fwmark_rule(mark, route).add(netlink) {
+    match build_fwmark_ip_rule(mark, route).add(netlink) {
         Err(error) if error.is_already_exists() => Ok(()),
         done => done,
     }
@@ -57,7 +57,7 @@ pub fn delete_route_and_rule(
     mark: u32,
     route: &StaticRoute<u32>,
 ) -> KernelResult<bool> {
-    let had_rule = build_fwmark_rule(mark, route).delete(netlink)?;
+    let had_rule = build_fwmark_ip_rule(mark, route).delete(netlink)?;
     let gone = RouteNetlinkMessage::DelRoute(message_with_table_id(
         static_route::build_route_message(route),
         mark,

@@ -52,13 +52,13 @@ pub fn list_routes_and_rules(
         }
     }
     if !policy.routes.is_empty() {
-        policy.rules = list_source_rules(netlink)?;
+        policy.rules = list_source_ip_rules(netlink)?;
     }
     Ok((main, policy))
 }
 
 /// The rules whose only condition is a single source address.
-fn list_source_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRoutingRule>> {
+fn list_source_ip_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRoutingRule>> {
     RoutingRule::list(netlink, |mut found| {
         let (source, table) = (found.from?.ip(), found.table.unwrap_or(0));
         (found.priority, found.protocol) = (None, None);
@@ -90,11 +90,17 @@ fn build_route_message(wanted: &NonMainTableRoute) -> RouteMessage {
     route::message_with_table_id(route::build_route_message(&wanted.route), wanted.table)
 }
 
-pub fn add_route(netlink: &mut NetlinkSocket, wanted: &NonMainTableRoute) -> KernelResult<()> {
+pub fn add_non_main_table_route(
+    netlink: &mut NetlinkSocket,
+    wanted: &NonMainTableRoute,
+) -> KernelResult<()> {
     netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(wanted)))
 }
 
-pub fn delete_route(netlink: &mut NetlinkSocket, gone: &NonMainTableRoute) -> KernelResult<bool> {
+pub fn delete_non_main_table_route(
+    netlink: &mut NetlinkSocket,
+    gone: &NonMainTableRoute,
+) -> KernelResult<bool> {
     netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(gone)))
 }
 
@@ -103,7 +109,7 @@ pub fn add_source_rule_if_absent(
     netlink: &mut NetlinkSocket,
     wanted: SourceRoutingRule,
 ) -> KernelResult<bool> {
-    if list_source_rules(netlink)?.contains(&wanted) {
+    if list_source_ip_rules(netlink)?.contains(&wanted) {
         return Ok(false);
     }
     source_rule_to_generic_rule(wanted)

@@ -24,7 +24,7 @@ pub struct RouteLookupResult {
 ///
 /// # Errors
 /// ENETUNREACH or EHOSTUNREACH if there is none, or another refusal.
-pub fn find_route(
+pub fn lookup_route_to_ip(
     netlink: &mut NetlinkSocket,
     to: IpAddr,
     link: Option<u32>,

@@ -53,7 +53,10 @@ pub fn list_routes_with_source(
 
 /// # Errors
 /// `EINVAL` while the address is tentative; `EHOSTUNREACH` if the route's gateway is no longer on the link.
-pub fn restore_source(netlink: &mut NetlinkSocket, route: &SavedPrefsrcRoute) -> KernelResult<()> {
+pub fn restore_preferred_source(
+    netlink: &mut NetlinkSocket,
+    route: &SavedPrefsrcRoute,
+) -> KernelResult<()> {
     let request = RouteNetlinkMessage::NewRoute(route.request.clone());
     if route.follows_twin {
         netlink.delete_object(&RouteNetlinkMessage::DelRoute(route.request.clone()))?;

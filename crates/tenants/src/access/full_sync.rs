@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::desired::{AccessTableInputs, has_access_lists};
-use super::kernel_table::{ACCESS_TABLE, has_table, read_host_lan};
+use super::kernel_table::{
+    ACCESS_TABLE, read_host_lan_addresses_by_netlink, router_has_access_table,
+};
 use crate::change_plan::{ConvergePlan, PlannedChange};
 use crate::managed_network::ManagedNetworks;
 use crate::router_snapshot::{self, RouterSnapshot};
@@ -18,7 +20,7 @@ use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{NftTablePatch, NftTableSnapshot, OpenNftTable};
 
 /// The change that a router's table needs. Unless `is_whole`, a table with an intact frame needs none.
-pub(crate) fn plan_table_change(
+pub(crate) fn plan_access_table_change(
     ctx: &Context,
     site: &RouterSnapshot<'_>,
     is_whole: bool,
@@ -33,8 +35,9 @@ pub(crate) fn plan_table_change(
         return Ok(None);
     }
     tracing::debug!(%tenant, "comparing all access lists");
-    let wanted =
-        |seen: &mut NftTableSnapshot| Ok(read_table_inputs(ctx, site)?.build_desired_ruleset(seen));
+    let wanted = |seen: &mut NftTableSnapshot| {
+        Ok(read_access_table_inputs(ctx, site)?.build_desired_ruleset(seen))
+    };
     ACCESS_TABLE.plan_full_sync(ctx.store_id()?, tenant, table, wanted)
 }
 
@@ -45,7 +48,12 @@ pub(super) fn is_base_ruleset_intact(
     served: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let wanted = access::desired::build_base_ruleset(served, tenant, &read_host_lan()?, &[]);
+    let wanted = access::desired::build_base_ruleset(
+        served,
+        tenant,
+        &read_host_lan_addresses_by_netlink()?,
+        &[],
+    );
     let mut seen = NftTableSnapshot::default();
     for chain in wanted.chains.keys() {
         let found = table
@@ -62,14 +70,14 @@ pub(super) fn is_base_ruleset_intact(
         );
     }
     let patch = NftTablePatch::from_diff(
-        access::desired::build_table_layout(ctx.store_id()?),
+        access::desired::build_nft_table_skeleton(ctx.store_id()?),
         &seen,
         wanted,
     );
     Ok(patch.is_empty() && !table.is_dormant)
 }
 
-fn read_table_inputs<'f>(
+fn read_access_table_inputs<'f>(
     ctx: &Context,
     site: &RouterSnapshot<'f>,
 ) -> Result<AccessTableInputs<'f>> {
@@ -86,7 +94,7 @@ fn read_table_inputs<'f>(
     Ok(AccessTableInputs {
         served,
         tenant,
-        lan: read_host_lan()?,
+        lan: read_host_lan_addresses_by_netlink()?,
         records,
         links: there.links.values().map(|link| link.name.clone()).collect(),
         routes: router_ports_by_address(there),
@@ -104,29 +112,33 @@ fn router_ports_by_address(there: &RouterNetlinkDump) -> BTreeMap<IpAddr, String
 }
 
 /// Converges the whole table of an existing router. The caller holds the lock of the routes.
-pub(super) fn converge_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let change = plan_full_sync(ctx, tenant)?;
+pub(super) fn converge_tenant_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    let change = plan_tenant_access_table_sync(ctx, tenant)?;
     let is_first = change
         .as_ref()
         .is_some_and(PlannedChange::creates_access_table);
     let changed = ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)?;
     if is_first {
-        reconverge_new_table(ctx, tenant)?;
+        reconverge_new_access_table(ctx, tenant)?;
     }
     Ok(changed)
 }
 
 /// Compares a table that was just created once more. Commands and the agent skip a router without the table, and take
 /// no lock for that. So a name that they have recorded during the first comparison is found only by a second one.
-pub fn reconverge_new_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let change = plan_full_sync(ctx, tenant)?.filter(|change| !change.creates_access_table());
+pub fn reconverge_new_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    let change =
+        plan_tenant_access_table_sync(ctx, tenant)?.filter(|change| !change.creates_access_table());
     ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)
 }
 
-fn plan_full_sync(ctx: &Context, tenant: &TenantName) -> Result<Option<PlannedChange>> {
+fn plan_tenant_access_table_sync(
+    ctx: &Context,
+    tenant: &TenantName,
+) -> Result<Option<PlannedChange>> {
     let served = lookup::read_managed_networks(ctx)?;
     router_snapshot::with_freshly_read_snapshot(ctx, served.for_tenant(tenant), |site| {
-        plan_table_change(ctx, site, true)
+        plan_access_table_change(ctx, site, true)
     })
 }
 
@@ -134,9 +146,9 @@ fn plan_full_sync(ctx: &Context, tenant: &TenantName) -> Result<Option<PlannedCh
 pub fn converge_host_address_sets(ctx: &Context) -> Result<bool> {
     let mut changed = false;
     for tenant in lookup::list_tenants_with_router(ctx)? {
-        if has_table(ctx, &tenant)? {
+        if router_has_access_table(ctx, &tenant)? {
             let _lock = ctx.lock_routes()?;
-            changed |= converge_table(ctx, &tenant)?;
+            changed |= converge_tenant_access_table(ctx, &tenant)?;
         }
     }
     Ok(changed)
@@ -146,9 +158,10 @@ pub fn converge_host_address_sets(ctx: &Context) -> Result<bool> {
 pub fn recheck_open_connections(ctx: &Context) -> Result<()> {
     for tenant in lookup::list_tenants_with_router(ctx)? {
         let (store, _lock) = (ctx.store_id()?, ctx.lock_routes()?);
-        if has_table(ctx, &tenant)? {
-            let patch =
-                NftTablePatch::new_generation_bump(access::desired::build_table_layout(store));
+        if router_has_access_table(ctx, &tenant)? {
+            let patch = NftTablePatch::new_generation_bump(
+                access::desired::build_nft_table_skeleton(store),
+            );
             let line = "open connections have not been judged since the agent's start".into();
             ConvergePlan::from(vec![
                 ACCESS_TABLE.patch_to_change(store, &tenant, line, patch),

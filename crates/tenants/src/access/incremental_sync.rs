@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::desired::{AddressOwnerAndNames, AddressOwnerHash};
 use super::full_sync;
-use super::kernel_table::{ACCESS_TABLE, has_table};
+use super::kernel_table::{ACCESS_TABLE, router_has_access_table};
 use crate::change_plan::ConvergePlan;
 use crate::incremental_table::group_attachments_by_tenant;
 use crate::managed_network::ManagedNetworks;
@@ -21,13 +21,12 @@ use netpipe_sys::firewall::{DesiredChainsAndElements, NftTableSnapshot, OpenNftT
 use netpipe_sys::netlink::KernelResult;
 
 /// The holder of an address, and the chains and elements that the table has for it.
-fn read_entries_for_address(
+fn read_nft_entries_for_ip(
     table: &mut OpenNftTable,
     ip: IpAddr,
 ) -> KernelResult<(Option<AddressOwnerAndNames>, NftTableSnapshot)> {
     let mut seen = NftTableSnapshot::default();
-    for (set, key) in
-        (0..).map(|position| access::desired::owner_map_key_for_ip_and_index(ip, position))
+    for (set, key) in (0..).map(|position| access::desired::owner_map_key_at_position(ip, position))
     {
         let Some(element) = table.get_element(&set, &key)? else {
             break;
@@ -50,14 +49,14 @@ fn read_entries_for_address(
 }
 
 /// Converges the lists and names of these attachments, and of those that they replace.
-pub(crate) fn converge_attachments(
+pub(crate) fn converge_attachment_access_lists(
     ctx: &Context,
     records: &[&AttachmentRecord],
     are_new: bool,
 ) -> Result<bool> {
     let mut changed = false;
     for (tenant, records) in group_attachments_by_tenant(records) {
-        if has_table(ctx, tenant)? || needs_access_table(ctx, &records, are_new)? {
+        if router_has_access_table(ctx, tenant)? || needs_access_table(ctx, &records, are_new)? {
             let _lock = ctx.lock_routes()?;
             changed |= patch_table_for_attachments(ctx, tenant, &records)?;
         } else {
@@ -109,7 +108,7 @@ pub(crate) fn converge_renamed_attachment(
     {
         return Ok(false);
     }
-    converge_attachments(ctx, &[before, after], false)
+    converge_attachment_access_lists(ctx, &[before, after], false)
 }
 
 /// A new attachment also looks at its network, whose lists the agent may not have written yet.
@@ -150,7 +149,7 @@ fn patch_table_for_attachments(
     given: &[&AttachmentRecord],
 ) -> Result<bool> {
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
-        return full_sync::converge_table(ctx, tenant);
+        return full_sync::converge_tenant_access_table(ctx, tenant);
     };
     let (now, mut served) = (
         read_current_attachment_records(ctx, tenant, given)?,
@@ -161,7 +160,7 @@ fn patch_table_for_attachments(
         if served.tenants.contains_key(tenant)
             && !full_sync::is_base_ruleset_intact(ctx, &mut table, &served, tenant)?
         {
-            return full_sync::converge_table(ctx, tenant);
+            return full_sync::converge_tenant_access_table(ctx, tenant);
         }
     }
     let mut addresses = BTreeMap::new();
@@ -176,7 +175,7 @@ fn patch_table_for_attachments(
         DesiredChainsAndElements::default(),
     );
     for (ip, record) in addresses {
-        let (found, mut pieces) = read_entries_for_address(&mut table, ip)
+        let (found, mut pieces) = read_nft_entries_for_ip(&mut table, ip)
             .or_fail_with(ACCESS_TABLE.read_error_message())?;
         let is_given = |holder: &AddressOwnerHash| {
             given
@@ -212,7 +211,7 @@ fn patch_table_for_attachments(
     // The last patch is applied too, because it deletes the tracked connections of its addresses.
     let store = ctx.store_id()?;
     let mut changes = Vec::from_iter(ACCESS_TABLE.plan_patch(store, tenant, &seen, wanted));
-    if is_last && is_table_unneeded(ctx, tenant)? {
+    if is_last && tenant_has_no_access_lists(ctx, tenant)? {
         changes.push(ACCESS_TABLE.plan_deletion(store, tenant));
     }
     ConvergePlan::from(changes).apply(ctx, None)
@@ -229,12 +228,12 @@ fn collect_desired_nft_entries_for_ip(
     let holding =
         AddressOwnerAndNames::new(&AttachmentIdAndAccessListNames::from_record(record), true);
     wanted.elements.extend(holding.build_set_elements(ip));
-    access::desired::collect_attachment_chains(wanted, served, record, ip);
+    access::desired::add_desired_chains_for_attachment_ip(wanted, served, record, ip);
     access::desired::preserve_lost_network_chains(seen, served, record, ip);
 }
 
 /// Whether the router has other lists or names for an attachment than its record. It takes no lock.
-pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(tenant) = &record.tenant else {
         return Ok(false);
     };
@@ -244,7 +243,7 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
     };
     let served = lookup::read_managed_networks(ctx)?;
     for ip in record.routed_addresses().into_iter().map(|own| own.ip()) {
-        let (_, mut seen) = read_entries_for_address(&mut table, ip)
+        let (_, mut seen) = read_nft_entries_for_ip(&mut table, ip)
             .or_fail_with(ACCESS_TABLE.read_error_message())?;
         let mut wanted = DesiredChainsAndElements::default();
         collect_desired_nft_entries_for_ip(&mut wanted, &mut seen, &served, record, ip);
@@ -275,7 +274,7 @@ fn store_confirms_ip_has_other_owner(
     Ok(owner.is_some_and(|owner| other.matches_attachment(&owner, owner.host == ctx.host)))
 }
 
-fn is_table_unneeded(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     let served = lookup::read_managed_networks(ctx)?;
     let routed = router_snapshot::list_routed_attachments(ctx, served.for_tenant(tenant), true)?;
     let staying = routed.iter().filter(|it| !it.detaching);
@@ -284,14 +283,14 @@ fn is_table_unneeded(ctx: &Context, tenant: &TenantName) -> Result<bool> {
 
 /// Applies the changes of other hosts' names to a tenant's router, in their order. It fails if an attachment of this
 /// host has one of the addresses: only a whole comparison can tell which of the two is right.
-pub(crate) fn apply_remote_name_changes(
+pub(crate) fn apply_remote_container_name_changes(
     ctx: &Context,
     tenant: &TenantName,
     all: &[MeshChange],
 ) -> Result<bool> {
     let is_about_name =
         |it: &MeshChange| matches!(it, MeshChange::Named(..) | MeshChange::Unnamed(..));
-    if !all.iter().any(is_about_name) || !has_table(ctx, tenant)? {
+    if !all.iter().any(is_about_name) || !router_has_access_table(ctx, tenant)? {
         return Ok(false);
     }
     // A whole comparison that has read the store before these changes ends first.
@@ -306,7 +305,7 @@ pub(crate) fn apply_remote_name_changes(
             continue;
         };
         if !holdings.contains_key(ip) {
-            let (found, pieces) = read_entries_for_address(&mut table, *ip)
+            let (found, pieces) = read_nft_entries_for_ip(&mut table, *ip)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
             if !pieces.chains.is_empty() || found.as_ref().is_some_and(|it| it.holder.is_local()) {
                 disputed = disputed.or(matches!(change, MeshChange::Named(..)).then_some(ip));

@@ -9,7 +9,7 @@ use super::desired::{
 use crate::incremental_table::PatchableNftTableDefinition;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
-use netpipe_lookup::router::find_netns;
+use netpipe_lookup::router::open_named_netns_if_exists;
 use netpipe_plan::router::names;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_spec::TenantName;
@@ -20,19 +20,21 @@ use netpipe_sys::netlink::NetlinkSocket;
 pub(super) const ACCESS_TABLE: PatchableNftTableDefinition = PatchableNftTableDefinition {
     name: TABLE_NAME,
     noun: "access list",
-    layout: desired::build_table_layout,
+    layout: desired::build_nft_table_skeleton,
     describe: desired::describe_access_list_drift,
     stale: |patch| {
-        StaleFlowsAndSetElements::Holders(Box::new(desired::find_reassigned_addresses(patch)))
+        StaleFlowsAndSetElements::Holders(Box::new(desired::find_ips_changing_owner_in_patch(
+            patch,
+        )))
     },
 };
 
-pub fn has_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+pub fn router_has_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     Ok(ACCESS_TABLE.open_for_tenant(ctx, tenant)?.is_some())
 }
 
 /// The LAN of the host whose namespace this thread is in.
-pub fn read_host_lan() -> Result<HostLanAddresses> {
+pub fn read_host_lan_addresses_by_netlink() -> Result<HostLanAddresses> {
     let netlink = NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into());
     let all = links::list_non_tenant_addresses(&mut netlink?)?;
     Ok(HostLanAddresses::new(
@@ -43,7 +45,7 @@ pub fn read_host_lan() -> Result<HostLanAddresses> {
 /// DHCPv6 gives an address without its subnet, which is a /64 (RFC 4291 section 2.5.1).
 fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
     match address.temporary && address.ip.prefix() == 128 {
-        true => names::ip_with_prefix_len(address.ip.ip(), 64),
+        true => names::build_ip_network(address.ip.ip(), 64),
         false => address.ip,
     }
 }
@@ -58,7 +60,7 @@ pub fn update_resolved_ips(
     let [new, mut gone] = [new, gone]
         .map(|all| Vec::from_iter(all.iter().filter_map(AllowedDnsAnswer::to_set_element)));
     ACCESS_TABLE
-        .open_in_netns(find_netns(router)?.as_ref())?
+        .open_in_netns(open_named_netns_if_exists(router)?.as_ref())?
         .map_or(Ok(()), |mut table| {
             gone.retain(|it| {
                 matches!(table.expires_later_than(it, RESOLVED_IP_TIMEOUT), Ok(false))
@@ -80,7 +82,7 @@ pub fn filter_dns_answers_in_nft_set(
     router: &str,
     mut all: Vec<AllowedDnsAnswer>,
 ) -> Result<Vec<AllowedDnsAnswer>> {
-    let mut table = ACCESS_TABLE.open_in_netns(find_netns(router)?.as_ref())?;
+    let mut table = ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(router)?.as_ref())?;
     all.retain(|one| {
         let left = table
             .as_mut()

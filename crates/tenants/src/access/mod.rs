@@ -9,12 +9,15 @@ mod kernel_table;
 pub mod validate;
 
 pub use full_sync::recheck_open_connections;
-pub(crate) use full_sync::{converge_host_address_sets, plan_table_change, reconverge_new_table};
-pub use incremental_sync::has_attachment_drift;
+pub(crate) use full_sync::{
+    converge_host_address_sets, plan_access_table_change, reconverge_new_access_table,
+};
+pub use incremental_sync::attachment_has_access_list_drift;
 pub(crate) use incremental_sync::{
-    apply_remote_name_changes, converge_attachments, converge_renamed_attachment,
+    apply_remote_container_name_changes, converge_attachment_access_lists,
+    converge_renamed_attachment,
 };
 pub use kernel_table::{
-    filter_dns_answers_in_nft_set, has_table, read_deny_counters, read_deny_log, read_host_lan,
-    update_resolved_ips,
+    filter_dns_answers_in_nft_set, read_deny_counters, read_deny_log,
+    read_host_lan_addresses_by_netlink, router_has_access_table, update_resolved_ips,
 };

@@ -25,7 +25,7 @@ pub fn validate_access_lists(
         ctx.warn_once(format!(
             "host `{}` runs an earlier release of netpipe, which ignores the access lists of its \
              containers; upgrade that host",
-            netpipe_spec::escape_truncated(&host)
+            netpipe_spec::escape_and_truncate(&host)
         ));
     }
     Ok(())

@@ -23,14 +23,18 @@ pub fn list_drained_hosts(ctx: &Context) -> Result<BTreeMap<String, HostDrainRec
 }
 
 /// Drains a host until somebody undoes it, or with `boot` until that boot is over. Returns whether anything changed.
-pub fn begin(ctx: &Context, host: &str, boot: Option<&str>) -> Result<bool> {
+pub fn begin_host_drain(ctx: &Context, host: &str, boot: Option<&str>) -> Result<bool> {
     write_host_drain_and_converge(ctx, host, |before| {
         Some(build_drain_record(before, boot, unix_now_secs()))
     })
 }
 
 /// Ends a host's drain if `is_over` says so. Returns whether anything changed.
-pub fn end(ctx: &Context, host: &str, is_over: impl Fn(&HostDrainRecord) -> bool) -> Result<bool> {
+pub fn end_host_drain_if(
+    ctx: &Context,
+    host: &str,
+    is_over: impl Fn(&HostDrainRecord) -> bool,
+) -> Result<bool> {
     write_host_drain_and_converge(ctx, host, |before| {
         before.filter(|it| !is_over(it)).cloned()
     })

@@ -10,7 +10,7 @@ use netpipe_context::Context;
 use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceId};
-use netpipe_spec::{escape_truncated, join_with_commas};
+use netpipe_spec::{escape_and_truncate, join_with_commas};
 
 /// The usual limit of the wait.
 pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
@@ -43,7 +43,7 @@ pub struct HostDrainImpactOnServices {
 impl HostDrainImpactOnServices {
     pub fn read(ctx: &Context, host: &str) -> Result<Self> {
         let (catalog, mut impact) = (ServiceCatalog::read(ctx.records.kv()?)?, Self::default());
-        let unreachable = unreachable_hosts::read(&ctx.state_dir);
+        let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
         let state = |it: &&AttachmentRecord| catalog.backend_state(it, &unreachable);
         for (name, entry) in &catalog.services {
             let (own, others): (Vec<_>, Vec<_>) =
@@ -89,7 +89,7 @@ impl HostDrainImpactOnServices {
                 true => self.replaced.insert(record.owner.clone()),
                 false => self
                     .unlisted
-                    .insert(escape_truncated(&listing.container.name)),
+                    .insert(escape_and_truncate(&listing.container.name)),
             };
         }
     }
@@ -157,7 +157,7 @@ impl ConnectionsLeftOnDrainedHost {
                     format!(
                         "`{}` on host `{}`",
                         it.owner.target,
-                        escape_truncated(&it.owner.host)
+                        escape_and_truncate(&it.owner.host)
                     )
                 });
                 let open = client.open;
@@ -199,7 +199,7 @@ impl DrainWaitOptions<'_> {
             let names = join_with_commas(
                 unaware
                     .iter()
-                    .map(|it| format!("`{}`", escape_truncated(it))),
+                    .map(|it| format!("`{}`", escape_and_truncate(it))),
             );
             (self.progress)(&format!(
                 "warning: no agent answers on {names}, so new connections may still come from there"
@@ -251,7 +251,7 @@ fn find_hosts_unaware_of_drain(ctx: &Context, drained: &str) -> Result<BTreeSet<
     if ctx.membership.is_none() {
         return Ok(BTreeSet::new());
     }
-    let mut others = BTreeSet::from_iter(mesh::read_hosts(ctx)?.0.into_keys());
+    let mut others = BTreeSet::from_iter(mesh::read_fabric_hosts(ctx)?.0.into_keys());
     others.retain(|it| *it != ctx.host && it != drained);
     let answers = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &others)?;
     others.retain(|it| !answers.contains_key(it));
@@ -276,7 +276,7 @@ fn query_remaining_connections(
     let open = report.map(|it| it.awaited.unwrap_or(it.connections));
     let open = open.map(|all| all.into_iter().filter(is_awaited).collect());
     // No connection to a dead host will end by itself, and no request on it can succeed.
-    let is_dead = || unreachable_hosts::read(&ctx.state_dir).contains(host);
+    let is_dead = || unreachable_hosts::read_from_state_file(&ctx.state_dir).contains(host);
     Ok(ConnectionsLeftOnDrainedHost(
         open.or_else(|| is_dead().then(Vec::new)),
     ))

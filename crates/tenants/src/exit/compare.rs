@@ -36,7 +36,7 @@ pub(crate) fn read_host_routing_state(
     routes.extend(others.into_iter().map(|it| it.route));
     let usual = [false, true].map(|ipv6| {
         Some(
-            route_get::find_route(&mut host, sample_external_address(ipv6), None)
+            route_get::lookup_route_to_ip(&mut host, sample_external_address(ipv6), None)
                 .ok()?
                 .link,
         )
@@ -104,10 +104,10 @@ pub(crate) fn plan_exit_changes(
         .map_or_else(BTreeSet::new, |it| it.elements.clone());
     let (change, after) = if all.is_empty() {
         let removal =
-            found.map(|found| nft_diff::plan_table_deletion(TABLE_NAME, found, "no exit"));
+            found.map(|found| nft_diff::plan_host_table_deletion(TABLE_NAME, found, "no exit"));
         (removal, BTreeSet::new())
     } else {
-        let table = exit::desired::build_exit_table(&all, nat, ctx.store_id()?);
+        let table = exit::desired::build_exit_nft_table(&all, nat, ctx.store_id()?);
         let after = table.elements.clone();
         let change =
             nft_diff::plan_table_change(&HostOrRouterNetns::Host, found, table, Vec::new());
@@ -120,8 +120,8 @@ pub(crate) fn plan_exit_changes(
         .iter()
         .filter(|it| it.address.is_ipv4())
         .filter_map(ResolvedExit::required_egress_link);
-    let mut routing = plan_route_changes(&all, &routes);
-    routing.extend(plan_routing_rule_changes(ctx, &all)?);
+    let mut routing = plan_exit_route_changes(&all, &routes);
+    routing.extend(plan_exit_ip_rule_changes(ctx, &all)?);
     Ok(ExitPlan {
         guards: change.into_iter().chain(stale).collect(),
         switches: bound.map(|it| switch(&it.link)).collect(),
@@ -129,7 +129,7 @@ pub(crate) fn plan_exit_changes(
     })
 }
 
-fn exit_step_to_change(line: String, step: TenantExitRoutingStep) -> PlannedChange {
+fn routing_step_to_planned_change(line: String, step: TenantExitRoutingStep) -> PlannedChange {
     PlannedChange::from_step(line, &HostOrRouterNetns::Host, RouterStep::Exit(step))
 }
 
@@ -143,7 +143,7 @@ fn plan_stale_flow_deletion(
     let changed = BTreeSet::from_iter(
         changed
             .iter()
-            .filter_map(exit::desired::tenant_uplink_in_set_element),
+            .filter_map(exit::desired::parse_uplink_from_set_element),
     );
     let mut sources = BTreeMap::new();
     let numbers = served.tenants.values().copied();
@@ -158,12 +158,15 @@ fn plan_stale_flow_deletion(
         }
     }
     (!sources.is_empty()).then(|| {
-        exit_step_to_change(String::new(), TenantExitRoutingStep::Forget(sources))
+        routing_step_to_planned_change(String::new(), TenantExitRoutingStep::Forget(sources))
             .without_description()
     })
 }
 
-fn plan_route_changes(all: &[ResolvedExit], there: &[NonMainTableRoute]) -> Vec<PlannedChange> {
+fn plan_exit_route_changes(
+    all: &[ResolvedExit],
+    there: &[NonMainTableRoute],
+) -> Vec<PlannedChange> {
     let key = |NonMainTableRoute { table, route }: &NonMainTableRoute| {
         (*table, route.destination, route.gateway, route.link)
     };
@@ -178,7 +181,7 @@ fn plan_route_changes(all: &[ResolvedExit], there: &[NonMainTableRoute]) -> Vec<
             "no exit needs route `{}` of table {}",
             surplus.route, surplus.table
         );
-        changes.push(exit_step_to_change(
+        changes.push(routing_step_to_planned_change(
             line,
             TenantExitRoutingStep::DelRoute(surplus.clone()),
         ));
@@ -197,14 +200,14 @@ fn plan_route_changes(all: &[ResolvedExit], there: &[NonMainTableRoute]) -> Vec<
                 tenant.tenant, missing.route
             );
             let step = TenantExitRoutingStep::AddRoute(missing, bound.link.to_string());
-            changes.push(exit_step_to_change(line, step));
+            changes.push(routing_step_to_planned_change(line, step));
         }
     }
     changes
 }
 
 /// A rule that moves is added before its old copy is deleted.
-fn plan_routing_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
+fn plan_exit_ip_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
     let (mut host, cannot) = (ctx.open_host_netlink()?, || {
         "cannot read the routing rules".to_owned()
     });
@@ -220,7 +223,7 @@ fn plan_routing_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<
                     "the exit of tenant `{}` does not have the routing rule `{rule}`",
                     tenant.tenant
                 );
-                changes.push(exit_step_to_change(
+                changes.push(routing_step_to_planned_change(
                     line,
                     TenantExitRoutingStep::AddRule(rule),
                 ));
@@ -229,7 +232,7 @@ fn plan_routing_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<
     }
     for rule in surplus {
         let line = format!("no exit needs the routing rule `{rule}`");
-        changes.push(exit_step_to_change(
+        changes.push(routing_step_to_planned_change(
             line,
             TenantExitRoutingStep::DelRule(rule),
         ));

@@ -7,7 +7,7 @@ use crate::{exit, lookup};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::dns::upstream::UpstreamDnsConfig;
-use netpipe_spec::{TenantName, escape_truncated, join_with_commas};
+use netpipe_spec::{TenantName, escape_and_truncate, join_with_commas};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::route::Route;
 
@@ -35,7 +35,7 @@ impl ExitFault {
                         format!("create the link, or choose another exit: {other} EXIT")
                     }
                     ExitUnavailable::Down(name) => {
-                        format!("bring it up: ip link set {} up", escape_truncated(name))
+                        format!("bring it up: ip link set {} up", escape_and_truncate(name))
                     }
                     ExitUnavailable::NoAddressOn(_) => {
                         format!("give it one if the tenant needs {family}")

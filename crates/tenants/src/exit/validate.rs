@@ -10,7 +10,7 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
-    NetworkName, NetworkSpec, TenantExitSelector, TenantName, escape_truncated, join_with_commas,
+    NetworkName, NetworkSpec, TenantExitSelector, TenantName, escape_and_truncate, join_with_commas,
 };
 
 /// The most links or addresses that a hint names.
@@ -94,7 +94,7 @@ pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector
         TenantExitSelector::Link(name) => {
             let mut all = links::list(&mut host)?;
             all.retain(|link| !link.is_loopback() && held.iter().any(|it| it.link == link.index));
-            let all = BTreeSet::from_iter(all.iter().map(|link| escape_truncated(&link.name)));
+            let all = BTreeSet::from_iter(all.iter().map(|link| escape_and_truncate(&link.name)));
             (format!("this host has no link `{name}`"), "links", all)
         }
         TenantExitSelector::Addresses(all) => {
@@ -132,7 +132,7 @@ pub(crate) fn inherit_exit_find_stale_networks(
 }
 
 /// The same record with another exit.
-pub(crate) fn clone_record_with_exit(
+pub(crate) fn clone_network_record_with_exit(
     record: &NetworkRecord,
     exit: Option<&TenantExitSelector>,
 ) -> NetworkRecord {

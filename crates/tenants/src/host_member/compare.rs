@@ -17,7 +17,7 @@ use netpipe_host::dns::upstream::UpstreamDnsConfig;
 use netpipe_plan::HostOrRouterNetns;
 use netpipe_plan::router::NetnsConfigObject;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Target, escape_truncated, subnets_overlap};
+use netpipe_spec::{Target, escape_and_truncate, subnets_overlap};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{policy_routing, route_get, static_route};
 
@@ -70,11 +70,11 @@ pub fn list_destinations_used_by_host(
         .filter(|ip| !is_routed_via_link(&mut host, *ip, own));
     all.extend(servers.map(|ip| (ip.into(), format!("its DNS server {ip}"))));
     if ctx.fabric_overlay().is_some() {
-        for (name, (_, vtep)) in mesh::read_hosts(ctx)?.0 {
+        for (name, (_, vtep)) in mesh::read_fabric_hosts(ctx)?.0 {
             let what = format!(
                 "the address {} of host `{}`",
                 vtep.address,
-                escape_truncated(&name)
+                escape_and_truncate(&name)
             );
             all.push((vtep.address.into(), what));
         }
@@ -83,11 +83,11 @@ pub fn list_destinations_used_by_host(
 }
 
 fn is_routed_via_link(host: &mut NetlinkSocket, ip: IpAddr, link: Option<u32>) -> bool {
-    route_get::find_route(host, ip, None).is_ok_and(|way| Some(way.link) == link)
+    route_get::lookup_route_to_ip(host, ip, None).is_ok_and(|way| Some(way.link) == link)
 }
 
 /// The changes that the host needs. The table comes first, and stays while a link without a record needs it.
-pub(crate) fn plan_host_member_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
+pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let mut members = list_host_attachments(ctx)?;
     members.retain(|member| !member.detaching);
     let there = match nft_diff::read_table(TABLE_NAME, true) {
@@ -106,13 +106,14 @@ pub(crate) fn plan_host_member_changes(ctx: &Context) -> Result<Vec<PlannedChang
         let held = links::list_addresses(&mut host)?;
         let stays =
             is_foreign || !links::find_host_ifindexes_in_tenants(&mut host, &held)?.is_empty();
-        let removal =
-            |found| nft_diff::plan_table_deletion(TABLE_NAME, found, "no attachment of the host");
+        let removal = |found| {
+            nft_diff::plan_host_table_deletion(TABLE_NAME, found, "no attachment of the host")
+        };
         return Ok(Vec::from_iter(there.filter(|_| !stays).map(removal)));
     }
     if is_foreign {
         let how = "has made this host a member of a network, and has";
-        return Err(nft_diff::foreign_table_error(TABLE_NAME, how));
+        return Err(nft_diff::table_owned_by_other_store_error(TABLE_NAME, how));
     }
     let table = nft_diff::plan_table_change(
         &HostOrRouterNetns::Host,
@@ -123,13 +124,18 @@ pub(crate) fn plan_host_member_changes(ctx: &Context) -> Result<Vec<PlannedChang
     let (mut changes, served) = (Vec::from_iter(table), lookup::read_managed_networks(ctx)?);
     let mut planned = Vec::new();
     for member in &members {
-        changes.extend(plan_route_changes(ctx, &served, member, &mut planned)?);
+        changes.extend(plan_host_routes_to_tenant_subnets(
+            ctx,
+            &served,
+            member,
+            &mut planned,
+        )?);
     }
     Ok(changes)
 }
 
 /// The changes of `host-gateway` in the existing routers of the host's tenants, and of those that it may have `left`.
-pub fn plan_host_gateway_changes(
+pub fn plan_host_gateway_dnat_changes(
     ctx: &Context,
     left: &[&AttachmentRecord],
 ) -> Result<ConvergePlan> {
@@ -141,7 +147,7 @@ pub fn plan_host_gateway_changes(
     let all = members.iter().chain(left.iter().copied());
     for tenant in BTreeSet::from_iter(all.flat_map(|it| &it.tenant)) {
         if lookup::open_router_netns(ctx, tenant)?.is_some() {
-            changes.extend(host_gateway::plan_table_change(
+            changes.extend(host_gateway::plan_router_dnat_table_change(
                 ctx,
                 served.for_tenant(tenant),
                 &members,
@@ -154,7 +160,7 @@ pub fn plan_host_gateway_changes(
 
 /// The changes of a member's routes to its tenant's other subnets. A subnet that the host reaches in another way is
 /// left out, and so is one that another member's routes have been `planned` for.
-fn plan_route_changes(
+fn plan_host_routes_to_tenant_subnets(
     ctx: &Context,
     served: &ManagedNetworks,
     member: &AttachmentRecord,
@@ -199,9 +205,9 @@ fn plan_route_changes(
 
 /// Makes the changes, and returns whether there were any. A host that is no member takes no lock.
 pub(crate) fn converge_host_member(ctx: &Context) -> Result<bool> {
-    if plan_host_member_changes(ctx)?.is_empty() {
+    if plan_host_filter_and_route_changes(ctx)?.is_empty() {
         return Ok(false);
     }
     let _lock = ctx.lock_routes()?;
-    ConvergePlan::from(plan_host_member_changes(ctx)?).apply(ctx, None)
+    ConvergePlan::from(plan_host_filter_and_route_changes(ctx)?).apply(ctx, None)
 }

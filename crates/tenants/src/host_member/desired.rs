@@ -6,7 +6,7 @@
 use ipnetwork::IpNetwork;
 
 use crate::managed_network::ManagedNetworks;
-use crate::nft::{FILTER_PRIORITY, base_chain, build_table, match_link, match_not_link, rule};
+use crate::nft::{FILTER_PRIORITY, base_chain, build_table, match_ifname, match_not_ifname, rule};
 use netpipe_plan::router::allocation;
 use netpipe_plan::router::names::HOST_MEMBER_IFNAME_PATTERN;
 use netpipe_registry::record::AttachmentRecord;
@@ -23,17 +23,17 @@ pub const TABLE_NAME: &str = "netpipe-host";
 pub fn build_host_filter_table(store: StoreId, members: &[AttachmentRecord]) -> NftTable {
     // NAT would give a forwarded packet the member's address, and with it the host's place in the lists.
     let forward = [Source, Destination].map(
-        |end| rule!("the host is no router" => match_link(end, HOST_MEMBER_IFNAME_PATTERN), Drop),
+        |end| rule!("the host is no router" => match_ifname(end, HOST_MEMBER_IFNAME_PATTERN), Drop),
     );
     let mut input = vec![
-        rule!("the host itself" => match_link(Source, "lo"), Accept),
+        rule!("the host itself" => match_ifname(Source, "lo"), Accept),
         rule!("answers" => Established, Accept),
-        rule!("no other address" => match_link(Source, HOST_MEMBER_IFNAME_PATTERN), Translated, Drop),
+        rule!("no other address" => match_ifname(Source, HOST_MEMBER_IFNAME_PATTERN), Translated, Drop),
     ];
     for member in members {
         // Linux takes packets for each of its addresses on every link.
         input.extend(member.addresses.iter().map(|own| {
-            let elsewhere = match_not_link(Source, member.owner.ifname.as_str());
+            let elsewhere = match_not_ifname(Source, member.owner.ifname.as_str());
             rule!("only the tenant" => elsewhere, Within(Destination, own.ip().into()), Drop)
         }));
     }
@@ -60,7 +60,8 @@ impl ManagedNetworks {
         let route = |to: &IpNetwork| {
             let mut held = member.addresses.iter();
             let source = held.find(|held| held.is_ipv4() == to.is_ipv4())?;
-            let is_connected = allocation::first_overlap(&[*to], &member.addresses).is_some();
+            let is_connected =
+                allocation::first_overlapping_subnets(&[*to], &member.addresses).is_some();
             let gateway = own.gateway_for(*source).filter(|_| !is_connected)?;
             Some(StaticRoute {
                 via: Some(gateway),

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::change_plan::PlannedChange;
 use crate::managed_network::TenantNameAndManagedNetworks;
 use crate::mesh::port_claims;
-use crate::nft::{DSTNAT_PRIORITY, base_chain, build_table, match_link, rule};
+use crate::nft::{DSTNAT_PRIORITY, base_chain, build_table, match_ifname, rule};
 use crate::ports::desired::to_l4_protocol;
 use crate::{lookup, nft_diff};
 use netpipe_base::Result;
@@ -31,7 +31,7 @@ const PUBLISHED_PORTS_SET: &str = "published";
 ///
 /// Docker changes its ports in ordinary work, and a running agent follows them. `is_check` then
 /// leaves them out.
-pub(crate) fn plan_table_change(
+pub(crate) fn plan_router_dnat_table_change(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
     records: &[AttachmentRecord],
@@ -126,7 +126,7 @@ fn list_published_ports_exempt_from_dnat(
     let own = ctx.registry()?.attachments_publishing_ports()?.into_iter();
     let own = own.filter(|it| !it.detaching).flat_map(|it| it.publish);
     all.extend(own.map(|it| (to_l4_protocol(it.protocol) as u8, it.host_ports())));
-    let claims = port_claims::read(ctx)?.0.into_keys();
+    let claims = port_claims::read_fabric_port_claims(ctx)?.0.into_keys();
     all.extend(claims.map(|(by, port)| (to_l4_protocol(by) as u8, port..=port)));
     let mut elements = Vec::new();
     for (by, first, last) in allowed_inbound_port_ranges(member) {
@@ -152,7 +152,8 @@ fn build_host_gateway_dnat_table(
     member: &AttachmentRecord,
 ) -> Result<NftTable> {
     let ports = |first, last| NftExpr::Connection(ConntrackExpr::Ports(Destination, first, last));
-    let mut rules = vec![rule!("from outside" => match_link(Source, ROUTER_UPLINK_IFNAME), Accept)];
+    let mut rules =
+        vec![rule!("from outside" => match_ifname(Source, ROUTER_UPLINK_IFNAME), Accept)];
     for by in PortProtocol::ALL.map(to_l4_protocol) {
         rules.push(
             rule!("the gateway's DNS" => NftExpr::Port(by, Destination, DNS_PORT), ToLocal, Accept),

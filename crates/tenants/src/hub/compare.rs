@@ -17,18 +17,18 @@ use netpipe_sys::netns::named_netns;
 use netpipe_sys::sysctl;
 
 /// Makes the hub as it should be. Returns whether anything changed.
-pub(crate) fn converge_hub(ctx: &Context) -> Result<bool> {
-    let changes = plan_hub_changes(ctx)?;
+pub(crate) fn converge_fabric_hub_netns(ctx: &Context) -> Result<bool> {
+    let changes = plan_fabric_hub_netns_changes(ctx)?;
     if changes.is_empty() {
         return Ok(false);
     }
     wireguard_sync::repair_private_key_file(ctx)?;
     let changed = ConvergePlan::from(changes).apply(ctx, None)?;
-    wireguard_sync::publish_public_key(ctx).map(|()| changed)
+    wireguard_sync::publish_public_key_to_store(ctx).map(|()| changed)
 }
 
 /// The changes that the hub needs, in order. Without a fabric, what is left of it goes.
-pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
+pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let name = names::fabric_hub_netns_name(ctx.store_id()?);
     let mut open = RouterNetnsHandle::open(&name)?;
     let there = open
@@ -37,11 +37,15 @@ pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
         .transpose()?;
     let there = there.unwrap_or_default();
     let Some(overlay) = ctx.fabric_overlay() else {
-        return plan_hub_removal(ctx, name, &there);
+        return plan_hub_netns_and_tunnel_removal(ctx, name, &there);
     };
-    let known = mesh::read(ctx, &[])?;
+    let known = mesh::read_hosts_and_container_locations(ctx, &[])?;
     let is_current = known.is_current;
-    let mut hub = super::desired::build_desired_hub(&overlay, &known.mesh.hosts, ctx.store_id()?);
+    let mut hub = super::desired::build_desired_hub_netns_config(
+        &overlay,
+        &known.mesh.hosts,
+        ctx.store_id()?,
+    );
     // A host that is ready stays so until its next boot, so most plans read no attachment.
     if (open.as_ref()).map_or(Ok(true), |open| is_advertising_not_ready(&open.netns))? {
         hub.set_readiness_ttl(readiness::has_no_stale_pre_reboot_health(ctx)?);
@@ -96,7 +100,7 @@ fn plan_extra_tunnel_deletion(
 
 /// The tunnels go first, because only the table guards them, and a namespace takes a while to end. That includes
 /// the tunnels of routers that have to stay for their containers.
-fn plan_hub_removal(
+fn plan_hub_netns_and_tunnel_removal(
     ctx: &Context,
     name: String,
     there: &RouterNetlinkDump,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::wireguard_peers::{WireguardPeer, choose_relay, relay_candidates};
+use super::wireguard_peers::{WireguardPeer, choose_relay_between_hosts, relay_candidate_hosts};
 use netpipe_plan::router::overlay::OUTER_TTL;
 use netpipe_plan::router::port::build_route_object;
 use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, NetnsConfigObject, names};
@@ -37,7 +37,7 @@ impl DesiredHub {
     }
 }
 
-pub fn build_desired_hub(
+pub fn build_desired_hub_netns_config(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
     store: StoreId,
@@ -126,13 +126,13 @@ fn add_desired_wireguard_tunnel(
     });
     let (own, relays) = (
         overlay.find_own_host_records(hosts),
-        relay_candidates(hosts),
+        relay_candidate_hosts(hosts),
     );
     for host @ (node, vtep) in overlay.peer_hosts(hosts) {
         let Some(peer) = hub.peers.get(&node.number) else {
             continue;
         };
-        let relay = own.and_then(|own| choose_relay(own, host, &relays));
+        let relay = own.and_then(|own| choose_relay_between_hosts(own, host, &relays));
         let way = [vtep].into_iter().chain(relay.map(|(_, vtep)| vtep));
         hub.items.insert(route_to_host_via_outer_tunnel(
             overlay,

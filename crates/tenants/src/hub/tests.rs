@@ -105,7 +105,9 @@ fn only_a_host_in_a_home_tries_the_lan() {
 fn the_route_to_a_host_has_the_mtu_of_the_narrowest_on_the_way() {
     let mut hosts = sample_fabric_hosts([&[1], &[1], &[1]]);
     hosts.0.get_mut("1").unwrap().1.mtu = 1400;
-    let items = desired::build_desired_hub(&sample_overlay(3), &hosts, StoreId::random()).items;
+    let items =
+        desired::build_desired_hub_netns_config(&sample_overlay(3), &hosts, StoreId::random())
+            .items;
     let mtu = |number| {
         let route = items.iter().find_map(|item| match item {
             NetnsConfigObject::Route(route)

@@ -29,7 +29,7 @@ pub struct WireguardPeer {
 }
 
 /// The hosts that may relay, in the order of preference. A host that states no port has a release that does not.
-pub fn relay_candidates(hosts: &FabricHosts) -> Vec<&NodeAndVtepRecords> {
+pub fn relay_candidate_hosts(hosts: &FabricHosts) -> Vec<&NodeAndVtepRecords> {
     let all = hosts.0.values();
     let mut all = Vec::from_iter(all.filter(|(_, vtep)| !vtep.behind_nat && vtep.port.is_some()));
     all.sort_unstable_by_key(|(node, _)| node.number);
@@ -45,7 +45,7 @@ fn may_need_relay(one: &VtepRecord, other: &VtepRecord) -> bool {
 }
 
 /// The relay between two hosts; none if they talk directly. Until both hear one, the first is the best guess.
-pub fn choose_relay<'h>(
+pub fn choose_relay_between_hosts<'h>(
     one: &NodeAndVtepRecords,
     other: &NodeAndVtepRecords,
     relays: &[&'h NodeAndVtepRecords],
@@ -73,7 +73,7 @@ pub fn build_desired_peers(
     hosts: &FabricHosts,
 ) -> BTreeMap<u16, WireguardPeer> {
     let own = overlay.find_own_host_records(hosts);
-    let relays = relay_candidates(hosts);
+    let relays = relay_candidate_hosts(hosts);
     let mut peers = BTreeMap::new();
     let mut ways = Vec::new();
     for host @ (node, vtep) in overlay.peer_hosts(hosts) {
@@ -103,7 +103,7 @@ pub fn build_desired_peers(
             is_watched: overlay.behind_nat && (is_relay || is_doubtful && in_lan.is_some()),
         };
         peers.insert(node.number, peer);
-        let next = own.and_then(|own| choose_relay(own, host, &relays));
+        let next = own.and_then(|own| choose_relay_between_hosts(own, host, &relays));
         ways.push((node.number, next.unwrap_or(host).0.number));
     }
     for (to, next) in ways {

@@ -19,7 +19,7 @@ use netpipe_registry::record::{decode, encode};
 use netpipe_spec::{FabricTransport, HexBytes32};
 use netpipe_store::{Compare, Op, Txn};
 use netpipe_sys::netns::Netns;
-use netpipe_sys::ping;
+use netpipe_sys::reachability;
 use netpipe_sys::wireguard::{self, WireguardDevice};
 
 /// The most peers that are pinged at once.
@@ -35,7 +35,9 @@ pub fn ping_peers_in_tunnel_without_relay(
     let some = |some: &[(u16, _)]| {
         std::thread::scope(|scope| {
             let all = some.iter().map(|&(number, (from, to))| {
-                scope.spawn(move || ping::answers_ping_from_source_ip(from, to).then_some(number))
+                scope.spawn(move || {
+                    reachability::answers_ping_from_source_ip(from, to).then_some(number)
+                })
             });
             let all = Vec::from_iter(all).into_iter();
             Vec::from_iter(all.filter_map(|thread| thread.join().ok()?))
@@ -149,7 +151,9 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     if saved.is_some() && there.private_key.is_none_or(|key| Some(key) == saved) {
         return Ok(());
     }
-    let hosts = mesh::read(ctx, &[])?.mesh.hosts;
+    let hosts = mesh::read_hosts_and_container_locations(ctx, &[])?
+        .mesh
+        .hosts;
     let published = own
         .overlay_config()
         .find_own_host_records(&hosts)
@@ -171,7 +175,7 @@ pub fn generate_private_key() -> Result<HexBytes32> {
 }
 
 /// Tells the other hosts the link's public key, if they know another.
-pub(crate) fn publish_public_key(ctx: &Context) -> Result<()> {
+pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
     let Some(own) = read_membership_if_wireguard(ctx)? else {
         return Ok(());
     };

@@ -9,7 +9,7 @@ use crate::services::allocate::retry_after_reclaiming_addresses;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{
-    self, AddressConflictQuery, AddressRequesterKind, neighbour_probe, unrecorded_use,
+    self, AddressConflictQuery, AddressRequesterKind, ip_and_mac_in_use, neighbour_probe,
 };
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::pool::AddressPool;
@@ -103,7 +103,8 @@ impl<'a> ContainerAddressRequest<'a> {
         // addresses.
         let mut written = 0;
         let reserved = ips.iter().try_for_each(|ip| {
-            network::write_reservation(ctx, name, *ip, Some(self.note)).map(|()| written += 1)
+            network::write_address_reservation(ctx, name, *ip, Some(self.note))
+                .map(|()| written += 1)
         });
         if let Err(error) = reserved
             .and_then(|()| self.probe_for_duplicates(&mut host, &self.to_address_request(ips)))
@@ -160,7 +161,7 @@ impl<'a> ContainerAddressRequest<'a> {
         let ctx = self.ctx;
         let mut used = used.to_vec();
         if !self.spec.is_routed() {
-            used.extend(unrecorded_use::list_host_and_gateway_ips(
+            used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
                 ctx,
                 &mut ctx.open_host_netlink()?,
             )?);

@@ -26,7 +26,7 @@ pub fn create_or_join_network(
     docker: &DockerNetworkRecord,
 ) -> Result<NetworkSpec> {
     let Some(declaration) = &docker.declaration else {
-        return super::require_network(ctx, name);
+        return super::get_network_spec_or_fail(ctx, name);
     };
     let (request, user) = (
         declaration.to_network_request(docker.internal),
@@ -40,7 +40,7 @@ pub fn create_or_join_network(
                 network::add_on_behalf_of_engine(ctx, name, request.clone(), &[&user]).map(drop)
             }
             Some(before) => {
-                reject_mismatched_network(name, &before.spec, &request)?;
+                require_network_matches_request(name, &before.spec, &request)?;
                 if !declaration.has_had_lists {
                     reject_mismatched_access_lists(name, &before.spec, &declaration.lists)?;
                     reject_mismatched_exit(name, &before.spec, declaration.exit.as_ref())?;
@@ -65,7 +65,7 @@ pub fn create_or_join_network(
 }
 
 /// Refuses a request that the existing network does not fulfil.
-fn reject_mismatched_network(
+fn require_network_matches_request(
     name: &NetworkName,
     known: &NetworkSpec,
     request: &NetworkRequest,
@@ -203,7 +203,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{NetworkRequest, NetworkSpec, reject_mismatched_network};
+    use super::{NetworkRequest, NetworkSpec, require_network_matches_request};
 
     #[test]
     fn a_disagreement_is_named() {
@@ -243,8 +243,11 @@ mod tests {
                 ipv6,
                 ..spec(wanted).into()
             };
-            let found =
-                reject_mismatched_network(&"shop".parse().unwrap(), &spec(known.clone()), &request);
+            let found = require_network_matches_request(
+                &"shop".parse().unwrap(),
+                &spec(known.clone()),
+                &request,
+            );
             let found = found
                 .err()
                 .map(|error| error.to_string())

@@ -9,7 +9,7 @@ use netpipe_context::Context;
 use netpipe_registry::record::AttachmentId;
 use netpipe_registry::reservation_note::{DockerContainerReservation, ReservationNote};
 use netpipe_registry::service::{ServiceId, ServiceRecord};
-use netpipe_spec::{NetworkName, escape_truncated};
+use netpipe_spec::{NetworkName, escape_and_truncate};
 
 /// The reservations that a change of networks has freed so far, each with its note.
 pub(super) struct ReleasedReservationsUndoLog<'c> {
@@ -136,7 +136,7 @@ fn service_has_backend_error(
         "service `{name}` has its address in network `{}`, and `{}` on host `{}` is its backend",
         service.network,
         backend.target,
-        escape_truncated(&backend.host)
+        escape_and_truncate(&backend.host)
     ))
     .with_hint(format!(
         "remove the backends first; `netpipe service show {name}` lists them"
@@ -149,11 +149,11 @@ fn container_running_error(
     holder: &DockerContainerReservation,
     host: Option<&str>,
 ) -> Error {
-    let place = host.map(|host| format!(" on host `{}`", escape_truncated(host)));
+    let place = host.map(|host| format!(" on host `{}`", escape_and_truncate(host)));
     let place = place.unwrap_or_default();
     let who = match holder.name.as_str() {
         "" => "a container of Docker's".into(),
-        name => format!("Docker's container `{}`", escape_truncated(name)),
+        name => format!("Docker's container `{}`", escape_and_truncate(name)),
     };
     Error::conflict(format!(
         "{who} runs with {ip} in network `{network}`{place}"

@@ -35,7 +35,7 @@ pub fn find_inherited_settings(
 }
 
 /// The settings that the members from releases up to 0.5.0 have, before a network changes; none without such members.
-pub(super) fn settings_of_legacy_members(
+pub(super) fn settings_inherited_by_old_attachments(
     network: &NetworkRecord,
     members: &[AttachmentRecord],
 ) -> Option<InheritedNetworkSettings> {
@@ -52,7 +52,7 @@ pub(super) fn settings_of_legacy_members(
     let lags = |member: &AttachmentRecord| {
         let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
         is_on_old_bridge_or_vlan(member, original, &network.spec)
-            || simulate_updated_record(member, &inherited, &network.spec) != *member
+            || preview_updated_attachment_record(member, &inherited, &network.spec) != *member
     };
     if unrecorded.any(lags) {
         return Some(original.clone());
@@ -120,19 +120,19 @@ pub fn find_obsolete_gateway(
     })
 }
 
-/// Like [`build_updated_record`], but each missing subnet stands in for the address that `auto` will choose in it.
-pub(super) fn simulate_updated_record(
+/// Like [`build_updated_attachment_record`], but each missing subnet stands in for the address that `auto` will choose in it.
+pub(super) fn preview_updated_attachment_record(
     record: &AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
 ) -> AttachmentRecord {
     let missing = list_subnets_needing_address(record, inherited, network);
-    build_updated_record(record, inherited, network, &missing)
+    build_updated_attachment_record(record, inherited, network, &missing)
 }
 
 /// The record with the addresses, routes and port security that the network gives now. `added` has an address for
 /// each of [`list_subnets_needing_address`].
-pub fn build_updated_record(
+pub fn build_updated_attachment_record(
     record: &AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
@@ -338,8 +338,11 @@ pub(super) mod tests {
             ("fd00::2/64", 1),
         ] {
             let (member, inherited) = sample_member(&old, addresses);
-            let updated =
-                simulate_updated_record(&member, &inherited, &sample_network("10.0.0.1/24"));
+            let updated = preview_updated_attachment_record(
+                &member,
+                &inherited,
+                &sample_network("10.0.0.1/24"),
+            );
             assert_eq!(updated.addresses, member.addresses[..count]);
         }
     }
@@ -349,8 +352,12 @@ pub(super) mod tests {
         let old = sample_network("10.0.0.1/24");
         let (member, mut inherited) = sample_member(&old, "10.0.0.2/24");
         let new = sample_network("10.0.1.1/23 fd00::1/64");
-        let updated =
-            build_updated_record(&member, &inherited, &new, &["fd00::2/64".parse().unwrap()]);
+        let updated = build_updated_attachment_record(
+            &member,
+            &inherited,
+            &new,
+            &["fd00::2/64".parse().unwrap()],
+        );
         assert_eq!(
             comma_list_or_dash(&updated.addresses),
             "10.0.0.2/23,fd00::2/64"
@@ -358,6 +365,9 @@ pub(super) mod tests {
         assert_eq!(updated.gateways, new.gateways);
 
         inherited.settings = (&new).into();
-        assert_eq!(simulate_updated_record(&updated, &inherited, &old), member);
+        assert_eq!(
+            preview_updated_attachment_record(&updated, &inherited, &old),
+            member
+        );
     }
 }

@@ -33,7 +33,7 @@ fn format_reservation_owner_tag(ctx: &Context, holder: &str) -> String {
 }
 
 /// A registered network; an error if there is none of that name.
-pub fn require_network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
+pub fn get_network_spec_or_fail(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     network::find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("there is no network `{name}`")).with_hint(format!(
             "see `netpipe network list`, or register it: netpipe network add {name} --subnet SUBNET"

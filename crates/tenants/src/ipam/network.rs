@@ -55,7 +55,7 @@ pub fn add_on_behalf_of_engine(
         }
         validate_new_network_and_reclaim_ips(ctx, name, spec)
     };
-    let (known, mut spec) = match network_records::write_and_converge(
+    let (known, mut spec) = match network_records::store_network_and_converge_host(
         ctx,
         name,
         &request,
@@ -466,11 +466,11 @@ pub fn reserve_address(
         AddressRequesterKind::Reservation,
         &[ip],
     )?;
-    write_reservation(ctx, name, ip, note)
+    write_address_reservation(ctx, name, ip, note)
 }
 
 /// Reserves an admitted address, unless another process has been faster.
-pub(super) fn write_reservation(
+pub(super) fn write_address_reservation(
     ctx: &Context,
     name: &NetworkName,
     ip: IpAddr,

@@ -9,12 +9,12 @@ use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
-    AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, escape_truncated,
+    AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, escape_and_truncate,
 };
 
 /// Gives a network that is still as the caller saw it exactly these defaults and this exit, all or nothing.
 /// With `ipv6`, it gets a free IPv6 subnet unless it has one. Returns whether it has changed.
-/// `update_members` is that of [`network_update::replace_network`].
+/// `update_members` is that of [`network_update::replace_network_and_update_members`].
 pub fn store_network_access_lists_exit_ipv6(
     ctx: &Context,
     name: &NetworkName,
@@ -41,7 +41,14 @@ pub fn store_network_access_lists_exit_ipv6(
             reject_ipv6_on_docker_network(ctx, name)?;
         }
         // Unchanged lists are written too, which completes a change that was killed.
-        network_update::replace_network(ctx, name, before, &after, &[], update_members)?;
+        network_update::replace_network_and_update_members(
+            ctx,
+            name,
+            before,
+            &after,
+            &[],
+            update_members,
+        )?;
         // A network that was removed with its last Docker network would come back without them.
         network_records::mark_network_permanent(ctx, name)?;
         netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
@@ -115,7 +122,7 @@ fn reject_ipv6_on_docker_network(ctx: &Context, name: &NetworkName) -> Result<()
     let Some(docker) = all.into_iter().flatten().find(is_its) else {
         return Ok(());
     };
-    let host = escape_truncated(&docker.host);
+    let host = escape_and_truncate(&docker.host);
     let hint = "run `docker compose down` on all hosts, set `enable_ipv6: true`, and run `docker compose up`";
     Err(Error::conflict(format!(
         "Docker has created it without IPv6 on host `{host}`"

@@ -18,7 +18,7 @@ use netpipe_sys::capability::{self, Capability};
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
 
-/// What [`write_and_converge`] found.
+/// What [`store_network_and_converge_host`] found.
 pub(super) enum NetworkWriteOutcome {
     Written(Box<NetworkSpec>),
     /// Another record than the expected one is there. The request came to the second network.
@@ -28,7 +28,7 @@ pub(super) enum NetworkWriteOutcome {
 /// Writes `record` with the network that a request comes to, in the place of `before`. The choices and checks
 /// hold, because the transaction requires that no network has changed since. The tenant's other networks get the
 /// same exit. `update_members` runs once the host has followed, and again if the change is undone.
-pub(super) fn write_and_converge(
+pub(super) fn store_network_and_converge_host(
     ctx: &Context,
     name: &NetworkName,
     request: &NetworkRequest,
@@ -43,8 +43,8 @@ pub(super) fn write_and_converge(
         let mut spec = resolve_request::complete_network_spec(ctx, name, request.clone(), &all)?;
         let known = registry.network_record(name)?;
         // The change of another network of the tenant may have brought the wanted exit along.
-        let with_exit =
-            before.map(|one| exit::validate::clone_record_with_exit(one, spec.exit.as_ref()));
+        let with_exit = before
+            .map(|one| exit::validate::clone_network_record_with_exit(one, spec.exit.as_ref()));
         match &known {
             _ if known.as_ref() == before || known == with_exit => {}
             Some(known) if before.is_none() => {
@@ -85,7 +85,7 @@ pub(super) fn write_and_converge(
         let mut written = vec![(name.clone(), record.clone())];
         for (name, sibling) in &siblings {
             let sibling =
-                exit::validate::clone_record_with_exit(sibling, record.spec.exit.as_ref());
+                exit::validate::clone_network_record_with_exit(sibling, record.spec.exit.as_ref());
             written.push((name.clone(), sibling));
         }
         if !registry.put_networks(&written, numbers.flatten().as_ref(), revision)? {
@@ -220,7 +220,7 @@ fn converge_network_change(
     let converge = || crate::converge(ctx, ConvergeScope::Networks(before, after)).map(drop);
     match (before.as_slice(), after.as_slice()) {
         ([(_, old)], [(name, new)]) if old.outbound != new.outbound => {
-            bypass_guard::apply_network_access_change(ctx, name, new, converge)
+            bypass_guard::apply_network_acl_and_dns_block(ctx, name, new, converge)
         }
         _ => converge(),
     }
@@ -247,7 +247,7 @@ fn converge_or_roll_back(
         converge_network_change(ctx, from, to)?;
         update_members(ctx)?;
         with_new_exit.map_or(Ok(()), |tenant| {
-            bypass_guard::apply_tenant_exit_change(ctx, tenant)
+            bypass_guard::sync_dns_block_after_exit_change(ctx, tenant)
         })
     };
     let Err(error) =

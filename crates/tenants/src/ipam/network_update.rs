@@ -6,11 +6,11 @@ use ipnetwork::IpNetwork;
 
 use super::member_settings::{
     find_containing_subnet, find_inherited_settings, find_obsolete_gateway, includes_ip_family_of,
-    settings_of_legacy_members, simulate_updated_record,
+    preview_updated_attachment_record, settings_inherited_by_old_attachments,
 };
 use super::update_blockers::{
     blocked_by_member_error, changes_bridge_or_vlan, changes_subnet_or_gateway,
-    describe_disruptive_change, find_overlap_with_other_interface, format_remote_host_suffix,
+    disruptive_setting_change_name, find_overlap_with_other_interface, format_remote_host_suffix,
     is_assignable_address, why_member_blocks_update,
 };
 use super::{idle_reservations, network, network_records};
@@ -23,13 +23,13 @@ use netpipe_registry::inherited_settings::InheritedNetworkSettings;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_registry::reservation_note::ReservationNote;
-use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, escape_truncated, join_with_commas};
+use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, escape_and_truncate, join_with_commas};
 
 /// Replaces a network that is still as the caller saw it, all or nothing.
 ///
 /// The caller itself moves or detaches the members in `moving`. `update_members` makes this host's members match
 /// the stored network; after a failure it runs again, with the old network stored.
-pub fn replace_network(
+pub fn replace_network_and_update_members(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
@@ -59,7 +59,7 @@ pub fn replace_network(
             reclaim_and_check_new_gateway_ips(ctx, name, old, new)
         };
         let request = after.spec.clone().into();
-        network_records::write_and_converge(
+        network_records::store_network_and_converge_host(
             ctx,
             name,
             &request,
@@ -79,11 +79,11 @@ pub fn network_baseline_for_legacy_members(
     before: &NetworkRecord,
     new: &NetworkSpec,
 ) -> Result<Option<Box<InheritedNetworkSettings>>> {
-    if !affects_members(&before.spec, new) {
+    if !change_affects_attachments(&before.spec, new) {
         return Ok(before.original.clone());
     }
     let members = list_affected_members(ctx, name, before, new)?;
-    Ok(settings_of_legacy_members(before, &members).map(Box::new))
+    Ok(settings_inherited_by_old_attachments(before, &members).map(Box::new))
 }
 
 /// The members on all hosts that a change may concern.
@@ -107,7 +107,7 @@ fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> boo
         it.bridge != new.bridge || it.vlan != new.vlan || it.port_security != new.port_security
     };
     !old.is_routed()
-        && (describe_disruptive_change(old, new).is_some()
+        && (disruptive_setting_change_name(old, new).is_some()
             || changes_ports(&old.into())
             || before.original.as_deref().is_some_and(changes_ports))
 }
@@ -125,8 +125,8 @@ pub fn reclaim_and_check_new_gateway_ips(
 }
 
 /// Whether existing members may have to change. They need not for ranges, access lists or a family's further subnet.
-pub fn affects_members(old: &NetworkSpec, new: &NetworkSpec) -> bool {
-    describe_disruptive_change(old, new).is_some()
+pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool {
+    disruptive_setting_change_name(old, new).is_some()
         || changes_bridge_or_vlan(old, new)
         || old.port_security != new.port_security
         || old.gives_default_route() != new.gives_default_route()
@@ -152,7 +152,7 @@ pub fn validate_network_change(
     let old = &network::resolve_bridge_altname(ctx, before.spec.clone())?;
     access::validate::validate_network_default_lists(ctx, name, Some(old), new)?;
     exit::validate::validate_network_exit(ctx, name, new)?;
-    if !affects_members(old, new) {
+    if !change_affects_attachments(old, new) {
         return Ok(Vec::new());
     }
 
@@ -166,7 +166,7 @@ pub fn validate_network_change(
     reject_subnet_change_of_docker_pool(name, before, new)?;
 
     let members = list_affected_members(ctx, name, before, new)?;
-    let original = settings_of_legacy_members(before, &members);
+    let original = settings_inherited_by_old_attachments(before, &members);
     let mut released = Vec::new();
     let mut blocked = Vec::new();
     for member in members {
@@ -174,7 +174,7 @@ pub fn validate_network_change(
             continue;
         }
         let inherited = find_inherited_settings(&member, original.as_ref()).unwrap_or_default();
-        let updated = simulate_updated_record(&member, &inherited, new);
+        let updated = preview_updated_attachment_record(&member, &inherited, new);
         let overlap = find_overlap_with_other_interface(ctx, &member, &updated)?;
         let lost = find_freed_addresses(&member, &updated);
         released.extend(lost.iter().map(IpNetwork::ip));
@@ -232,7 +232,7 @@ fn reject_loss_of_docker_static_ips(
         {
             lost.push(format!(
                 "{ip} of `{}`{}",
-                escape_truncated(&holder.name),
+                escape_and_truncate(&holder.name),
                 format_remote_host_suffix(ctx, host)
             ));
         }
@@ -259,7 +259,7 @@ fn reject_change_to_docker_network(
         |it: &IpNetwork| old.subnets.contains(it) && changes_subnet_or_gateway(old, new, *it);
     let is_outdated = |docker: &DockerNetworkRecord| {
         if docker.tenant_network_name().as_ref() == Some(name) {
-            return describe_disruptive_change(old, new).is_some()
+            return disruptive_setting_change_name(old, new).is_some()
                 || old.subnets.iter().any(is_changed);
         }
         let is_user = match docker.link_arg() {
@@ -279,10 +279,10 @@ fn reject_change_to_docker_network(
     let Some(docker) = all.into_iter().flatten().find(is_outdated) else {
         return Ok(());
     };
-    let id = escape_truncated(docker.id.get(..12).unwrap_or(&docker.id));
+    let id = escape_and_truncate(docker.id.get(..12).unwrap_or(&docker.id));
     Err(Error::conflict(format!(
         "Docker on host `{}` has a copy of network `{name}`, and cannot change it",
-        escape_truncated(&docker.host)
+        escape_and_truncate(&docker.host)
     ))
     .with_hint(format!(
         "remove it with `docker compose down` or `docker network rm {id}`, and afterwards recreate it and its containers"
@@ -340,7 +340,8 @@ mod tests {
 
     #[test]
     fn only_a_further_subnet_of_a_family_leaves_members_alone() {
-        let affects = |new| affects_members(&sample_network("10.0.0.1/24"), &sample_network(new));
+        let affects =
+            |new| change_affects_attachments(&sample_network("10.0.0.1/24"), &sample_network(new));
         assert!(!affects("10.0.0.1/24 10.1.0.1/24"));
         for new in ["10.0.0.1/23", "10.0.0.9/24", "10.0.0.1/24 fd00::1/64"] {
             assert!(affects(new), "{new}");

@@ -99,7 +99,7 @@ pub fn complete_network_spec(
         }
         spec = spec.validated()?;
         if !known.is_some_and(|known| known.eq_ignoring_access_and_exit(&spec)) {
-            allocation::reject_network_conflict(&spec, others())?;
+            allocation::reject_subnet_or_vlan_conflict(&spec, others())?;
             require_fabric_mtu_for_ipv6(ctx, &spec)?;
             // The host has the subnets of a network with NAT that is being changed.
             let is_new = |one: &&IpNetwork| {
@@ -111,7 +111,7 @@ pub fn complete_network_spec(
             reject_vlan_used_by_host_or_container(ctx, &mut host, name, &spec)?;
         }
     } else if known != Some(&spec) {
-        allocation::reject_network_conflict(&spec, others())?;
+        allocation::reject_subnet_or_vlan_conflict(&spec, others())?;
     }
     Ok(spec)
 }
@@ -255,7 +255,8 @@ impl HostAddressUsage {
             return Ok(());
         };
         let link = link::get_by_index(host, index).ok().flatten();
-        let link = netpipe_spec::escape_truncated(&link.map(|link| link.name).unwrap_or_default());
+        let link =
+            netpipe_spec::escape_and_truncate(&link.map(|link| link.name).unwrap_or_default());
         let ip = if what == "router" {
             ip.ip().to_string()
         } else {

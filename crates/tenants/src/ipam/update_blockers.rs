@@ -12,7 +12,7 @@ use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, decode};
 use netpipe_spec::{
-    NetworkName, NetworkSpec, check_assignable_address, escape_truncated, subnets_overlap,
+    NetworkName, NetworkSpec, check_assignable_address, escape_and_truncate, subnets_overlap,
 };
 
 /// Why a member cannot follow, as the end of a sentence.
@@ -22,7 +22,7 @@ pub(super) fn why_member_blocks_update(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    if let Some(what) = describe_disruptive_change(old, new) {
+    if let Some(what) = disruptive_setting_change_name(old, new) {
         return Some(format!("cannot follow a change of {what}"));
     }
 
@@ -163,7 +163,7 @@ pub(super) fn changes_subnet_or_gateway(
 }
 
 /// Names a change of netpipe's own gateway that no member can follow in place.
-pub(super) fn describe_disruptive_change(
+pub(super) fn disruptive_setting_change_name(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<&'static str> {
@@ -184,7 +184,7 @@ pub(super) fn describe_disruptive_change(
 
 /// Empty for this host.
 pub(super) fn format_remote_host_suffix(ctx: &Context, host: &str) -> String {
-    let other = (host != ctx.host).then(|| format!(" on host `{}`", escape_truncated(host)));
+    let other = (host != ctx.host).then(|| format!(" on host `{}`", escape_and_truncate(host)));
     other.unwrap_or_default()
 }
 
@@ -201,7 +201,7 @@ pub(super) fn changes_bridge_or_vlan(old: &NetworkSpec, new: &NetworkSpec) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ipam::member_settings::simulate_updated_record;
+    use crate::ipam::member_settings::preview_updated_attachment_record;
     use crate::ipam::member_settings::tests::{sample_member, sample_network};
 
     #[test]
@@ -219,7 +219,7 @@ mod tests {
             ("10.0.0.1/24", "for its port"),
         ] {
             let new = sample_network(new);
-            let updated = simulate_updated_record(&member, &inherited, &new);
+            let updated = preview_updated_attachment_record(&member, &inherited, &new);
             let found = why_member_blocks_update(&member, &updated, &old, &new);
             assert!(
                 found.as_deref().unwrap_or("none").contains(why),

@@ -120,7 +120,7 @@ pub fn network_to_router_attach_point(
     Some(RouterAttachPoint {
         netns: names::router_netns_name(&spec.tenant?, store),
         addresses: spec.gateways,
-        bridge: spec.layer2.then(|| names::bridge_ifname(name)),
+        bridge: spec.layer2.then(|| names::layer2_bridge_ifname(name)),
         mtu: overlay.map(|overlay| overlay.network_mtu(has_ipv6)),
     })
 }
@@ -128,7 +128,7 @@ pub fn network_to_router_attach_point(
 /// The gateways of a network, each with the prefix length of its subnet.
 pub fn gateway_addresses(spec: &NetworkSpec) -> impl Iterator<Item = IpNetwork> {
     let gateway = |subnet: &IpNetwork| {
-        Some(names::ip_with_prefix_len(
+        Some(names::build_ip_network(
             spec.gateway_for(*subnet)?,
             subnet.prefix(),
         ))
@@ -164,7 +164,7 @@ pub fn ipv6_subnet_routes_via_gateway(spec: &NetworkSpec) -> Vec<RouteSpec> {
         let upper = Ipv6Addr::from_bits(v6.network().to_bits() | 1 << (128 - length));
         let half = |first| {
             RouteSpec::new(
-                names::ip_with_prefix_len(IpAddr::V6(first), length),
+                names::build_ip_network(IpAddr::V6(first), length),
                 Some(gateway),
             )
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::nft::{match_link, regular_chain, rule};
+use crate::nft::{match_ifname, regular_chain, rule};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::agent::per_boot_state_dir_path;
@@ -75,8 +75,8 @@ pub(crate) fn build_host_and_reused_ip_sets(family: IpFamily) -> [NftSet; 2] {
 pub const CHAIN_NAMES: [&str; 2] = ["reused-in", "reused-out"];
 
 /// The rules of a router's `forward` that come before it accepts answers, and the chains that they jump to.
-pub(crate) fn build_drop_rules() -> ([NftRule; 2], [NftChain; 2]) {
-    let overlay = |end| match_link(end, names::routed_vxlan_ifname().as_str());
+pub(crate) fn build_reused_ip_nft_drop_rules() -> ([NftRule; 2], [NftChain; 2]) {
+    let overlay = |end| match_ifname(end, names::routed_vxlan_ifname().as_str());
     // A packet that took a detour would seem to come from another host.
     let moved = rule!("the address has moved" => overlay(Destination), NftExpr::Drop);
     let mut chains = [

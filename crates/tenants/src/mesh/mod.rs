@@ -49,7 +49,7 @@ fn decode_address_locations<'k>(
 }
 
 /// The other hosts' members of tenants, from these attachments. `held` reads the key of an address.
-fn decode_remote_members<'k>(
+fn decode_remote_attachment_names_by_ip<'k>(
     own: &str,
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
     held: impl Fn(&[u8]) -> Option<AddressRecord>,
@@ -102,7 +102,10 @@ fn merge_awaited_hosts_drop_own_entries(
 }
 
 /// All hosts, and the containers of these networks: from the store, or as the agent last knew them.
-pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<MeshSnapshot> {
+pub fn read_hosts_and_container_locations(
+    ctx: &Context,
+    networks: &[&NetworkName],
+) -> Result<MeshSnapshot> {
     read_from_store_or_cache(ctx, networks, None)
 }
 
@@ -182,7 +185,7 @@ fn read_from_store_or_cache(
         let all = kv.get_prefix(&keys::all_attachments_prefix())?;
         let all = all.iter().map(|pair| (&pair.key[..], &pair.value));
         let held = |key: &[u8]| decode(key, &kv.get(key).ok()??.value).ok();
-        mesh.members = decode_remote_members(&ctx.host, all, held);
+        mesh.members = decode_remote_attachment_names_by_ip(&ctx.host, all, held);
     }
     if extra == Some(OptionalMeshData::Services) {
         mesh.services = MeshServices::from_catalog(ServiceCatalog::read(kv)?);
@@ -195,10 +198,10 @@ fn read_from_store_or_cache(
 }
 
 /// The hosts of the store alone, or during an outage those that the agent last knew.
-pub fn read_hosts(ctx: &Context) -> Result<FabricHosts> {
+pub fn read_fabric_hosts(ctx: &Context) -> Result<FabricHosts> {
     let kv = ctx.records.kv()?;
     match ctx.records.is_offline() {
-        true => Ok(read(ctx, &[])?.mesh.hosts),
+        true => Ok(read_hosts_and_container_locations(ctx, &[])?.mesh.hosts),
         false => FabricHosts::read(kv),
     }
 }
@@ -259,7 +262,8 @@ impl UndecodedMesh {
         let mut awaited =
             restored.map(|restored| HostsPendingRepublish::read(state_dir, &restored));
         if let Some(awaited) = &mut awaited {
-            let is_back = |name: &str| name == own || all.get(&keys::agent_key(name)).is_some();
+            let is_back =
+                |name: &str| name == own || all.get(&keys::running_agent_key(name)).is_some();
             awaited.drop_resolved_hosts(&mesh.hosts, is_back, unix_now_secs());
         }
         let moment = Some((restored.map_or(0, |it| it.at), all.revision()));
@@ -300,7 +304,8 @@ impl UndecodedMesh {
                 .insert(name, decode_address_locations(own, iter_key_values(&all)));
         }
         if self.with_members {
-            mesh.members = decode_remote_members(own, iter_key_values(&self.attachments), held);
+            mesh.members =
+                decode_remote_attachment_names_by_ip(own, iter_key_values(&self.attachments), held);
         }
         let mut catalog = ServiceCatalog::from_key_values(
             iter_key_values(&self.services).chain(iter_key_values(&self.attachments)),
@@ -342,7 +347,7 @@ pub fn read_cached_attachments_if_discovery_used(state_dir: &Path) -> SavedRemot
 }
 
 /// Keeps them for a boot without the store, and for a restore.
-pub fn save_to_disk(
+pub fn write_mesh_and_attachment_caches(
     state_dir: &Path,
     mesh: &MeshStateFileContents,
     attachments: &SavedRemoteAttachments,

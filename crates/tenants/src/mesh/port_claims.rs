@@ -12,10 +12,10 @@ use netpipe_registry::record::{AttachmentRecord, encode};
 use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_registry::service::FabricPortClaims;
 use netpipe_registry::{host, keys};
-use netpipe_spec::{PortProtocol, escape_truncated};
+use netpipe_spec::{PortProtocol, escape_and_truncate};
 
 /// The ports that this host opens for its fabric, with one small read. Outside a fabric there are none.
-pub fn read(ctx: &Context) -> Result<FabricPortClaims> {
+pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
     if ctx.fabric_overlay().is_none() {
         return Ok(FabricPortClaims::default());
     }
@@ -49,7 +49,7 @@ fn read_saved_claims(ctx: &Context) -> FabricPortClaims {
 }
 
 /// Keeps the ports for a boot without the store, and for a restore.
-pub fn save_to_disk(ctx: &Context, claims: &FabricPortClaims) -> Result<()> {
+pub fn write_port_claims_file(ctx: &Context, claims: &FabricPortClaims) -> Result<()> {
     if *claims == read_saved_claims(ctx)
         || !FabricFileName::Membership.path(&ctx.state_dir).exists()
     {
@@ -98,7 +98,7 @@ pub fn published_port_taken_error(
     holder: &AttachmentRecord,
 ) -> Error {
     let (host, holder) = (
-        escape_truncated(&holder.owner.host),
+        escape_and_truncate(&holder.owner.host),
         describe_attachment(holder),
     );
     Error::conflict(format!(
@@ -108,7 +108,7 @@ pub fn published_port_taken_error(
 }
 
 /// Refuses more ports than a fabric can have.
-pub fn check_port_limit(claims: &FabricPortClaims) -> Result<()> {
+pub fn check_fabric_port_limit(claims: &FabricPortClaims) -> Result<()> {
     let (count, most) = (claims.0.len(), FabricPortClaims::MAX_PORTS);
     if count <= most {
         return Ok(());
@@ -141,7 +141,7 @@ pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()
             )?;
         }
         claims.0.extend(new.0);
-        check_port_limit(&claims)?;
+        check_fabric_port_limit(&claims)?;
         if registry.replace_port_claims(as_read, &claims)? {
             break;
         }

@@ -10,13 +10,13 @@ use netpipe_context::records::membership::FabricFileName;
 use netpipe_registry::record::encode;
 
 /// The agent keeps them in a file, so that commands and its own next start know them.
-pub fn read(state_dir: &Path) -> BTreeSet<String> {
+pub fn read_from_state_file(state_dir: &Path) -> BTreeSet<String> {
     let text = fs::read(FabricFileName::Unreachable.path(state_dir)).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// The file is not synced: requests fail until it is written, and the probes find the hosts again after a power cut.
-pub fn write(state_dir: &Path, hosts: &BTreeSet<String>) -> Result<()> {
+pub fn write_to_state_file(state_dir: &Path, hosts: &BTreeSet<String>) -> Result<()> {
     let (path, text) = (FabricFileName::Unreachable.path(state_dir), encode(hosts)?);
     file::write_atomically(&path, &text, FileMode::Public, Durability::Unsynced)
 }

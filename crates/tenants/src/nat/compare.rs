@@ -71,7 +71,7 @@ pub(crate) fn plan_nat_changes(
         .take_if(|found| found.has_other_owner(&owner))
         .is_some();
     if is_others && is_needed {
-        return Err(nft_diff::foreign_table_error(
+        return Err(nft_diff::table_owned_by_other_store_error(
             NAT_TABLE,
             "has tenants or NAT on this host, in",
         ));
@@ -129,7 +129,7 @@ pub(crate) fn plan_nat_changes(
         );
     }
     if !is_others {
-        rest.extend(forward_policy::plan_accept_rule_changes(&nat)?);
+        rest.extend(forward_policy::plan_iptables_accept_rule_changes(&nat)?);
     }
     if uplink_addressing::needs_range_choice(ctx, served) {
         let line = "the range of the tenants' addresses on the host is not chosen";
@@ -153,7 +153,7 @@ pub(crate) fn plan_nat_changes(
         changes.extend(plan_nat_table_change(&nat, there, table));
     } else {
         rest.extend(
-            there.map(|found| nft_diff::plan_table_deletion(NAT_TABLE, found, "no network")),
+            there.map(|found| nft_diff::plan_host_table_deletion(NAT_TABLE, found, "no network")),
         );
     }
     changes.extend(rest);

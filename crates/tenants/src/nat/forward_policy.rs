@@ -8,7 +8,9 @@ use netpipe_plan::{HostOrRouterNetns, RouterStep};
 use netpipe_sys::firewall::{self, AcceptRuleMatch, LinkAndSubnetMatch};
 
 /// Adds those that are missing.
-pub(crate) fn plan_missing_accept_rules(nat: &HostNatConfig) -> Result<Option<PlannedChange>> {
+pub(crate) fn plan_missing_iptables_accept_rules(
+    nat: &HostNatConfig,
+) -> Result<Option<PlannedChange>> {
     let missing = firewall::missing_nat_subnet_accept_rules(&nat.flows_to_accept())?;
     let line = missing
         .first()
@@ -24,10 +26,10 @@ pub(crate) fn plan_missing_accept_rules(nat: &HostNatConfig) -> Result<Option<Pl
 
 /// The same, and deletes those that are not needed. Connections from before an upgrade still need the rules for
 /// the link-local range.
-pub(crate) fn plan_accept_rule_changes(nat: &HostNatConfig) -> Result<Vec<PlannedChange>> {
+pub(crate) fn plan_iptables_accept_rule_changes(nat: &HostNatConfig) -> Result<Vec<PlannedChange>> {
     let (flows, mut changes) = (
         nat.flows_to_accept(),
-        Vec::from_iter(plan_missing_accept_rules(nat)?),
+        Vec::from_iter(plan_missing_iptables_accept_rules(nat)?),
     );
     let is_needed = |flow: &LinkAndSubnetMatch| {
         flows.contains(flow)

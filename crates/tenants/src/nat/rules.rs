@@ -11,13 +11,13 @@ use crate::managed_network::nat::HostNatConfig;
 use crate::nft::{
     AFTER_SRCNAT_PRIORITY, DSTNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY,
     LATE_SRCNAT_PRIORITY, NAT_TABLE, NDP_ICMPV6_TYPES, RAW_PRIORITY, base_chain, build_table,
-    build_unsolicited_input_drop_rules, ipv4_loopback_subnet, link_local_subnets, match_ipv6,
-    match_link, match_link_kind_bridge, match_not_link, published_port_dnat_rules, regular_chain,
+    build_unsolicited_input_drop_rules, ipv4_loopback_subnet, link_local_subnets, match_ifname,
+    match_ipv6, match_link_kind_bridge, match_not_ifname, published_port_dnat_rules, regular_chain,
     rule,
 };
 use crate::{access, connection_rate_limit};
 use netpipe_plan::router::DnatPortMapKind;
-use netpipe_plan::router::names::{UPLINK_IFNAME_PATTERN, ip_with_prefix_len};
+use netpipe_plan::router::names::{UPLINK_IFNAME_PATTERN, build_ip_network};
 use netpipe_spec::{IfName, StoreId};
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Masquerade, Translated, Within};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
@@ -60,19 +60,17 @@ impl HostNatConfig {
         // A chain of NAT sees only the first packet of each connection.
         let limited = limits
             .iter()
-            .map(|_| rule!("new connections" => match_link(Source, UPLINK_IFNAME_PATTERN), NftExpr::Jump(connection_rate_limit::RATE_LIMIT_CHAIN)));
+            .map(|_| rule!("new connections" => match_ifname(Source, UPLINK_IFNAME_PATTERN), NftExpr::Jump(connection_rate_limit::RATE_LIMIT_CHAIN)));
         publish.splice(..0, limited);
         // The kernel cannot send from ::1 to another link. Refused at once, a client tries 127.0.0.1.
-        let publish_own = published_port_dnat_rules(&[
-            ip_with_prefix_len(Ipv6Addr::LOCALHOST.into(), 128),
-            local,
-        ]);
+        let publish_own =
+            published_port_dnat_rules(&[build_ip_network(Ipv6Addr::LOCALHOST.into(), 128), local]);
         let input =
             build_unsolicited_input_drop_rules(UPLINK_IFNAME_PATTERN, "the host's own services");
         let guard = tunnel_guard::build_drop_from_containers_chain();
         let guarded = |name| {
             let is_no_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
-            rule!("tunnels" => is_no_tcp, match_link(Source, name), NftExpr::Jump(guard.name))
+            rule!("tunnels" => is_no_tcp, match_ifname(Source, name), NftExpr::Jump(guard.name))
         };
         let mut leaving = Vec::from_iter(self.uplink_and_bridge_names().into_iter().map(guarded));
         let between = opened
@@ -148,14 +146,14 @@ impl HostNatConfig {
         let mut rules = Vec::new();
         for end in [Source, Destination] {
             for name in self.uplink_and_bridge_names() {
-                let (quickly, from) = (NftExpr::MayBeLoopback(end), match_link(Source, name));
+                let (quickly, from) = (NftExpr::MayBeLoopback(end), match_ifname(Source, name));
                 rules.push(
                     rule!("the host's loopback" => quickly, from, Within(end, ipv4_loopback_subnet()), Drop),
                 );
             }
             // With br_netfilter, the host would track and translate the frames of all tenants as one.
             for (bridge, subnet) in &self.bridged {
-                let from = match_link(Source, bridge.as_str());
+                let from = match_ifname(Source, bridge.as_str());
                 rules
                     .push(rule!("a tenant's VLAN" => from, Within(end, *subnet), NftExpr::NoTrack));
             }
@@ -171,46 +169,46 @@ impl HostNatConfig {
         let mut rules = vec![
             rule!("answers" => NftExpr::Established, Accept),
             rule!("published ports" => Translated, Accept),
-            rule!("no way in" => match_link(Destination, UPLINK_IFNAME_PATTERN), Drop),
+            rule!("no way in" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Drop),
         ];
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
             let way_in = |comment, from, verdict| {
-                let to = match_link(Destination, bridge);
+                let to = match_ifname(Destination, bridge);
                 rule!(comment => from, to, Within(Destination, subnet), verdict)
             };
             if self.open.contains(&subnet) {
                 rules.push(way_in(
                     "no way in",
-                    match_link(Source, UPLINK_IFNAME_PATTERN),
+                    match_ifname(Source, UPLINK_IFNAME_PATTERN),
                     Drop,
                 ));
                 rules.push(way_in(
                     "CNI's routes",
-                    match_not_link(Source, bridge),
+                    match_not_ifname(Source, bridge),
                     Accept,
                 ));
             } else {
-                rules.push(way_in("no way in", match_not_link(Source, bridge), Drop));
+                rules.push(way_in("no way in", match_not_ifname(Source, bridge), Drop));
             }
         }
         for name in self.uplink_and_bridge_names() {
             let (from, away) = (
-                || match_link(Source, name),
-                match_not_link(Destination, name),
+                || match_ifname(Source, name),
+                match_not_ifname(Destination, name),
             );
             // NAT skips these, so they would leave with their own address.
             rules.push(rule!("no connection" => from(), away, NftExpr::Invalid, Drop));
             let is_other = |engine: &&str| !name.starts_with(engine.trim_end_matches('*'));
             for engine in ENGINE_BRIDGE_PATTERNS.into_iter().filter(is_other) {
                 rules.push(
-                    rule!("an engine's network" => from(), match_link(Destination, engine), Drop),
+                    rule!("an engine's network" => from(), match_ifname(Destination, engine), Drop),
                 );
             }
             rules.push(rule!("other bridges" => from(), NftExpr::Jump(engines)));
         }
         for (name, family) in &opened.links {
-            let from = match_link(Source, name.as_str());
-            let away = match_not_link(Destination, name.as_str());
+            let from = match_ifname(Source, name.as_str());
+            let away = match_not_ifname(Destination, name.as_str());
             rules.push(
                 rule!("the host is no router" => NftExpr::IsFamily(*family), from, away, Drop),
             );
@@ -232,7 +230,7 @@ impl HostNatConfig {
             .into_iter()
             .chain(ENGINE_BRIDGE_PATTERNS)
             .chain(routes);
-        all.map(|name| rule!("containers" => match_ipv6(), match_link(Source, name), Accept))
+        all.map(|name| rule!("containers" => match_ipv6(), match_ifname(Source, name), Accept))
             .collect()
     }
 
@@ -245,7 +243,7 @@ impl HostNatConfig {
         rules.extend(self.build_container_ipv6_rules(routes));
         // The kernel's own packets for a link seem to have come by that link.
         let [_, local] = link_local_subnets();
-        let multicast = ip_with_prefix_len(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
+        let multicast = build_ip_network(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
         let own = [Within(Source, local), Within(Destination, multicast)];
         let own = own.into_iter().chain(NDP_ICMPV6_TYPES.map(NftExpr::Icmp6));
         rules.extend(own.map(|term| rule!("neighbour discovery" => term, Accept)));
@@ -257,18 +255,18 @@ impl HostNatConfig {
     /// ones are left to them: a client in one of the tenant's own subnets gets an answer only that way.
     fn build_keep_source_ip_rules(&self) -> Vec<NftRule> {
         let mut left = vec![
-            match_not_link(Destination, UPLINK_IFNAME_PATTERN),
+            match_not_ifname(Destination, UPLINK_IFNAME_PATTERN),
             NftExpr::FromLocal,
             match_link_kind_bridge(Source),
         ];
         left.extend(
             self.uplink_and_bridge_names()
                 .into_iter()
-                .map(|name| match_link(Source, name)),
+                .map(|name| match_ifname(Source, name)),
         );
         let leave = |term| rule!("may be masqueraded" => term, Accept);
         let mut rules = Vec::from_iter(left.into_iter().map(leave));
-        let from = |(ip, length)| Within(Source, ip_with_prefix_len(ip, length));
+        let from = |(ip, length)| Within(Source, build_ip_network(ip, length));
         let keep = |term, family| rule!("keeps its address" => term, NftExpr::KeepSource(family));
         rules.extend(TAILSCALE_SUBNETS.map(|it| keep(from(it), IpFamily::from_ip(it.0))));
         rules.extend(access::desired::PRIVATE_SUBNETS.map(from).map(leave));
@@ -278,19 +276,22 @@ impl HostNatConfig {
 
     fn build_masquerade_rules(&self) -> Vec<NftRule> {
         let mut rules =
-            vec![rule!("way out" => match_link(Source, UPLINK_IFNAME_PATTERN), Masquerade)];
+            vec![rule!("way out" => match_ifname(Source, UPLINK_IFNAME_PATTERN), Masquerade)];
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
             let own = || Within(Source, subnet);
-            rules.push(rule!("way out" => match_link(Source, bridge), own(), Masquerade));
+            rules.push(rule!("way out" => match_ifname(Source, bridge), own(), Masquerade));
             // br_netfilter bridges these after their translation, so they come from no link.
-            let (to, inside) = (match_link(Destination, bridge), Within(Destination, subnet));
+            let (to, inside) = (
+                match_ifname(Destination, bridge),
+                Within(Destination, subnet),
+            );
             rules.push(
                 rule!("ports on the same bridge" => to, own(), inside, Translated, Masquerade),
             );
         }
         // Containers at a published port have the uplink's address, so access lists need another one for the host.
         let (to, own) = (
-            match_link(Destination, UPLINK_IFNAME_PATTERN),
+            match_ifname(Destination, UPLINK_IFNAME_PATTERN),
             Within(Source, ipv4_loopback_subnet()),
         );
         rules.push(rule!("ports at 127.0.0.1" => to, own, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));
@@ -299,7 +300,7 @@ impl HostNatConfig {
             .into_iter()
             .filter(|name| *name != UPLINK_IFNAME_PATTERN)
         {
-            let to = match_link(Destination, name);
+            let to = match_ifname(Destination, name);
             rules.push(
                 rule!("ports at 127.0.0.1" => to, Within(Source, ipv4_loopback_subnet()), Masquerade),
             );

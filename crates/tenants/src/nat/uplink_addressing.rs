@@ -35,11 +35,11 @@ pub(crate) fn choose_and_store_range(ctx: &Context, served: &mut ManagedNetworks
     if !needs_range_choice(ctx, served) {
         return Ok(false);
     }
-    served.uplinks = choose_range(ctx, served)?;
+    served.uplinks = choose_tenant_snat_range(ctx, served)?;
     // Tenants that have traffic already need the way to their new addresses before any table names those.
     if nat_undo::state_file_exists(ctx) {
         let mut changes = plan_missing_routes_to_snat_ips(ctx, served)?;
-        changes.extend(super::forward_policy::plan_missing_accept_rules(
+        changes.extend(super::forward_policy::plan_missing_iptables_accept_rules(
             &served.nat_config(),
         )?);
         ConvergePlan::from(changes).apply(ctx, None)?;
@@ -76,7 +76,10 @@ pub fn list_host_route_destinations(ctx: &Context) -> Result<Vec<IpNetwork>> {
 
 /// The link-local range stays if the administrator's rules depend on it: with other addresses, tenants would lose
 /// their outbound access, or escape a rule that is meant to stop them.
-fn choose_range(ctx: &Context, served: &mut ManagedNetworks) -> Result<TenantSnatRange> {
+fn choose_tenant_snat_range(
+    ctx: &Context,
+    served: &mut ManagedNetworks,
+) -> Result<TenantSnatRange> {
     let (link_local, mut host) = (TenantSnatRange::default(), ctx.open_host_netlink()?);
     if admin_rules_use_link_local_range(ctx)? {
         return Ok(link_local);
@@ -85,7 +88,7 @@ fn choose_range(ctx: &Context, served: &mut ManagedNetworks) -> Result<TenantSna
     used.extend(links::list_addresses(&mut host)?.iter().map(|held| held.ip));
     used.extend(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
     if ctx.fabric_overlay().is_some() {
-        let hosts = mesh::read_hosts(ctx)?.0.into_values();
+        let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
         used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
     }
     let on_host = served.networks.values().filter(|it| it.tenant.is_none());

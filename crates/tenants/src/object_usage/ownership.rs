@@ -3,7 +3,7 @@
 use std::fmt;
 
 use netpipe_registry::sharing::SharedObjectOwnership;
-use netpipe_spec::{ComposeName, IfName, NetworkName, TopologyName, escape_truncated};
+use netpipe_spec::{ComposeName, IfName, NetworkName, TopologyName, escape_and_truncate};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NetworkBridgeOrTunnelName {
@@ -52,13 +52,13 @@ impl fmt::Display for ObjectUser {
                 write!(
                     f,
                     "the Compose service `{}/{project}/{service}`",
-                    escape_truncated(host)
+                    escape_and_truncate(host)
                 )
             }
             Self::Driver(id) => write!(
                 f,
                 "the Docker network {}",
-                escape_truncated(id.get(..12).unwrap_or(id))
+                escape_and_truncate(id.get(..12).unwrap_or(id))
             ),
             Self::Pool(_) => f.write_str("an address pool of a container engine"),
             Self::Unreadable => f.write_str("a record that this release cannot read"),

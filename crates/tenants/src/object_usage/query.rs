@@ -106,7 +106,7 @@ impl<'a> ObjectUsageReader<'a> {
         };
 
         for service in &engines.services {
-            if let Some((_, made)) = objects_of_compose_service(service)
+            if let Some((_, made)) = network_objects_of_compose_service(service)
                 .iter()
                 .find(|(its, _)| its == object)
             {
@@ -174,7 +174,7 @@ impl<'a> ObjectUsageReader<'a> {
 }
 
 /// A Compose service's objects in the order of their removal, each with whether it was created for the service.
-pub fn objects_of_compose_service(
+pub fn network_objects_of_compose_service(
     record: &ComposeServiceRecord,
 ) -> Vec<(NetworkBridgeOrTunnelName, bool)> {
     let tunnel = record.tunnel.iter().map(|claim| {
@@ -199,7 +199,7 @@ pub fn objects_of_compose_service(
 }
 
 /// The same for a Docker network.
-pub fn objects_of_docker_network(
+pub fn links_and_networks_of_docker_network(
     ctx: &Context,
     docker: &DockerNetworkRecord,
 ) -> Result<Vec<(NetworkBridgeOrTunnelName, bool)>> {

@@ -77,7 +77,7 @@ impl LocalFabricPorts {
         published: &[AttachmentRecord],
         nat: Option<&NftTableSnapshot>,
     ) -> Result<Self> {
-        let (mut claims, mut share) = (port_claims::read(ctx)?, Self::default());
+        let (mut claims, mut share) = (port_claims::read_fabric_port_claims(ctx)?, Self::default());
         claims.add_unclaimed(FabricPortClaims::from_backends(published));
         if claims.is_empty() {
             return Ok(share);
@@ -143,7 +143,7 @@ impl LocalFabricPorts {
 
 /// Whether the fabric or a backend on this host has such a port.
 pub fn has_fabric_ports(ctx: &Context) -> Result<bool> {
-    Ok(!port_claims::read(ctx)?.is_empty()
+    Ok(!port_claims::read_fabric_port_claims(ctx)?.is_empty()
         || ctx
             .registry()?
             .has_matching_attachment(AttachmentFilter::FabricPorts)?)
@@ -204,7 +204,7 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     else {
         return Ok(Vec::new());
     };
-    let is_wanted = port_claims::read(ctx)?.has_tenant(tenant);
+    let is_wanted = port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant);
     if netns
         .run_inside(|| nft_diff::read_table(TABLE_NAME, false))??
         .is_some()
@@ -212,7 +212,7 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     {
         return Ok(Vec::new());
     }
-    let known = mesh::read(ctx, &[])?;
+    let known = mesh::read_hosts_and_container_locations(ctx, &[])?;
     let hosts = is_wanted.then_some(&known.mesh.hosts);
     let own = served.for_tenant(tenant);
     let Some(table) = plan_ingress_table_change(ctx, own, Some(&netns), hosts, known.is_current)?

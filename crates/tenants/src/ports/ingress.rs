@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use super::desired::to_l4_protocol;
 use crate::managed_network::ManagedNetworks;
 use crate::nft::{
-    FILTER_PRIORITY, RAW_PRIORITY, SRCNAT_PRIORITY, base_chain, build_table, match_link,
-    match_not_link, regular_chain, rule,
+    FILTER_PRIORITY, RAW_PRIORITY, SRCNAT_PRIORITY, base_chain, build_table, match_ifname,
+    match_not_ifname, regular_chain, rule,
 };
 use netpipe_plan::router::names::{self, ROUTER_UPLINK_IFNAME};
 use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, PortForward};
@@ -36,7 +36,7 @@ pub(crate) fn match_published_port_connmark() -> NftExpr {
 }
 
 fn match_overlay_link(end: PacketSide) -> NftExpr {
-    match_link(end, names::routed_vxlan_ifname().as_str())
+    match_ifname(end, names::routed_vxlan_ifname().as_str())
 }
 
 /// Lets the packets pass the router's check of sources that [`TABLE_NAME`] has marked. No mark enters a namespace.
@@ -94,7 +94,7 @@ impl ManagedNetworks {
         for peer in own.peer_hosts(hosts) {
             items.extend(everywhere.iter().map(|all| {
                 let route = StaticRoute {
-                    to: names::ip_with_prefix_len(*all, 0),
+                    to: names::build_ip_network(*all, 0),
                     ..own.remote_container_route(*all, peer)
                 };
                 NetnsConfigObject::MarkedRoute(connmark_for_ingress_host(peer.0.number), route)
@@ -124,7 +124,7 @@ impl ManagedNetworks {
         let subnets = subnets.map(|subnet| rule!("members" => Within(Source, *subnet), Accept));
         let rest = rule!("nobody sends as a client" => Drop);
         let members = regular_chain("members", subnets.chain([rest]).collect());
-        let leaving = rule!("to other hosts" => match_overlay_link(Destination), match_not_link(Source, ROUTER_UPLINK_IFNAME), Jump(members.name));
+        let leaving = rule!("to other hosts" => match_overlay_link(Destination), match_not_ifname(Source, ROUTER_UPLINK_IFNAME), Jump(members.name));
         // The tunnel would choose the host's route by it.
         let unmark = rule!("the mark stays here" => match_overlay_link(Destination), NftExpr::Mark(FwmarkExpr::Set(0)));
         let (senders, zones) = (
@@ -145,7 +145,7 @@ impl ManagedNetworks {
                 "arriving",
                 NfHook::Prerouting,
                 MANGLE_PRIORITY,
-                build_prerouting_mark_rules(senders.name),
+                build_prerouting_set_mark_nft_rules(senders.name),
             ),
             base_chain(
                 "own",
@@ -179,9 +179,9 @@ fn build_reply_fwmark_rule() -> NftRule {
     rule!("the way back" => answer, match_published_port_connmark(), NftExpr::Mark(FwmarkExpr::FromConnection), Accept)
 }
 
-fn build_prerouting_mark_rules(senders: &'static str) -> Vec<NftRule> {
+fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
     let sent = || NftExpr::Connection(ConntrackExpr::SentBy(Source));
-    let next_hops = names::ip_with_prefix_len(
+    let next_hops = names::build_ip_network(
         names::overlay_next_hop_ip_of_host(0, false),
         names::NEXT_HOP_PREFIX_LEN,
     );
@@ -228,7 +228,7 @@ fn build_local_client_snat_rules(own: &LocalOverlayConfig) -> Vec<NftRule> {
     ];
     let rule = |(ipv6, end)| {
         let from = Within(Source, names::uplink_supernet(ipv6));
-        rule!("the host's own clients" => match_overlay_link(Destination), match_link(Source, ROUTER_UPLINK_IFNAME), from, end)
+        rule!("the host's own clients" => match_overlay_link(Destination), match_ifname(Source, ROUTER_UPLINK_IFNAME), from, end)
     };
     [false, true].into_iter().zip(ends).map(rule).collect()
 }

@@ -45,7 +45,9 @@ impl Drop for PortReservationGuard {
             if !handed_over.contains(&(by, at.port())) {
                 continue;
             }
-            let keep = |it: &OwnedFd| fd_store::store_fd(&fd_store_name(by, at), it.as_fd());
+            let keep = |it: &OwnedFd| {
+                fd_store::store_fd_for_next_process(&fd_store_name(by, at), it.as_fd())
+            };
             std::mem::forget(socket.as_ref().map(keep));
         }
     }
@@ -73,7 +75,7 @@ fn fd_store_name(by: L4Protocol, at: SocketAddr) -> String {
 
 /// Small ranges come first. Podman and the runtimes of CNI bind their ports themselves, some after netpipe's call.
 fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<PortSockets> {
-    let mut claims = port_claims::read(ctx)?.0;
+    let mut claims = port_claims::read_fabric_port_claims(ctx)?.0;
     // A server that has a port of the fabric must be able to bind the other family too.
     for by in PortProtocol::ALL {
         if claims.keys().any(|it| it.0 == by) {
@@ -100,7 +102,10 @@ fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<P
 }
 
 /// Whether the agent has a socket for each of these ports, and no other.
-pub fn are_sockets_in_sync(ctx: &Context, published: &[AttachmentRecord]) -> Result<bool> {
+pub fn sockets_match_published_ports(
+    ctx: &Context,
+    published: &[AttachmentRecord],
+) -> Result<bool> {
     let (wanted, held) = (
         list_ports_to_bind(ctx, published)?,
         BOUND_SOCKETS.get().map(lock_ignoring_poison),
@@ -112,7 +117,10 @@ pub fn are_sockets_in_sync(ctx: &Context, published: &[AttachmentRecord]) -> Res
 }
 
 /// Binds and frees ports, if this process is the agent. The caller holds the lock of the routes.
-pub fn sync_bound_sockets(ctx: &Context, published: &[AttachmentRecord]) -> Result<()> {
+pub fn sync_sockets_with_published_ports(
+    ctx: &Context,
+    published: &[AttachmentRecord],
+) -> Result<()> {
     let Some(held) = BOUND_SOCKETS.get() else {
         return Ok(());
     };
@@ -129,7 +137,7 @@ pub fn sync_bound_sockets(ctx: &Context, published: &[AttachmentRecord]) -> Resu
     for (&(by, at), socket) in &mut wanted {
         let known = held.remove(&(by, at)).flatten();
         let known = known.or_else(|| left.remove(&fd_store_name(by, at)));
-        *socket = known.or_else(|| listeners::reserve_port(by, at));
+        *socket = known.or_else(|| listeners::reserve_port_by_binding(by, at));
     }
     *held = wanted;
     Ok(())

@@ -30,7 +30,7 @@ use netpipe_sys::route::static_route;
 use netpipe_sys::{addr, sysctl};
 
 /// Whether a router has its links to the host, its bridges, and its table, which is made last.
-pub(crate) fn looks_fully_created(
+pub(crate) fn router_has_links_and_nft_table(
     ctx: &Context,
     served: &ManagedNetworks,
     tenant: &TenantName,
@@ -38,7 +38,7 @@ pub(crate) fn looks_fully_created(
     let Some(wanted) = served.build_desired_router(tenant, ctx.store_id()?) else {
         return Ok(false);
     };
-    let Some(netns) = router::find_netns(&wanted.netns)? else {
+    let Some(netns) = router::open_named_netns_if_exists(&wanted.netns)? else {
         return Ok(false);
     };
     let mut host = ctx.open_host_netlink()?;
@@ -174,7 +174,7 @@ pub(crate) fn plan_router_changes(
         leeway,
         RouterCreateOrRemovePolicy::None | RouterCreateOrRemovePolicy::Force
     );
-    let mut rest = Vec::from_iter(access::plan_table_change(ctx, &site, is_whole)?);
+    let mut rest = Vec::from_iter(access::plan_access_table_change(ctx, &site, is_whole)?);
     rest.extend(plan_links_routes_and_tables(ctx, &site, wanted)?);
     // The router's own table comes last, because it tells that the router is complete.
     let last = rest.iter().rposition(PlannedChange::writes_nft_table);
@@ -276,10 +276,10 @@ fn desired_container_veth_config(
             let mut addresses = record.routed_addresses();
             for own in &mut addresses {
                 if let Some(subnet) = spec.subnets.iter().find(|it| it.contains(own.ip())) {
-                    *own = names::ip_with_prefix_len(own.ip(), subnet.prefix());
+                    *own = names::build_ip_network(own.ip(), subnet.prefix());
                 }
             }
-            let bridge = spec.layer2.then(|| names::bridge_ifname(name));
+            let bridge = spec.layer2.then(|| names::layer2_bridge_ifname(name));
             items.extend(desired_objects_for_container_port(
                 port,
                 &addresses,
@@ -319,7 +319,7 @@ fn plan_links_routes_and_tables(
             .networks_of_tenant(tenant)
             .map(|(name, _)| name)
             .collect();
-        let known = mesh::read(ctx, &networks)?;
+        let known = mesh::read_hosts_and_container_locations(ctx, &networks)?;
         // An address that a container has here stays here, whatever the store says.
         let own: BTreeSet<_> = wanted
             .iter()
@@ -333,7 +333,7 @@ fn plan_links_routes_and_tables(
                 .is_none_or(|slot| !own.contains(&slot))
         }));
         is_current = known.is_current;
-        if port_claims::read(ctx)?.has_tenant(tenant) {
+        if port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant) {
             wanted.extend(served.reply_routes_via_ingress_hosts(tenant, &known.mesh.hosts));
             hosts = Some(known.mesh.hosts);
         }
@@ -382,7 +382,9 @@ fn plan_links_routes_and_tables(
     let within = HostOrRouterNetns::Router(router.netns.clone());
     adapt_rules_to_outdated_agent(ctx, &mut router);
     for guard in std::mem::take(&mut router.guards) {
-        changes.extend(nft_diff::plan_static_table_change(&within, netns, guard)?);
+        changes.extend(nft_diff::plan_rules_only_table_change(
+            &within, netns, guard,
+        )?);
     }
     if served.overlay.is_some() || there.link_by_name(&names::routed_vxlan_ifname()).is_some() {
         let own = served.for_tenant(tenant);
@@ -390,10 +392,14 @@ fn plan_links_routes_and_tables(
             fabric_ports::plan_ingress_table_change(ctx, own, netns, hosts.as_ref(), is_current)?;
         changes.extend(table);
     }
-    let gateway =
-        host_member::host_gateway::plan_table_change(ctx, served.for_tenant(tenant), routed, true)?;
+    let gateway = host_member::host_gateway::plan_router_dnat_table_change(
+        ctx,
+        served.for_tenant(tenant),
+        routed,
+        true,
+    )?;
     changes.extend(gateway);
-    changes.extend(plan_router_table_change(
+    changes.extend(plan_router_nft_table_change(
         ctx, tenant, router, netns, &forwards,
     )?);
     Ok(changes)
@@ -517,12 +523,12 @@ pub(crate) fn plan_table_if_router_exists(
         return Ok(None);
     };
     adapt_rules_to_outdated_agent(ctx, &mut router);
-    plan_router_table_change(ctx, tenant, router, Some(&netns), forwards)
+    plan_router_nft_table_change(ctx, tenant, router, Some(&netns), forwards)
 }
 
 /// Compares a router's table, with the elements that attachments put into it. `netns` is none for a router
 /// that is yet to be created.
-fn plan_router_table_change(
+fn plan_router_nft_table_change(
     ctx: &Context,
     tenant: &TenantName,
     mut router: DesiredRouter,

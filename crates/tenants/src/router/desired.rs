@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use super::proxy_arp_mac_rewrite;
-use super::rules::{RouterTableInputs, build_router_table};
+use super::rules::{RouterTableInputs, build_router_nft_table};
 use crate::managed_network::{ManagedNetworks, gateway_addresses};
 use crate::mesh::model::Mesh;
 use crate::{exit, underlay_firewall};
@@ -120,7 +120,7 @@ impl ManagedNetworks {
             }
             let stretched = self.overlay.as_ref().zip(self.segments.get(network));
             let own_bridge =
-                (spec.layer2 || stretched.is_some()).then(|| names::bridge_ifname(network));
+                (spec.layer2 || stretched.is_some()).then(|| names::layer2_bridge_ifname(network));
             if let Some(bridge) = &own_bridge {
                 inside.extend(desired_in_router_bridge_objects(bridge, spec));
                 if let Some((overlay, segment)) = stretched {
@@ -193,7 +193,7 @@ impl ManagedNetworks {
         };
         Some(DesiredRouter {
             netns: names::router_netns_name(tenant, store),
-            table: build_router_table(store, inputs),
+            table: build_router_nft_table(store, inputs),
             guards: self.build_arp_and_bridge_tables(tenant, store),
             mark,
             uplink,
@@ -214,7 +214,7 @@ impl ManagedNetworks {
         inside: &mut BTreeSet<NetnsConfigObject>,
         outside: &mut BTreeSet<NetnsConfigObject>,
     ) {
-        collect_uplink_ip_config(pair, number, subnets, inside, outside);
+        add_desired_uplink_ip_config(pair, number, subnets, inside, outside);
         let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
         // Containers that have a fabric's jumbo frames keep them as far as the host.
         let mtu = self.overlay.map(|overlay| overlay.inner_mtu());
@@ -306,7 +306,7 @@ fn desired_in_router_bridge_objects(bridge: &IfName, spec: &NetworkSpec) -> Vec<
 
 /// An address with the route to its subnet. The kernel adds that only once, so nothing would miss it.
 fn address_and_subnet_route(link: &IfName, ip: IpNetwork) -> [NetnsConfigObject; 2] {
-    let subnet = names::ip_with_prefix_len(ip.network(), ip.prefix());
+    let subnet = names::build_ip_network(ip.network(), ip.prefix());
     [
         NetnsConfigObject::Address(link.clone(), ip),
         build_route_object(subnet, Some(link), None),
@@ -352,7 +352,7 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
     all
 }
 
-fn collect_uplink_ip_config(
+fn add_desired_uplink_ip_config(
     pair: &RouterToHostVethPair,
     number: u16,
     subnets: &[IpNetwork],
@@ -376,7 +376,7 @@ fn collect_uplink_ip_config(
     if has(true) {
         // The host asks for neighbours from a link-local address, and this one is usable at once.
         let local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-        let local = names::ip_with_prefix_len(local.into(), 64);
+        let local = names::build_ip_network(local.into(), 64);
         outside.insert(NetnsConfigObject::Address(pair.outside.clone(), local));
         outside.insert(on_host("ipv6/conf", "force_forwarding", "1"));
     }
@@ -385,7 +385,7 @@ fn collect_uplink_ip_config(
         let [host, router] = names::uplink_address_pair(number, all.is_ipv6());
         outside.insert(NetnsConfigObject::Address(pair.outside.clone(), host));
         inside.extend(address_and_subnet_route(&pair.inside, router));
-        let default = names::ip_with_prefix_len(all, 0);
+        let default = names::build_ip_network(all, 0);
         inside.insert(build_route_object(
             default,
             Some(&pair.inside),

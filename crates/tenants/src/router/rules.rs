@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 use crate::mesh::blocked_addresses;
 use crate::nft::{
     DSTNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, ROUTER_TABLE, SRCNAT_PRIORITY, base_chain,
-    build_table, build_unsolicited_input_drop_rules, link_local_subnets, match_link,
-    match_not_link, regular_chain, rule,
+    build_table, build_unsolicited_input_drop_rules, link_local_subnets, match_ifname,
+    match_not_ifname, regular_chain, rule,
 };
 use crate::ports::ingress;
 use crate::underlay_firewall;
@@ -54,7 +54,7 @@ pub(crate) struct RouterTableInputs<'t> {
 
 /// The rules that keep a tenant apart. Its access lists are in a table of their own, because `forward` accepts
 /// answers without a look at them.
-pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) -> NftTable {
+pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'_>) -> NftTable {
     let RouterTableInputs {
         translated,
         internal,
@@ -64,15 +64,15 @@ pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) 
         limit: (limit, groups),
     } = inputs;
     let (from, to) = (
-        || match_link(Source, ROUTER_UPLINK_IFNAME),
-        || match_link(Destination, ROUTER_UPLINK_IFNAME),
+        || match_ifname(Source, ROUTER_UPLINK_IFNAME),
+        || match_ifname(Destination, ROUTER_UPLINK_IFNAME),
     );
     let mut source = Vec::from_iter(
         overlay.and_then(underlay_firewall::desired::build_unverified_vxlan_drop_rule),
     );
     source.extend(overlay.map(|_| ingress::source_check_exemption_rule()));
     source.push(
-        rule!("nobody sends as another" => NftExpr::WrongWay, match_not_link(Source, "lo"), Drop),
+        rule!("nobody sends as another" => NftExpr::WrongWay, match_not_ifname(Source, "lo"), Drop),
     );
     // On most kernels, a translation adjusts TCP's sequence numbers only for a helper that was set before it.
     let help = |way: NftExpr| {
@@ -91,7 +91,7 @@ pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) 
     let mut forward =
         Vec::from_iter(overlay.and_then(underlay_firewall::desired::build_tenant_encap_drop_rule));
     let mut sets = [DnatPortMapKind::build_all_nft_maps(), vec![groups]].concat();
-    let (jumps, reused) = blocked_addresses::build_drop_rules();
+    let (jumps, reused) = blocked_addresses::build_reused_ip_nft_drop_rules();
     if overlay.is_some() {
         forward.extend(jumps);
         sets.extend(

@@ -45,7 +45,8 @@ pub(crate) fn plan_bridge_setup(
         kind: Some(kind),
         name: name.clone(),
     };
-    let found = attach_point::resolve_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
+    let found =
+        attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
     let (store, accept_ra) = (Some(ctx.store_id()?), linux_bridge::read_default_accept_ra);
     let is_down = found.host_link().is_some_and(|link| !link.up);
     let steps = match &found {
@@ -90,7 +91,7 @@ pub(crate) fn plan_veth_into_bridge_vlan(
         let (before, after) = match &found {
             AttachPoint::Ovs(switch) => (
                 Vec::new(),
-                ovs_port_steps(ctx, router, leg, switch, is_new)?,
+                add_veth_to_ovs_vlan_steps(ctx, router, leg, switch, is_new)?,
             ),
             _ => linux_bridge_port_steps(host, leg, &found, end.link.as_ref())?,
         };
@@ -177,7 +178,7 @@ fn linux_bridge_port_steps(
     Ok((before, after))
 }
 
-fn ovs_port_steps(
+fn add_veth_to_ovs_vlan_steps(
     ctx: &Context,
     router: &DesiredRouter,
     leg: &RouterVlanLink,

@@ -34,7 +34,7 @@ pub(crate) fn plan_service_changes(
     {
         return Ok(Vec::new());
     }
-    plan_full_sync(
+    plan_tenant_nft_table_and_routes(
         site,
         ctx,
         SERVICES_TABLE.open_in_netns(site.netns)?,
@@ -103,7 +103,7 @@ fn desired_frontends(
     };
     let (offers, unreachable) = (
         &known.mesh.services,
-        unreachable_hosts::read(&ctx.state_dir),
+        unreachable_hosts::read_from_state_file(&ctx.state_dir),
     );
     let mut fronts = offers.frontends_with_remote_backends(site.tenant, &unreachable, kept);
     let ports = netns_diff::link_names_matching(site.there, |_| true);
@@ -123,7 +123,7 @@ fn desired_frontends(
 }
 
 /// `known` keeps the records of the other hosts for the next router.
-fn plan_full_sync(
+fn plan_tenant_nft_table_and_routes(
     site: &RouterSnapshot<'_>,
     ctx: &Context,
     table: Option<OpenNftTable>,
@@ -144,7 +144,9 @@ fn plan_full_sync(
         routes = fronts.service_address_routes();
         Ok((!fronts.0.is_empty()).then(|| {
             let mut pieces = fronts.build_chains_and_elements(seen);
-            pieces.chains.extend(desired::build_base_chains().chains);
+            pieces
+                .chains
+                .extend(desired::build_dnat_and_hairpin_chains().chains);
             pieces
         }))
     })?;
@@ -156,13 +158,18 @@ fn plan_full_sync(
 }
 
 /// Converges the whole table of a router, if that exists. The caller holds the lock of the services.
-pub(super) fn converge_table(
+pub(super) fn converge_tenant_nft_table(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
     known: &OnceCell<MeshSnapshot>,
 ) -> Result<bool> {
     let changes = router_snapshot::with_freshly_read_snapshot(ctx, tenant, |site| {
-        plan_full_sync(site, ctx, SERVICES_TABLE.open_in_netns(site.netns)?, known)
+        plan_tenant_nft_table_and_routes(
+            site,
+            ctx,
+            SERVICES_TABLE.open_in_netns(site.netns)?,
+            known,
+        )
     })?;
     ConvergePlan::from(changes).apply(ctx, None)
 }
@@ -179,7 +186,7 @@ pub(crate) fn converge_all_routers(ctx: &Context) -> Result<bool> {
     let all = Vec::from_iter(
         routers
             .iter()
-            .map(|it| converge_table(ctx, served.for_tenant(it), &known)),
+            .map(|it| converge_tenant_nft_table(ctx, served.for_tenant(it), &known)),
     );
     all.into_iter().try_fold(false, |any, one| Ok(any | one?))
 }

@@ -61,7 +61,7 @@ impl PartialTableReader {
         };
         let fronts = wanted(&mut delta)?;
         let before = BackendsByFrontend::from_set_elements(&delta.seen.elements);
-        let frame = services::desired::build_base_chains().chains;
+        let frame = services::desired::build_dnat_and_hairpin_chains().chains;
         let read = delta.read_related_chains_and_elements(&before, &fronts, frame.keys());
         read.or_fail_with(SERVICES_TABLE.read_error_message())?;
         let mut pieces = fronts.build_chains_and_elements(&delta.seen);
@@ -175,7 +175,7 @@ fn apply_or_resync_table(
             done => return done,
         }
     }
-    full_sync::converge_table(
+    full_sync::converge_tenant_nft_table(
         ctx,
         lookup::read_managed_networks(ctx)?.for_tenant(tenant),
         &OnceCell::new(),
@@ -258,7 +258,10 @@ fn desired_attachment_frontends(
 }
 
 /// Converges the services of these attachments of this host, and of those that they replace.
-pub(crate) fn converge_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+pub(crate) fn sync_services_of_local_attachments(
+    ctx: &Context,
+    records: &[&AttachmentRecord],
+) -> Result<bool> {
     let mut changed = false;
     for (tenant, given) in group_attachments_by_tenant(records) {
         let has_ports = given.iter().any(|it| attachment_has_non_fabric_ports(it));
@@ -285,7 +288,7 @@ pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Resu
         replaces: None,
         ..record.clone()
     };
-    converge_attachments(ctx, &[&leaving])
+    sync_services_of_local_attachments(ctx, &[&leaving])
 }
 
 /// Whether the router treats an attachment of this host in another way than its record says. It takes no lock.
@@ -320,7 +323,7 @@ fn is_backend_in_table(
 }
 
 /// Applies the changes of services and of other hosts' backends to a tenant's router, in their order.
-pub(crate) fn apply_remote_changes(
+pub(crate) fn apply_mesh_changes_to_frontends(
     ctx: &Context,
     tenant: &TenantName,
     all: &[MeshChange],
@@ -339,7 +342,7 @@ pub(crate) fn apply_remote_changes(
         let mut fronts = delta
             .read_frontends(touched)
             .or_fail_with(SERVICES_TABLE.read_error_message())?;
-        let unreachable = unreachable_hosts::read(&ctx.state_dir);
+        let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
         // A host may have been drained while these changes waited for the lock.
         let cache = ctx.records.config().cache.as_ref();
         let is_drained = |host: &str| {

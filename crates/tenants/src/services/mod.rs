@@ -14,6 +14,8 @@ pub(crate) use full_sync::{
     converge_all_routers, plan_service_changes, vips_have_routes_and_backends_veths,
 };
 pub use incremental_sync::has_attachment_drift;
-pub(crate) use incremental_sync::{apply_remote_changes, converge_attachments, withdraw_backend};
+pub(crate) use incremental_sync::{
+    apply_mesh_changes_to_frontends, sync_services_of_local_attachments, withdraw_backend,
+};
 pub(crate) use table::existing_service_routes;
 pub use table::read_active_backends;

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use super::desired::{
-    BackendsByFrontend, Frontend, TABLE_NAME, build_table_layout, describe_patch, find_stale_flows,
+    BackendsByFrontend, Frontend, TABLE_NAME, build_nft_maps_and_empty_chains,
+    conntrack_flows_made_stale_by_edit, describe_nft_table_difference,
 };
 use crate::change_plan::PlannedChange;
 use crate::incremental_table::PatchableNftTableDefinition;
@@ -19,9 +20,9 @@ use netpipe_spec::TenantName;
 pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTableDefinition {
     name: TABLE_NAME,
     noun: "service",
-    layout: build_table_layout,
-    describe: describe_patch,
-    stale: |patch| StaleFlowsAndSetElements::Flows(find_stale_flows(&patch.edit)),
+    layout: build_nft_maps_and_empty_chains,
+    describe: describe_nft_table_difference,
+    stale: |patch| StaleFlowsAndSetElements::Flows(conntrack_flows_made_stale_by_edit(&patch.edit)),
 };
 
 /// The routes that a router has for service addresses.
@@ -70,7 +71,7 @@ pub fn read_active_backends(
     let Some(mut table) = SERVICES_TABLE.open_for_tenant(ctx, tenant)? else {
         return Ok(BTreeMap::new());
     };
-    let seen = table.read_snapshot(&build_table_layout(ctx.store_id()?));
+    let seen = table.read_snapshot(&build_nft_maps_and_empty_chains(ctx.store_id()?));
     let seen = seen
         .or_fail_with(SERVICES_TABLE.read_error_message())?
         .unwrap_or_default();

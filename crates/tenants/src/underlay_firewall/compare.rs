@@ -35,7 +35,10 @@ pub(crate) fn plan_host_table_change(
         .is_some_and(|found| found.has_other_owner(&owner))
     {
         let how = "of this host is in a fabric, and has";
-        return Err(nft_diff::foreign_table_error(UNDERLAY_FIREWALL_TABLE, how));
+        return Err(nft_diff::table_owned_by_other_store_error(
+            UNDERLAY_FIREWALL_TABLE,
+            how,
+        ));
     }
     let store_ports = [own.fabric.client_port(), own.fabric.peer_port()];
     let around = ControlPlanePortsAndLanLinks {
@@ -45,7 +48,7 @@ pub(crate) fn plan_host_table_change(
         lans: find_fabric_lan_links(ctx, own, hosts)?,
         private_link: own.fixed.link.clone(),
     };
-    let table = super::desired::build_host_table(&own.overlay_config(), hosts, &around, store);
+    let table = super::desired::build_host_nft_table(&own.overlay_config(), hosts, &around, store);
     Ok(nft_diff::plan_table_change(
         &HostOrRouterNetns::Host,
         there,
@@ -59,7 +62,8 @@ pub(crate) fn plan_host_table_deletion(ctx: &Context) -> Result<Option<PlannedCh
     let owner = table_owner_comment(ctx.store_id()?);
     let own = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, true)?
         .filter(|found| !found.has_other_owner(&owner));
-    Ok(own.map(|found| nft_diff::plan_table_deletion(UNDERLAY_FIREWALL_TABLE, found, "nothing")))
+    Ok(own
+        .map(|found| nft_diff::plan_host_table_deletion(UNDERLAY_FIREWALL_TABLE, found, "nothing")))
 }
 
 /// The endpoints that are given by address. A name may stand for other addresses at each comparison.

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::nft::{
     AFTER_SRCNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, ROUTER_TABLE, UNDERLAY_FIREWALL_TABLE,
-    base_chain, build_table, match_link, match_not_link, regular_chain, rule,
+    base_chain, build_table, match_ifname, match_not_ifname, regular_chain, rule,
 };
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_plan::router::names::{
@@ -71,7 +71,7 @@ fn build_anti_spoof_chain() -> NftChain {
 
 /// Drops packets that the host has routed from containers' links.
 fn build_drop_from_containers_chain() -> NftChain {
-    let names = [UPLINK_IFNAME_PATTERN, "veth*"].map(|name| match_link(Source, name));
+    let names = [UPLINK_IFNAME_PATTERN, "veth*"].map(|name| match_ifname(Source, name));
     let kinds = ["bridge", "openvswitch"].map(|kind| NftExpr::LinkKind(Source, kind));
     let links = names.into_iter().chain(kinds);
     let drops = links.map(|link| rule!(ANTI_SPOOF_RULE_COMMENT => link, Drop));
@@ -81,7 +81,7 @@ fn build_drop_from_containers_chain() -> NftChain {
     )
 }
 
-fn address_set(stem: &str, family: IpFamily) -> NftSet {
+fn build_nft_address_set(stem: &str, family: IpFamily) -> NftSet {
     NftSet::new(
         NftSet::name_with_family_suffix(stem, family),
         &[NftDataType::Address(family)],
@@ -91,7 +91,7 @@ fn address_set(stem: &str, family: IpFamily) -> NftSet {
 
 /// Matches a packet for any address of a host.
 fn match_fabric_host_destination(family: IpFamily) -> NftExpr {
-    let set = address_set("addresses", family);
+    let set = build_nft_address_set("addresses", family);
     NftExpr::In(set.name, vec![SetKeyField::Address(family, Destination)])
 }
 
@@ -119,7 +119,7 @@ fn rule_for_tunnel_packets(
 /// A router's rule for VXLAN that arrives while the host's table is gone. GRE knows its senders without it.
 pub(crate) fn build_unverified_vxlan_drop_rule(overlay: &LocalOverlayConfig) -> Option<NftRule> {
     let (from, unchecked) = (
-        match_link(Source, TUNNEL_IFNAME_PATTERN),
+        match_ifname(Source, TUNNEL_IFNAME_PATTERN),
         NftExpr::NotPriority(VERIFIED_SENDER_SKB_PRIORITY),
     );
     let rule = rule!("the host has not checked the sender" => from, unchecked, Drop);
@@ -137,7 +137,7 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
     if !chains.is_empty() {
         // VXLAN turns a frame that is too big into the ICMP error for its sender, which then seems to come from
         // the tunnel. It keeps the frame's priority.
-        let own = rule!("errors for frames that are too big" => match_link(Destination, TUNNEL_IFNAME_PATTERN), NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY));
+        let own = rule!("errors for frames that are too big" => match_ifname(Destination, TUNNEL_IFNAME_PATTERN), NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY));
         chains.push(base_chain(
             "leaving",
             NfHook::Postrouting,
@@ -153,19 +153,19 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
 
 /// A router's rule for the time in which the host's table is gone, and another table's NAT is not.
 pub(crate) fn build_tenant_encap_drop_rule(overlay: &LocalOverlayConfig) -> Option<NftRule> {
-    let terms = [match_link(Destination, ROUTER_UPLINK_IFNAME), Drop];
+    let terms = [match_ifname(Destination, ROUTER_UPLINK_IFNAME), Drop];
     rule_for_tunnel_packets(overlay, ANTI_SPOOF_RULE_COMMENT, &terms)
 }
 
 /// The host's table.
-pub fn build_host_table(
+pub fn build_host_nft_table(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
     around: &ControlPlanePortsAndLanLinks,
     store: StoreId,
 ) -> NftTable {
     let family = IpFamily::from_ip(overlay.local);
-    let senders = address_set("hosts", family);
+    let senders = build_nft_address_set("hosts", family);
     let (forged, routed) = (build_anti_spoof_chain(), build_drop_from_containers_chain());
     let services = build_tenant_to_peer_host_chain(overlay, around);
     // NAT skips what is not tracked, so these packets never get the host's address.
@@ -186,7 +186,7 @@ pub fn build_host_table(
         &[Jump(routed.name)],
     ));
     let mut forward =
-        vec![rule!("no tenant" => match_not_link(Source, UPLINK_IFNAME_PATTERN), Accept)];
+        vec![rule!("no tenant" => match_not_ifname(Source, UPLINK_IFNAME_PATTERN), Accept)];
     for family in IpFamily::ALL {
         forward.push(
             rule!("other hosts" => match_fabric_host_destination(family), Jump(services.name)),
@@ -195,14 +195,15 @@ pub fn build_host_table(
         let own = overlay.port.map(|port| NftExpr::Port(Udp, Source, port));
         let why = "the transport's port";
         leaving
-            .extend(own.map(|own| rule!(why => match_link(Source, UPLINK_IFNAME_PATTERN), own, match_fabric_host_destination(family), Drop)));
+            .extend(own.map(|own| rule!(why => match_ifname(Source, UPLINK_IFNAME_PATTERN), own, match_fabric_host_destination(family), Drop)));
     }
     for endpoint in &around.etcd {
         let to = NftExpr::Within(Destination, endpoint.ip().into());
         let port = NftExpr::Port(Tcp, Destination, endpoint.port());
         forward.push(rule!("the fabric's store" => to, port, Drop));
     }
-    let mut sets = Vec::from(IpFamily::ALL.map(|family| address_set("addresses", family)));
+    let mut sets =
+        Vec::from(IpFamily::ALL.map(|family| build_nft_address_set("addresses", family)));
     let input = build_input_rules(overlay, &senders, around, &mut sets);
     let mut elements = BTreeSet::new();
     // This host counts too: a NAT in front of it may send packets for its public address back.
@@ -227,7 +228,7 @@ pub fn build_host_table(
     ]);
     // While a VPN has lost its routes, the default route would take them.
     let astray = around.private_link.as_ref().and_then(|name| {
-        let terms = [match_not_link(Destination, name.as_str()), Drop];
+        let terms = [match_not_ifname(Destination, name.as_str()), Drop];
         rule_for_tunnel_packets(overlay, "only by the fabric's own link", &terms)
     });
     let own = untracked.into_iter().chain(astray).collect();
@@ -315,7 +316,7 @@ fn build_input_rules(
                 NftExpr::TooMany(set.name.clone(), ConnlimitGrouping::Client(family), most);
             let (port, far) = (
                 NftExpr::Port(Tcp, Destination, port),
-                match_not_link(Source, "lo"),
+                match_not_ifname(Source, "lo"),
             );
             rules.push(rule!("too many connections to the store" => port, far, too_many, Drop));
             sets.push(set);

@@ -35,7 +35,7 @@ pub(super) fn apply_plans(
     let total = plans.iter().map(|plan| plan.items.len()).sum();
     let mut done = 0;
     let (mut together, alone): (VecDeque<_>, VecDeque<_>) =
-        plans.into_iter().partition(is_batchable);
+        plans.into_iter().partition(is_target_plan_batchable);
     while let Some(group) = take_next_batch(&mut together) {
         if note_pending_signal_in_report(ctx, report) {
             together.extend(group);
@@ -70,12 +70,13 @@ fn pending_signal(ctx: &Context) -> Option<i32> {
 }
 
 /// Whether the plan has only plain new attachments, and fits into one transaction.
-fn is_batchable(plan: &TargetChangePlan) -> bool {
+fn is_target_plan_batchable(plan: &TargetChangePlan) -> bool {
     let mut size = 0;
     plan.place.is_ok()
         && plan.items.iter().all(|item| {
             size += group::count_txn_ops(&item.request);
-            matches!(item.verdict, AttachmentAction::New) && group::is_batchable(&item.request)
+            matches!(item.verdict, AttachmentAction::New)
+                && group::is_request_batchable(&item.request)
         })
         && size <= MAX_TXN_OPS
 }
@@ -229,7 +230,9 @@ fn apply_target_plan(
     let mut fates: Vec<(super::ResourceChange, ChangeResult)> = Vec::new();
     let mut items = move_rejected_task_first(plan.items);
     while let Some(item) = items.pop_front() {
-        let done = ctx.run_unless_interrupted(|| apply_task(ctx, &item, options, &mut undos));
+        let done = ctx.run_unless_interrupted(|| {
+            apply_one_attachment_change(ctx, &item, options, &mut undos)
+        });
         match done {
             Ok(outcome) => fates.push((item.change, ChangeResult::Attached(Box::new(outcome)))),
             Err(error) => {
@@ -279,7 +282,7 @@ fn roll_back_target(
 }
 
 /// Applies one item, and records its undo.
-fn apply_task(
+fn apply_one_attachment_change(
     ctx: &Context,
     item: &AttachmentTask,
     options: &ApplyOptions,
@@ -307,15 +310,17 @@ fn apply_task(
     let outcome = match &item.verdict {
         AttachmentAction::Refused(error) => return Err(clone_error(error)),
         AttachmentAction::New => attach::attach_target(ctx, request, options.wait)?,
-        _ if item.services.is_some() => rerun_attach(ctx, item, options, undos)?,
-        AttachmentAction::Mend => rerun_attach(ctx, item, options, undos)?,
+        _ if item.services.is_some() => {
+            rerun_attach_and_update_services(ctx, item, options, undos)?
+        }
+        AttachmentAction::Mend => rerun_attach_and_update_services(ctx, item, options, undos)?,
         AttachmentAction::Replace => {
             let mut request = request.clone();
             request.replace = true;
             if let Some(record) = &item.record {
                 request.ifname = Some(record.owner.ifname.clone());
             }
-            attach::attach_exactly(ctx, &request, options.wait)?
+            attach::attach_dropping_omitted_settings(ctx, &request, options.wait)?
         }
         AttachmentAction::Repair => repair_attachment(ctx, recorded()?)?,
         AttachmentAction::Reshape => {
@@ -334,7 +339,7 @@ fn apply_task(
 
 /// Repeats the attach, which first recovers an interrupted replacement and then compares again. It also changes the
 /// services, because a new backend needs its container's health and the routes for its answers.
-fn rerun_attach(
+fn rerun_attach_and_update_services(
     ctx: &Context,
     item: &AttachmentTask,
     options: &ApplyOptions,
@@ -356,7 +361,7 @@ fn rerun_attach(
 fn repair_attachment(ctx: &Context, seen: &AttachmentRecord) -> Result<AttachOutcome> {
     let kind = netpipe_reconcile::ObjectKind::Attachment;
     let key = keys::attachment_key(&seen.owner);
-    let change = match repairs::repair_object(ctx, &ObjectId { kind, key })? {
+    let change = match repairs::reconcile_object_with_record(ctx, &ObjectId { kind, key })? {
         true => AttachChangeKind::Repaired,
         false => AttachChangeKind::Unchanged,
     };
@@ -577,7 +582,8 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
             })
         });
         if kept.len() < record.publish.len() {
-            match ctx.run_unless_interrupted(|| publish::set_ports(ctx, record, kept)) {
+            match ctx.run_unless_interrupted(|| publish::replace_published_ports(ctx, record, kept))
+            {
                 Ok(now) => item.record = Some(now),
                 Err(error) => ctx.warn(format!("{} keeps its ports: {error}", item.change.name)),
             }

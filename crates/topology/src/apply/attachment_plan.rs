@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use super::link_lookup::resolve_attach_request;
+use super::link_lookup::file_item_to_attach_request;
 use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyOptions, ApplyReport, ChangeAction, PruneMode, ResourceChange, ResourceKind};
 use netpipe_attach::access::labels;
-use netpipe_attach::attach::compare::{self, AttachRequestDiff, diff_request};
+use netpipe_attach::attach::compare::{self, AttachRequestDiff, diff_request_against_record};
 use netpipe_attach::attach::omitted_options;
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result};
@@ -84,7 +84,7 @@ pub(super) fn plan_attachments(
         if survey.ctx.interrupt.fail_if_interrupted().is_err() {
             break;
         }
-        let plan = plan_target(survey, &mut checker, &target, &items);
+        let plan = plan_attachments_of_target(survey, &mut checker, &target, &items);
         report.unchanged += items.len() - plan.items.len();
         if !plan.items.is_empty() {
             plans.push(plan);
@@ -143,7 +143,7 @@ fn build_attachment_task(
                 .filter(|names| *names != record.service_names());
         }
     }
-    let change = build_change_entry(&request, record, &verdict, reasons);
+    let change = build_attachment_report_entry(&request, record, &verdict, reasons);
     Some(AttachmentTask {
         request,
         verdict,
@@ -198,7 +198,7 @@ fn with_label_access_lists(
     Ok(request)
 }
 
-fn plan_target(
+fn plan_attachments_of_target(
     survey: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
     target: &Target,
@@ -208,7 +208,7 @@ fn plan_target(
     let wait = longest_container_wait(items, options);
     let place = ctx.resolve_target(target, wait);
     let asked = items.iter().map(|item| {
-        let mut request = resolve_attach_request(survey, item)?;
+        let mut request = file_item_to_attach_request(survey, item)?;
         move_request_off_pruned_network(survey, &mut request)?;
         Ok(request)
     });
@@ -246,7 +246,7 @@ fn plan_target(
     }
 }
 
-fn build_change_entry(
+fn build_attachment_report_entry(
     request: &AttachRequest,
     record: Option<&AttachmentRecord>,
     verdict: &AttachmentAction,
@@ -292,7 +292,9 @@ pub(super) fn match_requests_to_records(
             }
             let fits = |record: &AttachmentRecord| match &request.ifname {
                 Some(ifname) => record.owner.ifname == *ifname,
-                None if resized => diff_request(request, record).only_prefix_lengths_conflict(),
+                None if resized => {
+                    diff_request_against_record(request, record).only_prefix_lengths_conflict()
+                }
                 None => compare::link_satisfies_request(request, record),
             };
             let mut all = records.iter().enumerate();
@@ -395,7 +397,7 @@ fn diff_request_with_record(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AttachRequestDiff {
-    let mut found = diff_request(request, record);
+    let mut found = diff_request_against_record(request, record);
     if survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref())) {
         let networks = survey.network_specs();
         found
@@ -514,7 +516,7 @@ fn decide_attachment_action(
         return Err(not_owned_error(record, &relisted));
     }
     let mut reasons = describe_addresses_to_add(&found);
-    let diff = netpipe_reconcile::compare_object(
+    let diff = netpipe_reconcile::compare_object_with_host(
         checker,
         &netpipe_reconcile::AttachmentObject(record.clone()),
     )?;

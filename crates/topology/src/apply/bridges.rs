@@ -135,7 +135,7 @@ fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Res
             None => {
                 !survey.is_bridge_to_be_created(name)
                     || !survey.should_prune_settings(own)
-                    || change::list_kept_options(made, &all_options).is_empty()
+                    || change::describe_options_not_in_request(made, &all_options).is_empty()
             }
         };
         if keeps_record {
@@ -164,7 +164,7 @@ fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Res
         });
     }
     if !item.ports.is_empty() {
-        plan_port_changes(ctx, item, &mut wanted)?;
+        plan_nic_port_adds_and_repairs(ctx, item, &mut wanted)?;
     }
     wanted.commands = dry_run_commands(ctx, &wanted)?;
     Ok(wanted)
@@ -217,7 +217,7 @@ fn list_ports_to_prune(
     if !survey.options.prune.removes_objects() {
         return Ok(Vec::new());
     }
-    let mut records = port::list_records(survey.ctx, &item.name)?;
+    let mut records = port::list_nic_port_records_of_bridge(survey.ctx, &item.name)?;
     records.retain(|record| {
         survey.is_owned_by_topology(record.topology.as_ref())
             && item.ports.iter().all(|port| port.name != record.nic)
@@ -233,8 +233,12 @@ fn list_ports_to_prune(
     Ok(requests.collect())
 }
 
-fn plan_port_changes(ctx: &Context, item: &BridgeItem, wanted: &mut BridgeTask) -> Result<()> {
-    let records = port::list_records(ctx, &item.name)?;
+fn plan_nic_port_adds_and_repairs(
+    ctx: &Context,
+    item: &BridgeItem,
+    wanted: &mut BridgeTask,
+) -> Result<()> {
+    let records = port::list_nic_port_records_of_bridge(ctx, &item.name)?;
     for port in &item.ports {
         if let Some(record) = records.iter().find(|record| record.nic == port.name) {
             wanted
@@ -270,7 +274,7 @@ fn only_restates_current_settings(
     };
     let link = links::find(&mut survey.ctx.open_host_netlink()?, &request.name)?;
     Ok(survey.options.prune != PruneMode::Settings
-        && change::list_kept_options(made, request).is_empty()
+        && change::describe_options_not_in_request(made, request).is_empty()
         && (request.mtu == made.mtu || request.mtu == link.map(|link| link.mtu)))
 }
 
@@ -328,7 +332,7 @@ fn dry_run_commands(ctx: &Context, wanted: &BridgeTask) -> Result<Vec<String>> {
     Ok(all)
 }
 
-pub(super) fn apply_task(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
+pub(super) fn apply_planned_bridge_change(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     // These leave first: the bridge may have their MAC and MTU, and a new port may lead into the same LAN.
     let mut pruned = wanted.pruned.iter();
     let removed = pruned.try_for_each(|it| port::delete(ctx, &it.bridge, &it.nic).map(drop));
@@ -358,8 +362,10 @@ fn restore_pruned_ports_on_error(
 fn create_or_update_bridge(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     if let Some(more) = &wanted.more {
         if wanted.exact.is_some() {
-            return change::apply_exact_options_then(ctx, more, || add_ports(ctx, wanted))
-                .map(drop);
+            return change::create_or_reconfigure_bridge_then(ctx, more, || {
+                add_and_repair_nic_ports(ctx, wanted)
+            })
+            .map(drop);
         }
         bridge::add(ctx, more)?;
     }
@@ -369,10 +375,10 @@ fn create_or_update_bridge(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     wanted
         .repairs
         .repair_objects_of_kind(ctx, ObjectKind::Bridge)?;
-    add_ports(ctx, wanted)
+    add_and_repair_nic_ports(ctx, wanted)
 }
 
-fn add_ports(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
+fn add_and_repair_nic_ports(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     for request in &wanted.ports {
         port::add(ctx, request)?;
     }

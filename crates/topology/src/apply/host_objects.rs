@@ -44,7 +44,7 @@ impl DeferredBridgeAddresses {
 }
 
 /// Applies the sections in order, and reports each change.
-pub(super) fn apply_sections(
+pub(super) fn apply_network_and_link_sections(
     survey: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) -> DeferredBridgeAddresses {
@@ -64,7 +64,7 @@ pub(super) fn apply_sections(
                 Ok(HostObjectTask::Bridge(wanted)) => wanted.later.clone(),
                 _ => None,
             };
-            let done = ctx.run_unless_interrupted(|| apply_task(ctx, &task?));
+            let done = ctx.run_unless_interrupted(|| apply_network_or_link_change(ctx, &task?));
             later.extend(
                 more.filter(|_| done.is_ok())
                     .map(|more| (report.changes.len(), more)),
@@ -114,11 +114,11 @@ fn collect_section_plan<T>(
     (tasks, same)
 }
 
-fn apply_task(ctx: &Context, task: &HostObjectTask) -> Result<()> {
+fn apply_network_or_link_change(ctx: &Context, task: &HostObjectTask) -> Result<()> {
     match task {
-        HostObjectTask::Network(wanted) => networks::apply_task(ctx, wanted),
-        HostObjectTask::Bridge(wanted) => bridges::apply_task(ctx, wanted),
-        HostObjectTask::Tunnel(wanted) => tunnels::apply_task(ctx, wanted),
+        HostObjectTask::Network(wanted) => networks::apply_planned_network_change(ctx, wanted),
+        HostObjectTask::Bridge(wanted) => bridges::apply_planned_bridge_change(ctx, wanted),
+        HostObjectTask::Tunnel(wanted) => tunnels::apply_planned_tunnel_change(ctx, wanted),
         HostObjectTask::Vlan(it) => {
             vlan::replace_port_vlans(ctx, &it.bridge, &it.port, &it.edits, false).map(drop)
         }

@@ -63,7 +63,7 @@ fn bridge_or_router_of_declared_network(
 }
 
 /// Resolves an item to a request for this host. The file's networks and bridges need not exist yet.
-pub(super) fn resolve_attach_request(
+pub(super) fn file_item_to_attach_request(
     survey: &HostRecordsSnapshot<'_>,
     item: &AttachmentItem,
 ) -> Result<AttachRequest> {

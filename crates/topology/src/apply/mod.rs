@@ -213,14 +213,14 @@ pub fn apply(
     let ctx = &context_with_topology_as_owner(ctx, topology);
     let mut report = ApplyReport::default();
     let mut survey = HostRecordsSnapshot::read(ctx, topology, options)?;
-    let leaving = prune::build_prune_set(&survey)?;
+    let leaving = prune::select_objects_to_prune(&survey)?;
     if leaving.has_early_removals() {
         leaving.remove_before_apply(ctx, &mut report);
         survey = HostRecordsSnapshot::read(ctx, topology, options)?;
     }
     survey.leaving.clone_from(&leaving.networks);
-    let later = host_objects::apply_sections(&survey, &mut report);
-    ownership::register_as_user(&survey, &mut report);
+    let later = host_objects::apply_network_and_link_sections(&survey, &mut report);
+    ownership::claim_shared_objects_in_file(&survey, &mut report);
     if !report.changes.is_empty() && !topology.attachments.is_empty() {
         // Attachments may have followed their networks, bridges and tunnels.
         let current = HostRecordsSnapshot::read(ctx, topology, options)?;
@@ -231,7 +231,7 @@ pub fn apply(
     let mut plans = attachment_plan::plan_attachments(&survey, &mut report);
     attachment_apply::unpublish_reassigned_ports(ctx, &mut plans);
     attachment_apply::apply_plans(ctx, plans, options, &mut report, progress);
-    services::remove_dropped(&survey, &report);
+    services::prune_services_left_by_backends(&survey, &report);
     later.add_to_bridges(ctx, &mut report);
     leaving.remove_after_apply(ctx, &mut report);
     if options.prune != PruneMode::Settings || !topology.bridges.is_empty() {

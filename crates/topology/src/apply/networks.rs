@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::attachment_plan::{group_by_target, match_requests_to_records};
-use super::link_lookup::resolve_attach_request;
+use super::link_lookup::file_item_to_attach_request;
 use super::repairs::PendingRepairs;
 use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, PruneMode, ResourceChange, ResourceKind, SectionPlan};
 use netpipe_attach::network_change::{
-    describe_member_updates, update_members, update_network_and_members,
+    describe_member_updates, sync_local_attachments_to_network, update_network_and_members,
 };
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -17,7 +17,9 @@ use netpipe_registry::record::{AttachmentId, NetworkRecord};
 use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{NetworkName, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::network;
-use netpipe_tenants::ipam::network_update::{affects_members, network_baseline_for_legacy_members};
+use netpipe_tenants::ipam::network_update::{
+    change_affects_attachments, network_baseline_for_legacy_members,
+};
 use netpipe_tenants::{ConvergeComponentId, lookup};
 
 /// The work for one network.
@@ -54,7 +56,11 @@ pub(super) fn plan_changes(
     let items = survey.topology.networks.iter();
     for item in items.filter(|item| is_applied_after_bridges(survey, item) == late) {
         let name = &item.name;
-        let spec = &with_unpruned_settings(survey, survey.find_network(name), &item.request.spec);
+        let spec = &with_kept_access_lists_and_excludes(
+            survey,
+            survey.find_network(name),
+            &item.request.spec,
+        );
         let mut change = ResourceChange::new(
             ChangeAction::Change,
             ResourceKind::Network,
@@ -81,7 +87,7 @@ pub(super) fn plan_changes(
             }
             Some(known) => {
                 change.reasons = known.spec.describe_differences(spec);
-                plan_edit(survey, name, known, spec, &mut change.reasons)
+                plan_existing_network_edit(survey, name, known, spec, &mut change.reasons)
             }
         };
         tasks.push((change, wanted));
@@ -90,7 +96,7 @@ pub(super) fn plan_changes(
 }
 
 /// Plans the change of a registered network, and adds its effects on this host's members to `reasons`.
-fn plan_edit(
+fn plan_existing_network_edit(
     survey: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
     known: &NetworkRecord,
@@ -124,7 +130,7 @@ pub(super) fn list_members_given_new_link_or_route(
     new: &NetworkSpec,
 ) -> Vec<AttachmentId> {
     let mut moving = Vec::new();
-    if old.is_managed() || new.is_managed() || !affects_members(old, new) {
+    if old.is_managed() || new.is_managed() || !change_affects_attachments(old, new) {
         return moving;
     }
 
@@ -137,7 +143,7 @@ pub(super) fn list_members_given_new_link_or_route(
         let requests = Vec::from_iter(
             items
                 .iter()
-                .map(|item| resolve_attach_request(survey, item)),
+                .map(|item| file_item_to_attach_request(survey, item)),
         );
         for (request, index) in requests
             .iter()
@@ -164,7 +170,7 @@ pub(super) fn list_members_given_new_link_or_route(
 
 /// The network as the file wants it. Access lists that the file lacks stay until they are pruned, and so do the
 /// addresses that Docker's networks have excluded, for as long as those exist.
-pub(super) fn with_unpruned_settings(
+pub(super) fn with_kept_access_lists_and_excludes(
     survey: &HostRecordsSnapshot<'_>,
     known: Option<&NetworkRecord>,
     spec: &NetworkSpec,
@@ -233,8 +239,10 @@ fn list_unused_routers_and_nat(survey: &HostRecordsSnapshot<'_>) -> Result<Vec<O
             continue;
         }
         // A router that still has containers cannot be removed.
-        let removal =
-            netpipe_tenants::plan_convergence(ctx, &ConvergeComponentId::Router(tenant.clone()))?;
+        let removal = netpipe_tenants::plan_component_convergence(
+            ctx,
+            &ConvergeComponentId::Router(tenant.clone()),
+        )?;
         if !removal.into_shell_commands().is_empty() {
             ids.extend(ObjectId::for_nat_and_router(Some(tenant)));
         }
@@ -276,7 +284,7 @@ pub(super) fn specs_match(ctx: &Context, known: &NetworkSpec, wanted: &NetworkSp
     known == wanted || named().is_ok_and(|known| known == *wanted)
 }
 
-pub(super) fn apply_task(ctx: &Context, wanted: &NetworkTask) -> Result<()> {
+pub(super) fn apply_planned_network_change(ctx: &Context, wanted: &NetworkTask) -> Result<()> {
     match wanted {
         NetworkTask::Add(name, spec) => network::add(ctx, name, NetworkSpec::clone(spec)).map(drop),
         NetworkTask::Change(name, edit) => {
@@ -286,7 +294,7 @@ pub(super) fn apply_task(ctx: &Context, wanted: &NetworkTask) -> Result<()> {
         NetworkTask::Repair(name, repairs) => {
             repairs.repair_objects_of_kind(ctx, ObjectKind::Nat)?;
             repairs.repair_objects_of_kind(ctx, ObjectKind::Router)?;
-            update_members(ctx, name)
+            sync_local_attachments_to_network(ctx, name)
         }
     }
 }

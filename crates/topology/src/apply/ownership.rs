@@ -64,7 +64,10 @@ fn list_objects_with_owners<'s>(
     tunnels.chain(bridges).chain(networks)
 }
 
-fn build_object_change_entry(object: &NetworkBridgeOrTunnelName, what: String) -> ResourceChange {
+fn build_report_entry_for_object(
+    object: &NetworkBridgeOrTunnelName,
+    what: String,
+) -> ResourceChange {
     match object {
         NetworkBridgeOrTunnelName::Network(name) => {
             ResourceChange::new(ChangeAction::Change, ResourceKind::Network, name, what)
@@ -80,10 +83,14 @@ fn build_object_change_entry(object: &NetworkBridgeOrTunnelName, what: String) -
 
 /// Keeps their creators from removing the file's objects, except those whose change has failed. A file without a
 /// name counts as a command.
-pub(super) fn register_as_user(survey: &HostRecordsSnapshot<'_>, report: &mut ApplyReport) {
+pub(super) fn claim_shared_objects_in_file(
+    survey: &HostRecordsSnapshot<'_>,
+    report: &mut ApplyReport,
+) {
     let defined = list_objects_in_file(survey.topology);
     let has_failed = |object: &NetworkBridgeOrTunnelName| {
-        let ResourceChange { sort, name, .. } = build_object_change_entry(object, String::new());
+        let ResourceChange { sort, name, .. } =
+            build_report_entry_for_object(object, String::new());
         let mut changes = report.changes.iter();
         changes.any(|(change, fate)| {
             !matches!(fate, ChangeResult::Done) && change.sort == sort && change.name == name
@@ -101,9 +108,12 @@ pub(super) fn register_as_user(survey: &HostRecordsSnapshot<'_>, report: &mut Ap
         .collect();
 
     if let Some(first) = objects.first()
-        && let Err(error) = object_claims::claim_objects(survey.ctx, &objects)
+        && let Err(error) = object_claims::claim_for_topology_or_command(survey.ctx, &objects)
     {
-        report.add_result(build_object_change_entry(first, String::new()), Err(error));
+        report.add_result(
+            build_report_entry_for_object(first, String::new()),
+            Err(error),
+        );
     }
 }
 
@@ -156,7 +166,7 @@ pub(super) fn find_objects_dropped_from_file(
             };
             dropped
                 .shared
-                .push((object.clone(), build_object_change_entry(&object, what)));
+                .push((object.clone(), build_report_entry_for_object(&object, what)));
         }
     }
     Ok(dropped)

@@ -33,7 +33,7 @@ pub(super) fn build_plan(
     options: &ApplyOptions,
 ) -> Result<ApplyPlan> {
     let mut survey = HostRecordsSnapshot::read(ctx, topology, options)?;
-    let leaving = prune::build_prune_set(&survey)?;
+    let leaving = prune::select_objects_to_prune(&survey)?;
     survey.leaving.clone_from(&leaving.networks);
     let (early, late) = leaving.dry_run_commands(ctx);
     let mut plan = ApplyPlan {
@@ -211,7 +211,7 @@ impl<'a> SimulatedTarget<'a> {
             &self.common.networks,
             |held| survey.may_free_address(held),
         )?;
-        group::simulate_attachment(&mut site.inside, &planned.record, &planned.steps);
+        group::add_planned_link_to_snapshot(&mut site.inside, &planned.record, &planned.steps);
         self.records.push(planned.record);
         let enter = place.nsenter_command();
         let steps = planned.steps.iter();

@@ -1,7 +1,7 @@
 //! Removes objects that are no longer in the file.
 
 use super::attachment_plan::{group_by_target, match_requests_to_records};
-use super::link_lookup::resolve_attach_request;
+use super::link_lookup::file_item_to_attach_request;
 use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyReport, ChangeAction, ChangeWithCommands, PruneMode, ResourceChange, ResourceKind,
@@ -16,7 +16,7 @@ use netpipe_host::tunnel as tunnels;
 use netpipe_host::vlan;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{IfName, NetworkName, Target, TopologyName, VlanEdits};
-use netpipe_tenants::compose;
+use netpipe_tenants::compose_provider;
 use netpipe_tenants::object_claims::{
     self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, RecordedObjectUsers,
 };
@@ -56,7 +56,7 @@ impl PruneSet {
     }
 }
 
-pub(super) fn build_prune_set(survey: &HostRecordsSnapshot<'_>) -> Result<PruneSet> {
+pub(super) fn select_objects_to_prune(survey: &HostRecordsSnapshot<'_>) -> Result<PruneSet> {
     let topology = survey.topology;
     if matches!(survey.options.prune, PruneMode::No | PruneMode::Settings) {
         return Ok(PruneSet::default());
@@ -142,7 +142,7 @@ fn select_attachments_to_prune(
         let name = place.map_or_else(|_| target.clone(), |place| place.target);
         let requests: Vec<_> = items
             .iter()
-            .map(|item| resolve_attach_request(survey, item))
+            .map(|item| file_item_to_attach_request(survey, item))
             .collect();
         let records = survey.attachments.get(&name).map(Vec::as_slice);
         let records = records.unwrap_or_default();
@@ -175,11 +175,11 @@ fn select_attachments_to_prune(
     leaving
 }
 
-fn build_removal_entry(sort: ResourceKind, name: &dyn ToString) -> ResourceChange {
+fn build_removal_report_entry(sort: ResourceKind, name: &dyn ToString) -> ResourceChange {
     ResourceChange::new(ChangeAction::Remove, sort, name, String::new())
 }
 
-fn build_detach_entry(record: &AttachmentRecord) -> ResourceChange {
+fn build_detach_report_entry(record: &AttachmentRecord) -> ResourceChange {
     let name = format!("{} {}", record.owner.target, record.owner.ifname);
     let what = format!("from {}", record.link_label());
     ResourceChange::new(ChangeAction::Remove, ResourceKind::Attachment, &name, what)
@@ -228,13 +228,13 @@ impl PruneSet {
         for (target, which, records) in &self.attachments {
             let done = ctx
                 .run_unless_interrupted(|| detach::detach_interfaces(ctx, target, which).map(drop));
-            add_same_result_to_report(records.iter().map(build_detach_entry), done, report);
+            add_same_result_to_report(records.iter().map(build_detach_report_entry), done, report);
         }
         for name in &self.tunnels {
             let done = ctx.run_unless_interrupted(|| {
                 self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Tunnel(name.clone()))
             });
-            report.add_result(build_removal_entry(ResourceKind::Tunnel, name), done);
+            report.add_result(build_removal_report_entry(ResourceKind::Tunnel, name), done);
         }
         self.remove_networks(ctx, self.managed_networks(true), report);
     }
@@ -249,7 +249,7 @@ impl PruneSet {
             let done =
                 ctx.run_unless_interrupted(|| remove_recorded_port_vlans(ctx, bridge, port, false));
             report.add_result(
-                build_removal_entry(ResourceKind::Vlan, port),
+                build_removal_report_entry(ResourceKind::Vlan, port),
                 done.map(drop),
             );
         }
@@ -257,7 +257,7 @@ impl PruneSet {
             let done = ctx.run_unless_interrupted(|| {
                 self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Bridge(name.clone()))
             });
-            report.add_result(build_removal_entry(ResourceKind::Bridge, name), done);
+            report.add_result(build_removal_report_entry(ResourceKind::Bridge, name), done);
         }
         self.remove_networks(ctx, self.unmanaged_networks(), report);
         for (object, change) in &self.shared {
@@ -269,7 +269,7 @@ impl PruneSet {
 
         // A project that is down may have waited for a tunnel to leave its bridge.
         if !(self.tunnels.is_empty() && self.shared.is_empty())
-            && let Err(error) = compose::remove_unused_objects(ctx)
+            && let Err(error) = compose_provider::delete_all_stopped_service_leftovers(ctx)
         {
             ctx.warn(format!("{error}; `netpipe gc` tries again"));
         }
@@ -285,7 +285,10 @@ impl PruneSet {
             let done = ctx.run_unless_interrupted(|| {
                 self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Network(name.clone()))
             });
-            report.add_result(build_removal_entry(ResourceKind::Network, name), done);
+            report.add_result(
+                build_removal_report_entry(ResourceKind::Network, name),
+                done,
+            );
         }
     }
 
@@ -309,7 +312,7 @@ impl PruneSet {
             return object_claims::delete_object_despite_claims(ctx, object).map(|_| true);
         };
 
-        let _lock = object_claims::lock_object_users(ctx)?;
+        let _lock = object_claims::lock_all_claims_on_host(ctx)?;
         let usage = ObjectUsageReader::new(ctx).read_usage(object)?;
         // The survey also knows the owners of tunnels that earlier releases did not record.
         let is_owner =
@@ -332,30 +335,30 @@ impl PruneSet {
             let mut commands = Some(dry_run::plan_detach_commands(ctx, target, which));
             early.extend(records.iter().map(|record| {
                 let own = commands.take().unwrap_or_else(|| Ok(Vec::new()));
-                (build_detach_entry(record), own)
+                (build_detach_report_entry(record), own)
             }));
         }
         for name in &self.tunnels {
             early.push((
-                build_removal_entry(ResourceKind::Tunnel, name),
+                build_removal_report_entry(ResourceKind::Tunnel, name),
                 tunnels::dry_run_delete(ctx, name),
             ));
         }
         let bridges = self.bridges.iter();
         let bridges = bridges.map(|name| {
             (
-                build_removal_entry(ResourceKind::Bridge, name),
+                build_removal_report_entry(ResourceKind::Bridge, name),
                 dry_run_bridge_deletion(ctx, name),
             )
         });
         let network = |name: &NetworkName| {
-            let change = build_removal_entry(ResourceKind::Network, name);
+            let change = build_removal_report_entry(ResourceKind::Network, name);
             (change, Ok(vec![format!("netpipe network del {name}")]))
         };
         early.extend(self.managed_networks(true).map(network));
         let vlans = self.vlans.iter().map(|(bridge, port)| {
             (
-                build_removal_entry(ResourceKind::Vlan, port),
+                build_removal_report_entry(ResourceKind::Vlan, port),
                 remove_recorded_port_vlans(ctx, bridge, port, true),
             )
         });
@@ -412,7 +415,7 @@ fn check_net_strays_or_unplug_bridge_nics(
             stray_links::refuse_network_removal_if_strays(ctx, |other, _| other == name)?;
         }
         NetworkBridgeOrTunnelName::Bridge(name) => {
-            for record in port::list_records(ctx, name)? {
+            for record in port::list_nic_port_records_of_bridge(ctx, name)? {
                 port::delete(ctx, name, &record.nic)?;
             }
         }
@@ -423,7 +426,7 @@ fn check_net_strays_or_unplug_bridge_nics(
 
 fn dry_run_bridge_deletion(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
     let mut commands = Vec::new();
-    for record in port::list_records(ctx, name)? {
+    for record in port::list_nic_port_records_of_bridge(ctx, name)? {
         commands.extend(port::dry_run_delete(ctx, name, &record.nic)?);
     }
     commands.push(match ovs_bridge::exists(ctx, name)? {

@@ -21,7 +21,7 @@ impl PendingRepairs {
         kind: ObjectKind,
         object: &dyn ReconciledObject,
     ) -> Result<()> {
-        let diff = netpipe_reconcile::compare_object(
+        let diff = netpipe_reconcile::compare_object_with_host(
             &mut DriftChecker::for_single_attachment(ctx),
             object,
         )?;
@@ -50,17 +50,17 @@ impl PendingRepairs {
     /// Repairs those of one kind.
     pub fn repair_objects_of_kind(&self, ctx: &Context, kind: ObjectKind) -> Result<()> {
         let mut objects = self.objects.iter().filter(|id| id.kind == kind);
-        objects.try_for_each(|id| repair_object(ctx, id).map(drop))
+        objects.try_for_each(|id| reconcile_object_with_record(ctx, id).map(drop))
     }
 }
 
 /// Brings an object to its record as that is now. Returns whether it differed.
-pub(crate) fn repair_object(ctx: &Context, id: &ObjectId) -> Result<bool> {
+pub(crate) fn reconcile_object_with_record(ctx: &Context, id: &ObjectId) -> Result<bool> {
     let Some(object) = id.load_object(ctx)? else {
         return Ok(false);
     };
     let doing = format!("cannot repair {}", object.label());
-    let found = netpipe_reconcile::reconcile_object(
+    let found = netpipe_reconcile::check_or_repair_object(
         ctx,
         &mut DriftChecker::new(ctx),
         id.kind,

@@ -13,7 +13,10 @@ use netpipe_tenants::services::allocate;
 
 /// `survey` has the attachments as they were before the changes of `report`. Those changes are complete, so a failure
 /// is only a warning.
-pub(super) fn remove_dropped(survey: &HostRecordsSnapshot<'_>, report: &ApplyReport) {
+pub(super) fn prune_services_left_by_backends(
+    survey: &HostRecordsSnapshot<'_>,
+    report: &ApplyReport,
+) {
     let dropped = list_services_left_by_backends(survey, report);
     if dropped.is_empty() || survey.options.prune == PruneMode::No {
         return;

@@ -60,7 +60,8 @@ impl<'a> HostRecordsSnapshot<'a> {
             let of_target = attachments.entry(record.owner.target.clone());
             of_target.or_default().push(record);
         }
-        let bridges = registry.list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+        let bridges =
+            registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
         let mut netlink = ctx.open_host_netlink()?;
         let mut coming = Vec::new();
         for item in &topology.bridges {
@@ -82,7 +83,7 @@ impl<'a> HostRecordsSnapshot<'a> {
             // Open vSwitch may hang, so it is asked only if its tunnels matter.
             tunnels: match topology.tunnels.is_empty() && !options.prune.removes_objects() {
                 true => registry.tunnels()?,
-                false => netpipe_host::tunnel::list_records(ctx)?,
+                false => netpipe_host::tunnel::list_recorded_and_unrecorded_ovs(ctx)?,
             },
             bridges: bridges.into_iter().flatten().collect(),
             leaving: Vec::new(),

@@ -137,7 +137,9 @@ fn with_existing_peers_and_vlans(
         kept.vlans.added.tagged = extended.vlans.added.tagged;
     }
 
-    let unrecorded = vlan::list_unrecorded(ctx).unwrap_or_default().into_iter();
+    let unrecorded = vlan::list_unrecorded_port_vlans(ctx)
+        .unwrap_or_default()
+        .into_iter();
     for (.., vlans) in unrecorded.filter(|(_, port, _)| *port == record.name) {
         kept.vlans.added.add(&vlans.tagged, false);
     }
@@ -148,14 +150,15 @@ fn with_existing_peers_and_vlans(
     kept.unwrap_or_else(|| spec.clone())
 }
 
-pub(super) fn apply_task(ctx: &Context, wanted: &TunnelTask) -> Result<()> {
+pub(super) fn apply_planned_tunnel_change(ctx: &Context, wanted: &TunnelTask) -> Result<()> {
     if wanted.is_exact {
-        return netpipe_tenants::tunnel::apply_exact_options(ctx, &wanted.spec).map(drop);
+        return netpipe_tenants::guarded_host_tunnel::apply_exact_options(ctx, &wanted.spec)
+            .map(drop);
     }
     if let Some(repairs) = &wanted.repairs {
         repairs.repair_objects_of_kind(ctx, ObjectKind::Tunnel)?;
     }
-    netpipe_tenants::tunnel::add(ctx, &wanted.spec).map(drop)
+    netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &wanted.spec).map(drop)
 }
 
 /// The commands for a tunnel whose bridge is still to be created.

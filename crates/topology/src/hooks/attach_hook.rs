@@ -40,7 +40,7 @@ pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
 }
 
 /// Neighbours that have inherited the link's MTU lose it too.
-pub(super) fn detach_link(ctx: &Context, owner: &AttachmentId) -> Result<()> {
+pub(super) fn detach_and_update_neighbour_mtus(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(());
     };
@@ -118,14 +118,14 @@ impl LockedProjectHooks {
         let mut request = placed.request.clone();
         let mut outcome = match mode {
             AttachMode::AsTyped(_) if !hook.exact => attach::attach_target(ctx, &request, None)?,
-            AttachMode::AsTyped(_) => attach_exactly(ctx, request)?,
+            AttachMode::AsTyped(_) => attach_with_exact_options(ctx, request)?,
             AttachMode::Overwrite(record) => {
                 request.ifname = Some(record.owner.ifname.clone());
                 let additions = self.list_hooks_extending_link(position, &placed, record);
                 for addition in &additions {
                     copy_security_options(&mut request, parse_hook_args(addition)?.options);
                 }
-                let outcome = attach_exactly(ctx, request)?;
+                let outcome = attach_with_exact_options(ctx, request)?;
                 self.expire_overwritten_hooks(position, &record.owner, &additions);
                 outcome
             }
@@ -142,7 +142,7 @@ impl LockedProjectHooks {
         }
         if self.may_adopt_attachment(&outcome.record) {
             outcome.record.topology = Some(self.record.topology.clone());
-            record_update::write_without_applying(ctx, &outcome.record.owner, |record| {
+            record_update::update_attachment_record_only(ctx, &outcome.record.owner, |record| {
                 record.topology.clone_from(&outcome.record.topology);
             })?;
         }
@@ -305,7 +305,7 @@ impl LockedProjectHooks {
             if placed.is_blocked_by(&record) {
                 self.detach_conflicting_link(position, record.owner)?;
             } else if kept_ports != record.publish {
-                publish::set_ports(&self.ctx, &record, kept_ports)?;
+                publish::replace_published_ports(&self.ctx, &record, kept_ports)?;
                 self.touched.push(record.owner);
             }
         }
@@ -314,7 +314,7 @@ impl LockedProjectHooks {
 
     /// Removes an outdated link that is in the way of the hook at `position`. It returns if that hook fails.
     pub fn detach_conflicting_link(&mut self, position: usize, owner: AttachmentId) -> Result<()> {
-        detach_link(&self.ctx, &owner)?;
+        detach_and_update_neighbour_mtus(&self.ctx, &owner)?;
         self.expire_overwritten_hooks(position, &owner, &[]);
         self.touched.push(owner);
         Ok(())
@@ -360,7 +360,7 @@ fn restore_links_of_recreated_container(
             kind: netpipe_reconcile::ObjectKind::Attachment,
             key: keys::attachment_key(&record.owner),
         };
-        match repairs::repair_object(ctx, &id) {
+        match repairs::reconcile_object_with_record(ctx, &id) {
             Err(error)
                 if matches!(
                     error.kind(),
@@ -380,7 +380,7 @@ fn restore_links_of_recreated_container(
     Ok(records)
 }
 
-fn attach_exactly(ctx: &Context, request: AttachRequest) -> Result<AttachOutcome> {
+fn attach_with_exact_options(ctx: &Context, request: AttachRequest) -> Result<AttachOutcome> {
     let result = ExactObjectRequest::for_attachment(ctx, request, None)?.apply(ctx)?;
     result.attachment.ok_or_else(|| {
         Error::conflict("another command has attached the container meanwhile")

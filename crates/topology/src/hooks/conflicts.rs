@@ -136,7 +136,7 @@ impl AttachRequestWithNetwork {
 }
 
 /// Describes the part of a hook that only one container can have.
-pub(super) fn describe_exclusive_resource(args: &AttachLinkArgs) -> Option<String> {
+pub(super) fn describe_single_container_option(args: &AttachLinkArgs) -> Option<String> {
     for address in &args.addresses {
         if let AddressSpec::Static(address) = address {
             return Some(format!("the static address {}", address.ip));
@@ -159,7 +159,7 @@ mod tests {
 
     use super::{
         AttachRequest, AttachRequestWithNetwork, AttachmentRecord, LinkArg,
-        describe_exclusive_resource,
+        describe_single_container_option,
     };
 
     fn sample_request(target: &str, line: &str) -> AttachRequestWithNetwork {
@@ -229,7 +229,10 @@ mod tests {
     #[test]
     fn replicas_share_a_hook_without_fixed_values() {
         for line in ["net:acme", "br0 auto", "eth0 dhcp -i lan"] {
-            assert_eq!(describe_exclusive_resource(&parse_attach_args(line)), None);
+            assert_eq!(
+                describe_single_container_option(&parse_attach_args(line)),
+                None
+            );
         }
         for line in [
             "br0 auto fd00::5/64",
@@ -237,7 +240,7 @@ mod tests {
             "br0 auto --mac U:web",
         ] {
             assert!(
-                describe_exclusive_resource(&parse_attach_args(line)).is_some(),
+                describe_single_container_option(&parse_attach_args(line)).is_some(),
                 "{line}"
             );
         }

@@ -1,7 +1,7 @@
 //! Applies a hook to the containers of its service.
 
 use super::attach_hook::parse_hook_args;
-use super::conflicts::describe_exclusive_resource;
+use super::conflicts::describe_single_container_option;
 use super::project::LockedProjectHooks;
 use netpipe_attach::{attach, shape};
 use netpipe_base::{Error, ErrorKind, Result};
@@ -108,7 +108,7 @@ impl LockedProjectHooks {
                 .transpose()?
                 && args.link == own_args.link
                 && args.options.vlan == own_args.options.vlan
-                && let Some(part) = describe_exclusive_resource(&args)
+                && let Some(part) = describe_single_container_option(&args)
             {
                 return Ok(Some((
                     part,

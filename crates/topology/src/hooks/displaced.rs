@@ -4,14 +4,14 @@ use std::iter::once;
 
 use super::attach_hook::parse_hook_args;
 use super::object_set::HostObjectRequest;
-use super::objects::{list_objects_of_hooks, lock_objects};
+use super::objects::{acquire_hook_objects_file_lock, list_objects_of_hooks};
 use super::project::LockedProjectHooks;
 use crate::apply::repairs;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_host::bridge::port;
 use netpipe_host::direct_route;
-use netpipe_plan::router::allocation::reject_network_conflict;
+use netpipe_plan::router::allocation::reject_subnet_or_vlan_conflict;
 use netpipe_reconcile::{ObjectId, ObjectKind};
 use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_registry::keyed_record::KeyedRecord as _;
@@ -49,7 +49,7 @@ impl HostObjectReplacedByHook {
         Ok(match request {
             HostObjectRequest::Network(name, request) => {
                 let clashes = |old: &NetworkName, spec: &NetworkSpec| {
-                    reject_network_conflict(&request.spec, once((old, spec)))
+                    reject_subnet_or_vlan_conflict(&request.spec, once((old, spec)))
                         .is_err_and(|error| error.kind() == netpipe_base::ErrorKind::Conflict)
                 };
                 // A tenant's limit would go with its last network, and no hook would bring it back.
@@ -108,7 +108,7 @@ impl HostObjectReplacedByHook {
             Self::Network(name, spec) => network::add(ctx, &name, *spec).map(drop),
             Self::Tunnel(old) => {
                 ctx.registry()?.insert_record(&*old)?;
-                repairs::repair_object(
+                repairs::reconcile_object_with_record(
                     ctx,
                     &ObjectId {
                         kind: ObjectKind::Tunnel,
@@ -157,7 +157,7 @@ pub(super) fn restore_host_object_after_hook_error(
 
 impl LockedProjectHooks {
     /// Removes the object and the links that are in the way of a request, if only outdated hooks of this project use
-    /// them. The caller holds [`lock_objects`].
+    /// them. The caller holds [`acquire_hook_objects_file_lock`].
     pub fn remove_conflicting_object(
         &mut self,
         position: usize,
@@ -203,7 +203,7 @@ impl LockedProjectHooks {
             return Ok(None);
         };
 
-        let _lock = lock_objects(&self.ctx)?;
+        let _lock = acquire_hook_objects_file_lock(&self.ctx)?;
         self.remove_object_if_outdated(position, displaced)
     }
 

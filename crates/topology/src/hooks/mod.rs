@@ -19,4 +19,7 @@ pub use containers::AttachOrShapeOutcome;
 pub use object_set::HostObjectRequest;
 pub use objects::exempt_objects_from_hook_cleanup;
 pub use sidecar::OwnComposeSidecarContext;
-pub use sync::{SyncReport, clean_up_removed_projects, sync_project, sync_projects};
+pub use sync::{
+    SyncReport, apply_hooks_of_all_compose_projects, clean_up_removed_projects,
+    reconcile_compose_project_hooks,
+};

@@ -1,11 +1,11 @@
 //! Runs a hook that adds objects to the host. An edited hook first changes the object of its predecessor.
 
-use super::attach_hook::detach_link;
+use super::attach_hook::detach_and_update_neighbour_mtus;
 use super::displaced::restore_host_object_after_hook_error;
 use super::object_set::{
     HostObjectRequest, intersect_objects, subtract_objects, to_network_bridge_or_tunnel,
 };
-use super::objects::{filter_existing, list_objects_of_hooks};
+use super::objects::{filter_existing_on_host, list_objects_of_hooks};
 use super::project::LockedProjectHooks;
 use crate::apply::ExactObjectRequest;
 use netpipe_base::{ErrorKind, Result};
@@ -32,7 +32,7 @@ impl LockedProjectHooks {
                 .into_iter()
                 .flat_map(|record| record.objects),
         );
-        let of_commands = subtract_objects(&filter_existing(&self.ctx, &parts)?, &of_hooks);
+        let of_commands = subtract_objects(&filter_existing_on_host(&self.ctx, &parts)?, &of_hooks);
 
         let new = subtract_objects(&subtract_objects(named, &of_commands), &self.record.objects);
         self.record.objects.extend(new);
@@ -140,7 +140,7 @@ impl LockedProjectHooks {
         };
 
         for member in members {
-            detach_link(ctx, &member)?;
+            detach_and_update_neighbour_mtus(ctx, &member)?;
             self.mark_link_stale(&member);
             self.touched.push(member);
         }

@@ -17,7 +17,7 @@ use netpipe_tenants::object_claims::{
 };
 
 /// Keeps one project from removing a peer or a VLAN while another begins to use it.
-pub(super) fn lock_objects(ctx: &Context) -> Result<FileLock> {
+pub(super) fn acquire_hook_objects_file_lock(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(
         &ctx.state_dir,
         "objects",
@@ -38,7 +38,7 @@ pub(super) fn list_objects_of_hooks<'h>(
 }
 
 /// Those of the objects that the host has.
-pub(super) fn filter_existing(
+pub(super) fn filter_existing_on_host(
     ctx: &Context,
     objects: &[HookHostObjectId],
 ) -> Result<Vec<HookHostObjectId>> {
@@ -62,7 +62,7 @@ pub(super) fn filter_existing(
                 let netlink = &mut ctx.open_host_netlink()?;
                 let master = links::find(netlink, nic)?.and_then(|it| it.master);
                 links::find(netlink, bridge)?.is_some_and(|it| Some(it.index) == master)
-                    || port::list_records(ctx, bridge)?
+                    || port::list_nic_port_records_of_bridge(ctx, bridge)?
                         .iter()
                         .any(|it| it.nic == *nic)
             }
@@ -156,7 +156,7 @@ impl LockedProjectHooks {
     pub fn untrack_lost_objects(&mut self) -> Result<()> {
         let mut query = ObjectUsageReader::new(&self.ctx);
         let mut held = Vec::new();
-        for object in filter_existing(&self.ctx, &self.record.objects)? {
+        for object in filter_existing_on_host(&self.ctx, &self.record.objects)? {
             let usage = to_network_bridge_or_tunnel(&object)
                 .map(|shared| query.read_usage(&shared))
                 .transpose()?;
@@ -172,14 +172,14 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Ends the project's use of an object. Returns whether that has removed it. The caller holds [`lock_objects`].
+    /// Ends the project's use of an object. Returns whether that has removed it. The caller holds [`acquire_hook_objects_file_lock`].
     pub fn release_object(&self, object: &HookHostObjectId) -> Result<bool> {
         let ctx = &self.ctx;
         if let Some(shared) = to_network_bridge_or_tunnel(object) {
             return self.release_shared(&shared);
         }
 
-        match filter_existing(ctx, &self.filter_unshared(from_ref(object))?)?.pop() {
+        match filter_existing_on_host(ctx, &self.filter_unshared(from_ref(object))?)?.pop() {
             Some(HookHostObjectId::DirectRoute(subnet)) => {
                 direct_route::delete_route_to_host_subnet(ctx, subnet)
             }
@@ -191,7 +191,8 @@ impl LockedProjectHooks {
                     .registry()?
                     .tunnel(&tunnel)?
                     .is_some_and(|it| it.encap.remote == Some(address) && it.peers.is_empty());
-                Ok(!is_last && netpipe_tenants::tunnel::delete_peer(ctx, &tunnel, address)?)
+                Ok(!is_last
+                    && netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &tunnel, address)?)
             }
             Some(HookHostObjectId::Vlans { bridge, port, ids })
                 if !is_tunnel_used_by_engine(ctx, &port)? =>
@@ -204,7 +205,7 @@ impl LockedProjectHooks {
 
     fn release_shared(&self, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
         let user = self.as_object_user();
-        let _lock = object_claims::lock_object_users(&self.ctx)?;
+        let _lock = object_claims::lock_all_claims_on_host(&self.ctx)?;
         let usage = ObjectUsageReader::new(&self.ctx).read_usage(object)?;
         if !usage.users().contains(&user) {
             return Ok(false);

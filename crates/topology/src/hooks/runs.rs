@@ -42,7 +42,7 @@ pub(super) fn does_run_supersede(
 }
 
 /// Enters a hook into the list. Returns its position, and whether an equal hook was in effect.
-pub(super) fn upsert_hook(
+pub(super) fn upsert_hook_in_list(
     hooks: &mut Vec<RecordedHook>,
     run: &SidecarRun,
     request: HookCommand,
@@ -122,7 +122,7 @@ mod tests {
 
     use super::{
         HookCommand, RecordedHook, SidecarRun, does_run_supersede, mark_unrepeated_hooks_expired,
-        upsert_hook,
+        upsert_hook_in_list,
     };
 
     fn build_run(number: u64, service: &str, hash: &str) -> SidecarRun {
@@ -138,7 +138,7 @@ mod tests {
     /// Runs a hook for each letter, and returns the list with the expired hooks in capitals.
     fn run_hooks(hooks: &mut Vec<RecordedHook>, run: &SidecarRun, letters: &str) -> String {
         for letter in letters.chars() {
-            upsert_hook(
+            upsert_hook_in_list(
                 hooks,
                 run,
                 HookCommand::Host {

@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::attach_hook::detach_link;
+use super::attach_hook::detach_and_update_neighbour_mtus;
 use super::containers::AttachOrShapeOutcome;
 use super::displaced::restore_host_object_after_hook_error;
 use super::object_set::HostObjectRequest;
-use super::objects::lock_objects;
+use super::objects::acquire_hook_objects_file_lock;
 use super::project::{LockedProjectHooks, group_container_names_by_service};
-use super::runs::{current_or_next_sidecar_run, mark_unrepeated_hooks_expired, upsert_hook};
+use super::runs::{
+    current_or_next_sidecar_run, mark_unrepeated_hooks_expired, upsert_hook_in_list,
+};
 use super::sync::SyncReport;
 use netpipe_base::{Error, Result, file};
 use netpipe_containers::compose::{OwnSidecarContainer, SidecarHooksOutcome};
@@ -17,7 +19,7 @@ use netpipe_context::targets::compose_services::ContainerNamesByService;
 use netpipe_context::{Context, agent};
 use netpipe_registry::compose_hooks::{HookCommand, HookTarget, ProjectHooksRecord, RecordedHook};
 use netpipe_spec::topology::PostStartHookCountByService;
-use netpipe_spec::{Target, escape_truncated};
+use netpipe_spec::{Target, escape_and_truncate};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
 
 /// A sidecar that has run this long without a hook has had its last one.
@@ -50,7 +52,7 @@ struct HookInProgress {
 }
 
 /// None unless all files are on this host. Compose may have read its input, or have run on another machine.
-fn read_service_hook_counts(files: &[PathBuf]) -> Option<PostStartHookCountByService> {
+fn count_hooks_in_compose_files(files: &[PathBuf]) -> Option<PostStartHookCountByService> {
     let mut texts = Vec::new();
     for path in files {
         if !path.is_absolute() || !path.is_file() {
@@ -69,7 +71,7 @@ impl OwnComposeSidecarContext {
             .connect_engine()?
             .find_own_sidecar(&ctx.interrupt)?
             .map(|sidecar| Self {
-                outline: read_service_hook_counts(&sidecar.files).unwrap_or_default(),
+                outline: count_hooks_in_compose_files(&sidecar.files).unwrap_or_default(),
                 sidecar,
             }))
     }
@@ -157,7 +159,7 @@ impl OwnComposeSidecarContext {
 
         // The rest of this run may still repeat a hook that has expired.
         project.record.prunes = false;
-        let (position, is_repeat) = upsert_hook(&mut project.record.hooks, &run, request);
+        let (position, is_repeat) = upsert_hook_in_list(&mut project.record.hooks, &run, request);
         Ok(HookInProgress {
             project,
             before,
@@ -202,7 +204,7 @@ impl OwnComposeSidecarContext {
             position,
             is_repeat,
         } = self.lock_project_and_add_hook(ctx, hook)?;
-        let _lock = lock_objects(ctx)?;
+        let _lock = acquire_hook_objects_file_lock(ctx)?;
         // The record names an object before it exists, or a repeat after a crash would take it for a command's.
         let hooks = std::mem::replace(&mut project.record.hooks, before.hooks.clone());
         project.track_objects_as_owned(&request.list_objects())?;
@@ -262,7 +264,7 @@ impl OwnComposeSidecarContext {
             // By this exit code, `status` tells a failed hook from an engine that has gone away.
             SidecarHooksOutcome::Failed(command) => Err(Error::usage(format!(
                 "the hook `{}` has failed",
-                escape_truncated(&command)
+                escape_and_truncate(&command)
             ))
             .with_hint("correct it, and run `docker compose up` again")),
         }
@@ -288,7 +290,7 @@ impl OwnComposeSidecarContext {
                 self.sidecar
                     .files
                     .iter()
-                    .map(|path| escape_truncated(&path.to_string_lossy())),
+                    .map(|path| escape_and_truncate(&path.to_string_lossy())),
             );
             return Err(Error::usage(format!(
                 "Compose has run only {ran} of the {declared} hooks in {}",
@@ -396,7 +398,7 @@ impl LockedProjectHooks {
         }
 
         for owner in std::mem::take(&mut self.created) {
-            detach_link(&self.ctx, &owner)?;
+            detach_and_update_neighbour_mtus(&self.ctx, &owner)?;
         }
         for owner in std::mem::take(&mut self.touched) {
             self.mark_link_stale(&owner);

@@ -2,10 +2,10 @@
 
 use std::slice::from_ref;
 
-use super::attach_hook::detach_link;
+use super::attach_hook::detach_and_update_neighbour_mtus;
 use super::containers::AttachOrShapeOutcome;
 use super::object_set::{describe_object, removal_order_rank, subtract_objects};
-use super::objects::{list_objects_of_hooks, lock_objects};
+use super::objects::{acquire_hook_objects_file_lock, list_objects_of_hooks};
 use super::project::LockedProjectHooks;
 use netpipe_attach::attach::AttachChangeKind;
 use netpipe_attach::{record_update, shape};
@@ -41,7 +41,7 @@ fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<Loc
 }
 
 /// One container's failure goes into the report, and the work continues.
-pub fn sync_project(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
+pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
     let mut report = SyncReport::default();
     if let Some(mut project) = lock_and_load_project(ctx, name)? {
         project.sync(&mut report)?;
@@ -49,12 +49,12 @@ pub fn sync_project(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
     Ok(report)
 }
 
-/// [`sync_project`] for all projects on this host.
-pub fn sync_projects(ctx: &Context) -> Result<SyncReport> {
+/// [`reconcile_compose_project_hooks`] for all projects on this host.
+pub fn apply_hooks_of_all_compose_projects(ctx: &Context) -> Result<SyncReport> {
     for_each_locked_project(ctx, LockedProjectHooks::sync)
 }
 
-/// The part of [`sync_projects`] that cleans up after `docker compose down`.
+/// The part of [`apply_hooks_of_all_compose_projects`] that cleans up after `docker compose down`.
 pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
     for_each_locked_project(ctx, |project, report| {
         if project.containers.is_empty() {
@@ -144,7 +144,7 @@ impl LockedProjectHooks {
 
     fn detach(&self, attachment: &AttachmentRecord, report: &mut SyncReport) -> Result<()> {
         let owner = &attachment.owner;
-        detach_link(&self.ctx, owner)?;
+        detach_and_update_neighbour_mtus(&self.ctx, owner)?;
         report.changes.push(format!(
             "detached: {} {} from {}",
             owner.target,
@@ -203,7 +203,7 @@ impl LockedProjectHooks {
         unnamed.sort_by_key(removal_order_rank);
 
         for object in unnamed {
-            let _lock = lock_objects(&self.ctx)?;
+            let _lock = acquire_hook_objects_file_lock(&self.ctx)?;
             let may_be_in_use = matches!(
                 object,
                 HookHostObjectId::Network(_) | HookHostObjectId::Bridge(_)
@@ -246,7 +246,7 @@ impl LockedProjectHooks {
             }
             // A stopped container gets its link from the record.
             Err(error) if matches!(error.kind(), ErrorKind::Failed | ErrorKind::NotFound) => {
-                record_update::write_without_applying(&self.ctx, &owner, |record| {
+                record_update::update_attachment_record_only(&self.ctx, &owner, |record| {
                     record.shape = None;
                 })
                 .map(drop)

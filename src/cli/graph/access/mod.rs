@@ -22,7 +22,7 @@ const MAX_PORTS_PER_LABEL: usize = 4;
 /// The most hosts that are named in a box.
 const MAX_HOSTS_PER_LABEL: usize = 3;
 
-fn edge_colour(state: AccessVerdict) -> &'static str {
+fn edge_colour_for_verdict(state: AccessVerdict) -> &'static str {
     match state {
         AccessVerdict::Allowed => OK_GREEN,
         AccessVerdict::Watched => WARNING_AMBER,
@@ -55,7 +55,7 @@ fn format_edge_label(edge: &AllowedOrDeniedEdge) -> String {
 }
 
 /// The lines below a service's name: where it runs, and what its lists mean that no arrow shows.
-fn format_node_details(node: &AccessNode) -> Vec<String> {
+fn format_node_hosts_and_access_lists(node: &AccessNode) -> Vec<String> {
     if node.kind != AccessNodeKind::Service {
         return Vec::new();
     }
@@ -80,9 +80,12 @@ fn format_node_details(node: &AccessNode) -> Vec<String> {
 }
 
 fn format_node_label(node: &AccessNode) -> String {
-    [vec![node.name.clone()], format_node_details(node)]
-        .concat()
-        .join("\n")
+    [
+        vec![node.name.clone()],
+        format_node_hosts_and_access_lists(node),
+    ]
+    .concat()
+    .join("\n")
 }
 
 pub fn render_dot(all: &[AccessGraph]) -> String {
@@ -112,7 +115,7 @@ pub fn render_dot(all: &[AccessGraph]) -> String {
             };
             let (text, colour) = (
                 dot::quote_string(&format_edge_label(edge)),
-                edge_colour(edge.state),
+                edge_colour_for_verdict(edge.state),
             );
             let _ = writeln!(
                 out,
@@ -155,7 +158,11 @@ pub fn render_mermaid(all: &[AccessGraph]) -> String {
         out.push_str("  end\n");
     }
     for (nth, edge) in all.iter().flat_map(|paths| &paths.edges).enumerate() {
-        let _ = writeln!(out, "  linkStyle {nth} stroke:{}", edge_colour(edge.state));
+        let _ = writeln!(
+            out,
+            "  linkStyle {nth} stroke:{}",
+            edge_colour_for_verdict(edge.state)
+        );
     }
     out
 }

@@ -7,7 +7,10 @@ use super::super::shapes::Rect;
 use super::super::svg::{escape_xml, wrap_in_svg_document};
 use super::super::text_metrics::FontStyle;
 use super::layered_layout::{self, ArrowGeometry, LayeredLayout, LayoutEdge, LayoutNode};
-use super::{edge_colour, edge_dash_pattern, format_edge_label, format_node_details};
+use super::{
+    edge_colour_for_verdict, edge_dash_pattern, format_edge_label,
+    format_node_hosts_and_access_lists,
+};
 use netpipe_observe::access::AccessVerdict;
 use netpipe_observe::access::access_graph::{
     AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
@@ -34,7 +37,7 @@ pub fn render_svg(all: &[AccessGraph]) -> String {
     let mut width = (left + FontStyle::Plain.text_width(what)).max(draw_legend(&mut body, all));
     let mut top = 74;
     for paths in all {
-        let layout = compute_layout(paths);
+        let layout = lay_out_tenant_access_graph(paths);
         let title = format!("tenant {}", paths.tenant);
         let w = layout.width.max(FontStyle::Name.text_width(&title)) + 2 * MARGIN_PX;
         let h = layout.height + 2 * MARGIN_PX + 22;
@@ -88,7 +91,7 @@ fn format_detail_lines(paths: &AccessGraph, nth: usize) -> Vec<String> {
         .iter()
         .filter(|it| (it.from, it.to) == (nth, nth));
     let own = own.map(|edge| format!("to replicas: {}", format_edge_label(edge)));
-    let all = format_node_details(&paths.nodes[nth])
+    let all = format_node_hosts_and_access_lists(&paths.nodes[nth])
         .into_iter()
         .chain(own);
     all.map(|line| FontStyle::Small.truncate_to_width(&line, MAX_TEXT_WIDTH_PX))
@@ -99,7 +102,7 @@ fn truncated_node_name(node: &AccessNode) -> String {
     FontStyle::Name.truncate_to_width(&node.name, MAX_TEXT_WIDTH_PX)
 }
 
-pub(super) fn compute_layout(paths: &AccessGraph) -> LayeredLayout {
+pub(super) fn lay_out_tenant_access_graph(paths: &AccessGraph) -> LayeredLayout {
     let item = |(nth, node): (usize, &AccessNode)| {
         let lines = format_detail_lines(paths, nth);
         let widths = lines.iter().map(|line| FontStyle::Small.text_width(line));
@@ -183,7 +186,7 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, route: &ArrowGeometr
     }
     draw_line(out, &path, edge.state);
     draw_arrowhead(out, tip, length, edge.state);
-    let (place, colour) = (route.label, edge_colour(edge.state));
+    let (place, colour) = (route.label, edge_colour_for_verdict(edge.state));
     let look = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
     draw_rect(out, place, 9, &look);
     draw_text(
@@ -196,7 +199,7 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, route: &ArrowGeometr
 
 fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
     let dashes = edge_dash_pattern(state).map(|it| format!(" stroke-dasharray=\"{it}\""));
-    let (colour, dashes) = (edge_colour(state), dashes.unwrap_or_default());
+    let (colour, dashes) = (edge_colour_for_verdict(state), dashes.unwrap_or_default());
     let _ = write!(
         out,
         "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\"{dashes}/>"
@@ -205,7 +208,7 @@ fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
 
 /// A head that points right, or left with a negative length.
 fn draw_arrowhead(out: &mut String, (x, y): (i32, i32), length: i32, state: AccessVerdict) {
-    let (back, colour) = (-length, edge_colour(state));
+    let (back, colour) = (-length, edge_colour_for_verdict(state));
     let _ = write!(out, "<path d=\"M{x} {y}l{back} -4v8z\" fill=\"{colour}\"/>");
 }
 

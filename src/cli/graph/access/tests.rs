@@ -88,7 +88,7 @@ fn rects_overlap(one: &Rect, other: &Rect) -> bool {
 #[test]
 fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
     let paths = parse_access_graph(SAMPLE_SHOP_EDGES);
-    let layout = super::svg::compute_layout(&paths);
+    let layout = super::svg::lay_out_tenant_access_graph(&paths);
     let labels = layout.routes.iter().map(|route| &route.label);
     let all = Vec::from_iter(layout.boxes.iter().chain(labels));
     for (nth, one) in all.iter().enumerate() {

@@ -2,7 +2,7 @@
 
 use hyper::StatusCode;
 
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct DiscoveryApiError(pub StatusCode, pub String);
@@ -13,7 +13,7 @@ impl DiscoveryApiError {
     }
 
     pub fn not_found(kind: &str, name: &str) -> Self {
-        let text = format!("No such {kind}: {}", escape_truncated(name));
+        let text = format!("No such {kind}: {}", escape_and_truncate(name));
         Self(StatusCode::NOT_FOUND, text)
     }
 }

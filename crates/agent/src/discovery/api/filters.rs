@@ -6,9 +6,11 @@ use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
 use super::error::DiscoveryApiError;
-use super::responses::{DOCKER_SCOPE, NETWORK_DRIVER_NAME, health_status, network_id};
+use super::responses::{
+    DOCKER_SCOPE, NETWORK_DRIVER_NAME, container_health_status, hash_network_name_to_id,
+};
 use crate::discovery::view::{DiscoveredContainer, DiscoveredLink};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 pub const CONTAINER_FILTER_NAMES: &str =
     "ancestor, expose, health, id, label, name, network, publish, status";
@@ -49,7 +51,7 @@ impl DockerFilters {
             if !known.split(", ").any(|it| it == name) {
                 let text = format!(
                     "invalid filter '{}': discovery has {known}",
-                    escape_truncated(&name)
+                    escape_and_truncate(&name)
                 );
                 return Err(DiscoveryApiError::bad_request(text));
             }
@@ -108,14 +110,19 @@ impl DockerFilters {
     }
 
     pub fn matches_container(&self, container: &DiscoveredContainer) -> bool {
-        let (about, health) = (&container.about, health_status(container).unwrap_or("none"));
+        let (about, health) = (
+            &container.about,
+            container_health_status(container).unwrap_or("none"),
+        );
         let is_in = |wanted: &str| {
             let mut links = container.links.iter();
-            links.any(|(name, link)| name == wanted || network_id(link).starts_with(wanted))
+            links.any(|(name, link)| {
+                name == wanted || hash_network_name_to_id(link).starts_with(wanted)
+            })
         };
         let exposes = |wanted: &str| {
             let mut all = about.ports.iter();
-            all.any(|(port, protocol)| matches_port_filter(wanted, *port..=*port, protocol))
+            all.any(|(port, protocol)| port_range_matches_filter(wanted, *port..=*port, protocol))
         };
         let publishes = |wanted: &str| {
             let own = container
@@ -123,7 +130,9 @@ impl DockerFilters {
                 .values()
                 .filter(|_| container.main.is_none());
             let mut all = own.flat_map(|link| &link.publish);
-            all.any(|it| matches_port_filter(wanted, it.host_ports(), &it.protocol.to_string()))
+            all.any(|it| {
+                port_range_matches_filter(wanted, it.host_ports(), &it.protocol.to_string())
+            })
         };
         self.matches_labels(&about.labels)
             && self.is_unset_or_any_match("id", |start| about.id.starts_with(start))
@@ -139,7 +148,9 @@ impl DockerFilters {
 
     pub fn matches_network(&self, link: &DiscoveredLink) -> bool {
         self.matches_labels(&BTreeMap::new())
-            && self.is_unset_or_any_match("id", |start| network_id(link).starts_with(start))
+            && self.is_unset_or_any_match("id", |start| {
+                hash_network_name_to_id(link).starts_with(start)
+            })
             && self.is_unset_or_any_match("driver", |driver| driver == NETWORK_DRIVER_NAME)
             && self.is_unset_or_any_match("scope", |scope| scope == DOCKER_SCOPE)
             && self.is_unset_or_any_match("type", |kind| kind == "custom")
@@ -161,7 +172,11 @@ impl DockerFilters {
 }
 
 /// Whether `PORT[-PORT][/PROTOCOL]` includes one of these ports.
-fn matches_port_filter(wanted: &str, own: std::ops::RangeInclusive<u16>, protocol: &str) -> bool {
+fn port_range_matches_filter(
+    wanted: &str,
+    own: std::ops::RangeInclusive<u16>,
+    protocol: &str,
+) -> bool {
     let (ports, its) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
     let (first, last) = (first.parse().unwrap_or(u16::MAX), last.parse().unwrap_or(0));

@@ -31,10 +31,10 @@ use super::index::MISSING_LISTING_TIMEOUT;
 use super::view::{ContainerChange, DiscoveredContainer, DiscoveredLink, DiscoveryClientView};
 use error::DiscoveryApiError;
 use netpipe_base::{lock_ignoring_poison, since_epoch};
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 use netpipe_sys::fd_store_connection::ConnectionKeptAcrossRestart;
 use request::{DiscoveryRequest, MAX_URI_BYTES};
-use responses::network_id;
+use responses::hash_network_name_to_id;
 
 /// The connections of one asker, and the further ones that are being refused.
 const MAX_CONNECTIONS_PER_CLIENT: usize = 64;
@@ -168,7 +168,7 @@ impl DiscoveryClientHandler {
             }
             DiscoveryRequest::Container(name) => {
                 let found = self
-                    .read_view_when_ready(|view| find_container(view, &name))
+                    .read_view_when_ready(|view| find_container_by_name_or_id(view, &name))
                     .await??;
                 json_body(&responses::container_inspect_json(&found))
             }
@@ -194,7 +194,7 @@ impl DiscoveryClientHandler {
                     })
                     .await?;
                 let is_it = |it: &&Arc<DiscoveredLink>| {
-                    it.name == name || network_id(it).starts_with(&name)
+                    it.name == name || hash_network_name_to_id(it).starts_with(&name)
                 };
                 let found = all.values().filter(is_it).max_by_key(|it| it.name == name);
                 let found = found.ok_or_else(|| DiscoveryApiError::not_found("network", &name))?;
@@ -206,10 +206,10 @@ impl DiscoveryClientHandler {
                     .await?;
                 let next = move |nth| self.clone().wait_for_change(nth, until);
                 streaming_body(stream::unfold(first, next).map(move |change| {
-                    let all = responses::change_to_docker_actions(&change).iter();
+                    let all = responses::change_to_docker_event_actions(&change).iter();
                     let all = all.filter(|action| filters.matches_event(&change.container, action));
                     String::from_iter(
-                        all.map(|it| format!("{}\n", responses::event_json(&change, it))),
+                        all.map(|it| format!("{}\n", responses::container_event_json(&change, it))),
                     )
                 }))
             }
@@ -270,7 +270,7 @@ fn streaming_body(parts: impl Stream<Item = String> + Send + 'static) -> Respons
 }
 
 /// As in Docker, a name comes before the start of an id. Hosts may have containers of the same name.
-fn find_container(
+fn find_container_by_name_or_id(
     view: &DiscoveryClientView,
     text: &str,
 ) -> Result<Arc<DiscoveredContainer>, DiscoveryApiError> {
@@ -290,7 +290,7 @@ fn find_container(
     let several = || {
         DiscoveryApiError::bad_request(format!(
             "`{}` matches several containers",
-            escape_truncated(text)
+            escape_and_truncate(text)
         ))
     };
     is_one.then(|| Arc::clone(first)).ok_or_else(several)

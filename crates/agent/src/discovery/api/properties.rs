@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::error::DiscoveryApiError;
 use super::request::{DiscoveryRequest, MAX_URI_BYTES};
-use super::{find_container, responses};
+use super::{find_container_by_name_or_id, responses};
 use crate::discovery::tests::build_index;
 use crate::discovery::view::{ContainerChange, ContainerChangeKind};
 
@@ -44,7 +44,9 @@ fn fuzz_request_parser_and_filters() {
         }
         let answered = DiscoveryRequest::parse(&Method::GET, target).and_then(|request| {
             match request {
-                DiscoveryRequest::Container(name) => drop(find_container(view, &name)?),
+                DiscoveryRequest::Container(name) => {
+                    drop(find_container_by_name_or_id(view, &name)?);
+                }
                 DiscoveryRequest::Containers(filters, ..)
                 | DiscoveryRequest::Networks(filters)
                 | DiscoveryRequest::Events(filters, _) => {
@@ -131,7 +133,7 @@ fn the_answers_are_those_of_the_specification() {
         step: ContainerChangeKind::Joined,
         container: all[0].clone(),
     };
-    let mut event = responses::event_json(&change, "start");
+    let mut event = responses::container_event_json(&change, "start");
     // Version 1.52 has dropped these, which earlier clients read.
     event
         .as_object_mut()

@@ -9,7 +9,7 @@ use super::error::DiscoveryApiError;
 use super::filters::{
     CONTAINER_FILTER_NAMES, DockerFilters, EVENT_FILTER_NAMES, NETWORK_FILTER_NAMES,
 };
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 /// The most bytes of a path with its query.
 pub const MAX_URI_BYTES: usize = 8 << 10;
@@ -48,7 +48,7 @@ impl DiscoveryRequest {
         let filters = |known| DockerFilters::parse(value("filters"), known);
         let time = |name| {
             value(name)
-                .map(|text| parse_timestamp(name, text))
+                .map(|text| parse_unix_timestamp(name, text))
                 .transpose()
         };
         let mut parts = path.split('/').filter(|part| !part.is_empty()).peekable();
@@ -59,7 +59,7 @@ impl DiscoveryRequest {
             ["version"] => Self::Version,
             ["info"] => Self::Info,
             ["containers", "json"] => {
-                let limit = value("limit").map_or(Ok(usize::MAX), parse_limit)?;
+                let limit = value("limit").map_or(Ok(usize::MAX), parse_container_list_limit)?;
                 let all = value("all").unwrap_or("0").to_lowercase();
                 let all = !["0", "no", "false", "none"].contains(&all.trim());
                 Self::Containers(filters(CONTAINER_FILTER_NAMES)?, limit, all)
@@ -82,11 +82,11 @@ impl DiscoveryRequest {
 }
 
 /// As in Docker, a limit below 1 is none.
-fn parse_limit(text: &str) -> Result<usize, DiscoveryApiError> {
+fn parse_container_list_limit(text: &str) -> Result<usize, DiscoveryApiError> {
     let not_one = |_| {
         DiscoveryApiError::bad_request(format!(
             "the limit `{}` is not a number",
-            escape_truncated(text)
+            escape_and_truncate(text)
         ))
     };
     let limit = usize::try_from(text.parse::<i64>().map_err(not_one)?);
@@ -94,7 +94,7 @@ fn parse_limit(text: &str) -> Result<usize, DiscoveryApiError> {
 }
 
 /// Reads `SECONDS[.FRACTION]`.
-fn parse_timestamp(name: &str, text: &str) -> Result<Duration, DiscoveryApiError> {
+fn parse_unix_timestamp(name: &str, text: &str) -> Result<Duration, DiscoveryApiError> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let nanoseconds = format!("{fraction:0<9.9}").parse().ok();
     let both = seconds.parse::<u32>().ok().zip(nanoseconds);
@@ -102,7 +102,7 @@ fn parse_timestamp(name: &str, text: &str) -> Result<Duration, DiscoveryApiError
     time.ok_or_else(|| {
         DiscoveryApiError::bad_request(format!(
             "{name}: `{}` is not a Unix time",
-            escape_truncated(text)
+            escape_and_truncate(text)
         ))
     })
 }

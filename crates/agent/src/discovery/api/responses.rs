@@ -43,14 +43,14 @@ pub fn system_info_json(containers: usize) -> Value {
 }
 
 /// Docker's id of a network differs from host to host, and clients match networks by it.
-pub fn network_id(link: &DiscoveredLink) -> String {
+pub fn hash_network_name_to_id(link: &DiscoveredLink) -> String {
     let (tenant, name) = &link.network;
     let tenant = tenant.as_ref().map_or("", |it| it.as_str());
     format!("{:x}", Sha256::digest(format!("{tenant}/{name}")))
 }
 
 /// Release 0.4 records only the image's name, but clients need an id.
-fn image_id(container: &DiscoveredContainer) -> String {
+fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
     match container.about.image_id.trim_start_matches("sha256:") {
         "" => format!("sha256:{:x}", Sha256::digest(&container.about.image)),
         digest => format!("sha256:{digest}"),
@@ -59,19 +59,19 @@ fn image_id(container: &DiscoveredContainer) -> String {
 
 /// The image of a container, if it has this name or id. docker-py reads the name from here.
 pub fn image_json_if_matching(container: &DiscoveredContainer, wanted: &str) -> Option<Value> {
-    let (id, name) = (image_id(container), &container.about.image);
+    let (id, name) = (image_id_or_name_hash(container), &container.about.image);
     let is_it = [name.as_str(), &id, id.trim_start_matches("sha256:")].contains(&wanted);
     let latest = (container.about.image_repository() == name).then(|| format!("{name}:latest"));
     is_it.then(|| json!({"Id": id, "RepoTags": [latest.as_ref().unwrap_or(name)], "RepoDigests": [], "Config": {}}))
 }
 
-fn network_mode(container: &DiscoveredContainer) -> Option<String> {
+fn container_network_mode(container: &DiscoveredContainer) -> Option<String> {
     let shared = container.main.as_ref().map(|id| format!("container:{id}"));
     shared.or_else(|| container.links.keys().next().cloned())
 }
 
 /// None if the container has no health check.
-pub fn health_status(container: &DiscoveredContainer) -> Option<&'static str> {
+pub fn container_health_status(container: &DiscoveredContainer) -> Option<&'static str> {
     container.about.has_check.then_some(match container.health {
         BackendHealth::Healthy => "healthy",
         BackendHealth::Starting => "starting",
@@ -84,14 +84,14 @@ pub fn container_summary_json(container: &DiscoveredContainer, now: i64) -> Valu
     let about = &container.about;
     let ports = about.ports.iter();
     let ports = ports.map(|(port, protocol)| json!({"PrivatePort": port, "Type": protocol}));
-    let checked = health_status(container).map(|result| format!(" ({result})"));
+    let checked = container_health_status(container).map(|result| format!(" ({result})"));
     let checked = checked.map(|it| it.replace("starting", "health: starting"));
     let age = format_age(now.saturating_sub(about.started));
     json!({
-        "Id": about.id, "Names": [format!("/{}", about.name)], "Image": about.image, "ImageID": image_id(container),
+        "Id": about.id, "Names": [format!("/{}", about.name)], "Image": about.image, "ImageID": image_id_or_name_hash(container),
         "Command": "", "Created": about.created, "Ports": Vec::from_iter(ports), "Labels": about.labels,
         "State": "running", "Status": format!("Up {age}{}", checked.unwrap_or_default()),
-        "HostConfig": {"NetworkMode": network_mode(container)},
+        "HostConfig": {"NetworkMode": container_network_mode(container)},
         "NetworkSettings": {"Networks": networks_of_container_json(container)}, "Mounts": [],
     })
 }
@@ -106,14 +106,14 @@ pub fn container_inspect_json(container: &DiscoveredContainer) -> Value {
         "Status": "running", "Running": true, "Paused": false, "Restarting": false, "OOMKilled": false, "Dead": false,
         "Pid": 0, "ExitCode": 0, "Error": "", "StartedAt": format_rfc3339(about.started), "FinishedAt": "0001-01-01T00:00:00Z",
     });
-    if let Some(result) = health_status(container) {
+    if let Some(result) = container_health_status(container) {
         state["Health"] = json!({"Status": result, "FailingStreak": 0, "Log": []});
     }
     json!({
         "Id": about.id, "Name": format!("/{}", about.name), "Created": format_rfc3339(about.created),
-        "Path": "", "Args": [], "Image": image_id(container), "Platform": "linux", "State": state, "Mounts": [],
+        "Path": "", "Args": [], "Image": image_id_or_name_hash(container), "Platform": "linux", "State": state, "Mounts": [],
         "Config": {"Image": about.image, "Labels": about.labels, "ExposedPorts": ports(json!({})), "Env": []},
-        "HostConfig": {"NetworkMode": network_mode(container)},
+        "HostConfig": {"NetworkMode": container_network_mode(container)},
         "NetworkSettings": {"Ports": ports(Value::Null), "Networks": networks_of_container_json(container)},
     })
 }
@@ -126,7 +126,7 @@ fn networks_of_container_json(container: &DiscoveredContainer) -> Map<String, Va
         let [gateway4, gateway6] =
             [v4, v6].map(|it| to_string_or_empty(it.and_then(|it| gateway_for_address(link, it))));
         let endpoint = json!({
-            "NetworkID": network_id(link), "EndpointID": "", "MacAddress": link.mac,
+            "NetworkID": hash_network_name_to_id(link), "EndpointID": "", "MacAddress": link.mac,
             "IPAddress": ip4, "IPPrefixLen": length4, "Gateway": gateway4,
             "GlobalIPv6Address": ip6, "GlobalIPv6PrefixLen": length6, "IPv6Gateway": gateway6,
         });
@@ -152,7 +152,7 @@ pub fn network_json(own: &DiscoveredLink, containers: &[Arc<DiscoveredContainer>
     });
     let [has_ipv4, has_ipv6] = first_address_per_family(own).map(|it| it.is_some());
     json!({
-        "Name": own.name, "Id": network_id(own), "Created": format_rfc3339(0), "Scope": DOCKER_SCOPE, "Driver": NETWORK_DRIVER_NAME,
+        "Name": own.name, "Id": hash_network_name_to_id(own), "Created": format_rfc3339(0), "Scope": DOCKER_SCOPE, "Driver": NETWORK_DRIVER_NAME,
         "EnableIPv4": has_ipv4, "EnableIPv6": has_ipv6, "IPAM": {"Driver": NETWORK_DRIVER_NAME, "Config": Vec::from_iter(subnets)},
         "Internal": own.is_internal, "Attachable": false, "Ingress": false, "ConfigOnly": false,
         "Containers": Map::from_iter(members), "Options": {}, "Labels": {},
@@ -160,7 +160,7 @@ pub fn network_json(own: &DiscoveredLink, containers: &[Arc<DiscoveredContainer>
 }
 
 /// Docker's actions for a change. A container that is not ready is not in the usual list, so it comes and goes as a whole.
-pub fn change_to_docker_actions(change: &ContainerChange) -> &'static [&'static str] {
+pub fn change_to_docker_event_actions(change: &ContainerChange) -> &'static [&'static str] {
     match (change.step, change.container.about.has_check) {
         (ContainerChangeKind::Joined, false) => &["create", "start"],
         (ContainerChangeKind::Joined, true) => &["create", "start", "health_status: healthy"],
@@ -171,7 +171,7 @@ pub fn change_to_docker_actions(change: &ContainerChange) -> &'static [&'static 
     }
 }
 
-pub fn event_json(change: &ContainerChange, action: &str) -> Value {
+pub fn container_event_json(change: &ContainerChange, action: &str) -> Value {
     let about = &change.container.about;
     let mut attributes = about.labels.clone();
     attributes.insert("name".into(), about.name.clone());

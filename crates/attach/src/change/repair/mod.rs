@@ -9,8 +9,8 @@ use super::transaction::{self, PendingRecordAndNewIps};
 use crate::access::labels;
 use crate::inspect::drift::{Drift, needs_new_link};
 use crate::inspect::{
-    HostSideState, find_drift, find_link_ignoring_name, find_missing_firewall_rules,
-    read_host_side, self_managed,
+    HostSideState, find_attachment_drift, find_link_ignoring_name,
+    find_missing_bridge_accept_rules, read_host_side, self_managed,
 };
 use crate::link::{displaced_config, names, nic, physical_nic, steps, veth};
 use crate::services::{backend, health};
@@ -66,8 +66,15 @@ impl NetAdminRepairMode {
         all: &[AttachmentRecord],
         host: &HostSideState,
     ) -> Result<Vec<Drift>> {
-        let whole =
-            |inside: &NetnsSnapshot| Ok(find_drift(ctx.boot_id()?, record, all, host, inside));
+        let whole = |inside: &NetnsSnapshot| {
+            Ok(find_attachment_drift(
+                ctx.boot_id()?,
+                record,
+                all,
+                host,
+                inside,
+            ))
+        };
         if self == Self::Restore {
             return whole(&site.inside);
         }
@@ -136,14 +143,14 @@ pub fn repair_attachment(
         // What the caller goes on to do is a user's request, which applies in any container.
         site.inside.is_self_managed = false;
         match outcome {
-            Err(_) if neighbour_probe::send_probes(ctx)? => {}
+            Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => {}
             done => break done?,
         }
     };
     if repaired.is_some() {
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
         // Check this last, since the attachment is useful without that route.
-        policy_routing_step::reject_route_conflict(record, &site.inside)?;
+        policy_routing_step::reject_route_held_by_other_link(record, &site.inside)?;
     }
     Ok(repaired)
 }
@@ -226,12 +233,12 @@ fn apply_repair_steps(
     // Save what is displaced before running the steps. After a crash in between, a detach finds it
     // still in place and leaves it alone.
     let mut mended = AttachmentRecord {
-        saved: displaced_config::merge_configs(&record.saved, displaced),
+        saved: displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced),
         ..record.clone()
     };
     if let Some(peer) = &mut mended.peer {
         let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
-        displaced_config::merge_sysctls(&mut peer.saved, displaced);
+        displaced_config::merge_sysctls_keeping_oldest(&mut peer.saved, displaced);
     }
     if mended != *record {
         ctx.registry()?.update_attachment(record, &mended)?;
@@ -261,7 +268,7 @@ fn reacquire_leases(
     if kinds.is_empty() {
         return Ok(record);
     }
-    let mut questions = lease::request_steps(&record, &kinds, &site.inside);
+    let mut questions = lease::dhcp_or_slaac_request_steps(&record, &kinds, &site.inside);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut questions);
     dhcp::obtain_and_apply_leases(ctx, site, &record, &questions, None)
 }
@@ -312,7 +319,7 @@ fn add_missing_accept_rules_to_draft(
 ) -> Result<Vec<BridgeAcceptRule>> {
     let rules = match found {
         AttachPoint::Bridge(bridge) => {
-            find_missing_firewall_rules(record, bridge.name(), bridge.nf_call_flags())?
+            find_missing_bridge_accept_rules(record, bridge.name(), bridge.nf_call_flags())?
         }
         _ => Vec::new(),
     };
@@ -392,7 +399,7 @@ fn recreate_link(
         old_netns::delete_stale_link(ctx, record)?;
     }
     let active =
-        transaction::commit_single_attachment(ctx, site, &steps, reservation, Some(lock))??;
+        transaction::reserve_apply_and_commit_one(ctx, site, &steps, reservation, Some(lock))??;
 
     let freed = find_freed_addresses(record, &pending);
     if !freed.is_empty() {
@@ -429,7 +436,7 @@ fn add_displaced_config_to_record(
     pending.saved = displaced_config::collect_from_steps(pending, steps);
     if same_netns {
         let now = std::mem::take(&mut pending.saved);
-        pending.saved = displaced_config::merge_configs(&record.saved, now);
+        pending.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, now);
     }
     if let (Some(peer), Some(before)) = (&mut pending.peer, &record.peer) {
         let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
@@ -437,7 +444,7 @@ fn add_displaced_config_to_record(
             true => before.saved.clone(),
             false => Vec::new(),
         };
-        displaced_config::merge_sysctls(&mut peer.saved, displaced);
+        displaced_config::merge_sysctls_keeping_oldest(&mut peer.saved, displaced);
     }
 }
 

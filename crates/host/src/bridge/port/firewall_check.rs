@@ -23,7 +23,7 @@ const MAX_CHECKED_LISTENERS: usize = 128;
 
 /// A port that `earlier` records with its addresses is being restored, and is never refused. Nor
 /// does a firewall that cannot be read fail the command; `doctor` reports it.
-pub(super) fn require_same_verdicts(
+pub(super) fn require_same_verdicts_on_bridge_and_nic(
     request: &NicPortAddRequest,
     record: &NicPortRecord,
     earlier: Option<&NicPortRecord>,

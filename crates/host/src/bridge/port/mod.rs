@@ -5,20 +5,22 @@ mod network_managers;
 mod preconditions;
 mod repair;
 
-pub use preconditions::port_removal_hint;
+pub use preconditions::format_port_removal_command;
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::{bridge_record, linux_bridge};
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
-use crate::lifecycle::{self, install_resource};
+use crate::lifecycle::{self, install_port_route_or_tunnel};
 use crate::network_manager::NetworkManagerAdvice;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::{plan_to_shell_commands, with_error_context};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, add_nic_to_bridge_steps, restore_nic_steps};
+use netpipe_plan::bridge_port::{
+    BridgeAndNicSnapshot, add_nic_to_bridge_steps, move_ip_config_back_to_nic_steps,
+};
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::keys;
@@ -112,7 +114,9 @@ pub fn build_network_manager_advice(
         &record.bridge,
         &record.nic,
     )?;
-    Ok(network_managers::build_port_advice(record, &facts))
+    Ok(network_managers::build_manager_reconfig_advice(
+        record, &facts,
+    ))
 }
 
 /// The same for a port that has no record of its own.
@@ -148,12 +152,12 @@ fn enslave_nic_and_write_record(
         earlier.map_or(Ok(()), |earlier| ctx.registry()?.delete_record(earlier))?;
         return Ok(PortAddOutcome::default());
     }
-    firewall_check::require_same_verdicts(request, &record, earlier)?;
+    firewall_check::require_same_verdicts_on_bridge_and_nic(request, &record, earlier)?;
     let confirm = probe_gateways_before_move(ctx, request, &record, &facts)?;
     let confirmed = confirm.iter().flat_map(|(questions, _)| questions);
     let confirmed = confirmed.map(|question| question.neighbour).collect();
-    let steps = plan_add(&record, &facts, confirm);
-    install_resource(ctx, netlink, earlier, &record, &steps)?;
+    let steps = plan_enslave_nic(&record, &facts, confirm);
+    install_port_route_or_tunnel(ctx, netlink, earlier, &record, &steps)?;
     Ok(PortAddOutcome {
         made: true,
         moved: record.moved,
@@ -170,13 +174,13 @@ fn recover_and_reuse_existing(
     let Some(record) = find_record(ctx, &request.bridge, &request.nic)? else {
         return Ok(None);
     };
-    let Some(record) =
-        lifecycle::recover_after_crash(ctx, netlink, &record)?.into_remaining_record()
+    let Some(record) = lifecycle::finish_or_undo_interrupted_record(ctx, netlink, &record)?
+        .into_remaining_record()
     else {
         return Ok(None);
     };
     let facts = preconditions::read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)?;
-    check_matches_request(&record, request, &facts)?;
+    check_existing_port_matches_request(&record, request, &facts)?;
 
     // A command makes a topology's port permanent.
     if record.topology.is_some() && ctx.origin.topology_name().is_none() {
@@ -193,7 +197,7 @@ fn recover_and_reuse_existing(
 }
 
 /// Refuses a record that differs from the request or from the kernel.
-fn check_matches_request(
+fn check_existing_port_matches_request(
     record: &NicPortRecord,
     request: &NicPortAddRequest,
     facts: &BridgeAndNicSnapshot,
@@ -218,7 +222,7 @@ fn check_matches_request(
     }
 }
 
-fn plan_add(
+fn plan_enslave_nic(
     record: &NicPortRecord,
     facts: &BridgeAndNicSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
@@ -279,7 +283,7 @@ fn probe_gateways_before_move(
     }
     let end = Instant::now() + GATEWAY_PROBE_TIMEOUT.min(Duration::from_secs(seconds.into()));
     let by = arp_probe::ProbeSourceInterface::new(nic.index, mac);
-    let answers = arp_probe::query_neighbours(by, &questions, end, &ctx.interrupt)?;
+    let answers = arp_probe::probe_neighbours_by_arp_or_ndp(by, &questions, end, &ctx.interrupt)?;
     process::close_sockets_in_background(answers.spent);
     for question in &questions {
         let gateway = question.neighbour;
@@ -304,10 +308,15 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
         if let Some(record) = &earlier
             && lifecycle::is_record_active_in_this_boot(ctx, record)?
         {
-            return check_matches_request(record, request, &facts).map(|()| Vec::new());
+            return check_existing_port_matches_request(record, request, &facts)
+                .map(|()| Vec::new());
         }
         let record = preconditions::build_port_record(ctx, request, &facts, false)?;
-        firewall_check::require_same_verdicts(request, &record, earlier.as_ref())?;
+        firewall_check::require_same_verdicts_on_bridge_and_nic(
+            request,
+            &record,
+            earlier.as_ref(),
+        )?;
         if earlier.is_none() {
             host_link::free_stale_claims_and_check_link_ips(
                 ctx,
@@ -315,13 +324,13 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
                 HostLinkIpAssignmentStage::Planned,
             )?;
         }
-        if let Some(advice) = network_managers::build_port_advice(&record, &facts) {
+        if let Some(advice) = network_managers::build_manager_reconfig_advice(&record, &facts) {
             ctx.warn(advice.to_string());
         }
         let confirm = record.moved.as_ref().zip(request.confirm);
         let confirm = confirm
             .map(|(moved, seconds)| (preconditions::build_gateway_probes(moved, &facts), seconds));
-        Ok(plan_add(
+        Ok(plan_enslave_nic(
             &record,
             &facts,
             confirm.filter(|(asked, _)| !asked.is_empty()),
@@ -352,7 +361,7 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
             Some(record) => {
                 check_addresses_can_move_back(ctx, &record)?;
                 ctx.interrupt.fail_if_interrupted()?;
-                lifecycle::remove_resource(ctx, &mut netlink, &record)?;
+                lifecycle::remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
                 true
             }
         };
@@ -363,9 +372,9 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
 
 /// Drops a port from its bridge's recorded options. Returns whether it was listed.
 fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
-    super::recorded_vlans::remove_port(ctx, bridge, nic)?;
+    super::recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge, nic)?;
     let mut was_one = false;
-    bridge_record::update_options(ctx, bridge, |made| {
+    bridge_record::update_recorded_options(ctx, bridge, |made| {
         was_one = made.ports.contains(nic);
         made.ports.retain(|port| port != nic);
     })?;
@@ -407,7 +416,7 @@ fn plan_nic_restore(
     facts: &BridgeAndNicSnapshot,
     leave: bool,
 ) -> Vec<Step> {
-    let mut steps = restore_nic_steps(record, facts, leave);
+    let mut steps = move_ip_config_back_to_nic_steps(record, facts, leave);
     let Some(moved) = &record.moved else {
         return steps;
     };
@@ -459,7 +468,7 @@ fn plan_unrecorded_port_removal(
 
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalRecord>> {
     let found = linux_bridge::require_bridge(ctx, name)?;
-    let mut records = list_records(ctx, name)?;
+    let mut records = list_nic_port_records_of_bridge(ctx, name)?;
     let ports = found.ports.into_iter().map(|link| {
         let own = records
             .iter()
@@ -477,7 +486,10 @@ fn find_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<Ni
         .get_record(&keys::bridge_port_key(&ctx.host, bridge, nic))
 }
 
-pub fn list_records(ctx: &Context, bridge: &IfName) -> Result<Vec<NicPortRecord>> {
+pub fn list_nic_port_records_of_bridge(
+    ctx: &Context,
+    bridge: &IfName,
+) -> Result<Vec<NicPortRecord>> {
     let all = ctx
         .registry()?
         .list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
@@ -486,14 +498,14 @@ pub fn list_records(ctx: &Context, bridge: &IfName) -> Result<Vec<NicPortRecord>
 
 /// Whether a port has given the bridge its addresses, and with them its MAC and MTU.
 pub(crate) fn bridge_has_nic_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
-    Ok(list_records(ctx, bridge)?
+    Ok(list_nic_port_records_of_bridge(ctx, bridge)?
         .iter()
         .any(|port| port.moved.is_some()))
 }
 
 /// Refuses to remove a bridge that holds a port's addresses, which would be lost with it.
 pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let all = list_records(ctx, bridge)?;
+    let all = list_nic_port_records_of_bridge(ctx, bridge)?;
     match all.iter().find(|record| record.moved.is_some()) {
         None => Ok(()),
         Some(NicPortRecord { nic, .. }) => Err(Error::conflict(format!(
@@ -505,9 +517,9 @@ pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> 
     }
 }
 
-pub fn delete_records_of_bridge(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub fn delete_nic_port_records_of_bridge(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
-    let all = list_records(ctx, bridge)?;
+    let all = list_nic_port_records_of_bridge(ctx, bridge)?;
     all.iter()
         .try_for_each(|record| registry.delete_record(record))
 }

@@ -85,7 +85,7 @@ pub(super) fn check_removal_keeps_host_online(
 }
 
 /// What the user has to change so that the host's network manager and this port agree.
-pub(super) fn build_port_advice(
+pub(super) fn build_manager_reconfig_advice(
     record: &NicPortRecord,
     facts: &BridgeAndNicSnapshot,
 ) -> Option<NetworkManagerAdvice> {

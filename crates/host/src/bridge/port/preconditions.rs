@@ -73,13 +73,16 @@ pub fn build_port_record(
         let name = master.ok().flatten().map_or("?".into(), |link| link.name);
         return Err(
             Error::conflict(format!("`{}` is a port of `{name}` already", nic.name)).with_hint(
-                format!("take it out first: {}", port_removal_hint(ctx, &nic.name)),
+                format!(
+                    "take it out first: {}",
+                    format_port_removal_command(ctx, &nic.name)
+                ),
             ),
         );
     }
     reject_port_of_other_bridge(ctx, request)?;
     let moved = match request.take {
-        true => Some(build_moved_config(
+        true => Some(collect_nic_ip_config_to_move(
             ctx, request, facts, bridge, nic, is_repair,
         )?),
         false => {
@@ -123,13 +126,13 @@ fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Re
 
 /// The command that takes an interface out of its bridge. netpipe's bridges may hold the
 /// interface's addresses, which only netpipe moves back.
-pub fn port_removal_hint(ctx: &Context, nic: &str) -> String {
+pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
     let bridge = || {
         let mut netlink = ctx.open_host_netlink().ok()?;
         let port = link::find(&mut netlink, nic).ok()??;
         let bridge = link::get_by_index(&mut netlink, port.master?).ok()??;
         let name: IfName = bridge.name.parse().ok()?;
-        let records = super::list_records(ctx, &name).ok()?;
+        let records = super::list_nic_port_records_of_bridge(ctx, &name).ok()?;
         let is_recorded = records.iter().any(|record| record.nic.as_str() == nic);
         (is_recorded || linux_bridge::is_created_by_netpipe(&bridge)).then_some(name)
     };
@@ -205,7 +208,7 @@ fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAdd
         .with_hint(format!("remove one: ip address del {ip} dev {name}"))
 }
 
-fn build_moved_config(
+fn collect_nic_ip_config_to_move(
     ctx: &Context,
     request: &NicPortAddRequest,
     facts: &BridgeAndNicSnapshot,
@@ -302,7 +305,7 @@ fn check_can_move_addresses(
             "turn it off: ip link set {name} type bridge stp_state 0"
         )));
     }
-    let holds = super::list_records(ctx, name)?
+    let holds = super::list_nic_port_records_of_bridge(ctx, name)?
         .into_iter()
         .find(|other| other.nic != request.nic && other.moved.is_some());
     match holds {

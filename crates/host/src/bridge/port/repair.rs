@@ -1,10 +1,10 @@
 //! Compares, repairs and prunes a port.
 
 use super::{
-    NicPortAddRequest, enslave_nic_and_write_record, network_managers, plan_add, plan_nic_restore,
-    preconditions,
+    NicPortAddRequest, enslave_nic_and_write_record, network_managers, plan_enslave_nic,
+    plan_nic_restore, preconditions,
 };
-use crate::bridge::recorded_vlans::apply_and_check_loops;
+use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
 use netpipe_base::{Error, Result};
 use netpipe_context::undo::run_steps_or_roll_back;
@@ -34,7 +34,7 @@ fn reenslave_nic_and_move_addresses(
     let record = next.as_ref().unwrap_or(record);
     match add_nic_to_bridge_steps(record, facts, None).is_empty() {
         true => Ok(()),
-        false => run_steps_or_roll_back(ctx, netlink, &plan_add(record, facts, None)),
+        false => run_steps_or_roll_back(ctx, netlink, &plan_enslave_nic(record, facts, None)),
     }
 }
 
@@ -66,7 +66,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
         executor: &mut Executor<'_>,
         is_new: bool,
     ) -> Result<()> {
-        apply_and_check_loops(ctx, executor, &self.bridge, is_new)
+        apply_port_vlans_and_probe_for_loop(ctx, executor, &self.bridge, is_new)
     }
 
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {

@@ -46,17 +46,17 @@ impl JsonGateway {
         request: http::Request<Body>,
     ) -> RouterHttpResponse {
         let Some(call) = routes::http_path_to_grpc_method(request.uri().path()) else {
-            return error_response(&Status::not_found("Not Found"));
+            return grpc_status_to_json_response(&Status::not_found("Not Found"));
         };
         if request.method() != http::Method::POST {
-            return error_response(&Status::unimplemented("Method Not Allowed"));
+            return grpc_status_to_json_response(&Status::unimplemented("Method Not Allowed"));
         }
         let Some(method) = self.find_method(call) else {
-            return error_response(&Status::not_found("Not Found"));
+            return grpc_status_to_json_response(&Status::not_found("Not Found"));
         };
-        match forward_to_grpc(service, longest, call, &method, request).await {
+        match call_grpc_with_json_request(service, longest, call, &method, request).await {
             Ok(answer) => answer,
-            Err(status) => error_response(&status),
+            Err(status) => grpc_status_to_json_response(&status),
         }
     }
 
@@ -88,7 +88,7 @@ impl<S> InProcessGrpcService for S where
 {
 }
 
-async fn forward_to_grpc<S: InProcessGrpcService>(
+async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     service: &S,
     longest: usize,
     call: &'static str,
@@ -171,7 +171,7 @@ struct JsonErrorBody<'a> {
     message: &'a str,
 }
 
-fn error_response(status: &Status) -> RouterHttpResponse {
+fn grpc_status_to_json_response(status: &Status) -> RouterHttpResponse {
     let body = serde_json::to_string(&JsonErrorBody {
         error: status.message(),
         code: status.code() as i32,

@@ -174,7 +174,7 @@ impl WatchResponseStream {
             (id, Arc::clone(&watcher.wanted), watcher.next)
         };
         let read = self.services.node.state_machine().with_reader(|reader| {
-            let past = read_history_batch(reader, &wanted, from)?;
+            let past = read_past_events_batch(reader, &wanted, from)?;
             let mut state = self.shared.lock_state();
             if let Some(watcher) = state.watchers.get_mut(&id) {
                 watcher.next = past.next;
@@ -308,7 +308,7 @@ struct HistoryBatch {
 }
 
 /// Reads the past from a revision on, as much as goes into one answer.
-fn read_history_batch(
+fn read_past_events_batch(
     reader: &MvccReader<'_>,
     wanted: &WatchSpec,
     from: Revision,

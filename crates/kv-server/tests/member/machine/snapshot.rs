@@ -4,7 +4,7 @@ use netpipe_kv_server::TypeConfig;
 use netpipe_kv_server::state_machine::{
     AppliedLogIdAndMembership, StateMachine, restore_from_snapshot,
 };
-use netpipe_store::bolt::{BoltReader, verify_checksum};
+use netpipe_store::bolt::{BoltReader, verify_snapshot_sha256_if_present};
 use openraft::alias::SnapshotMetaOf;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine as _};
 
@@ -119,7 +119,7 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
     assert_eq!(bytes.len() % 512, 32, "etcdctl looks for that");
     let file = there.path().join("saved");
     std::fs::write(&file, &bytes).unwrap();
-    assert!(verify_checksum(&file).unwrap());
+    assert!(verify_snapshot_sha256_if_present(&file).unwrap());
     let position = AppliedLogIdAndMembership {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
         ..AppliedLogIdAndMembership::default()
@@ -142,7 +142,7 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
         let mut bad = bytes.clone();
         bad[at] ^= 1;
         std::fs::write(&file, bad).unwrap();
-        let error = verify_checksum(&file).unwrap_err();
+        let error = verify_snapshot_sha256_if_present(&file).unwrap_err();
         assert!(error.to_string().contains("sum"), "{error}");
     }
     // A reader that ignores the checksum gets an error or a state, but nothing worse.

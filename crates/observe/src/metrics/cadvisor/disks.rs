@@ -92,7 +92,7 @@ fn millis_to_cadvisor_seconds(milliseconds: u64) -> f64 {
     milliseconds as f64 / 1e9
 }
 
-pub(super) fn append_metrics(
+pub(super) fn append_space_and_io_metrics(
     host: Option<&HostStats>,
     all: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,

@@ -245,7 +245,7 @@ pub(super) fn append_metrics(
     }
     append_cpu_metrics(&all, text);
     append_page_fault_metrics(&all, text);
-    disks::append_metrics(stats.host.as_ref(), &all, text);
+    disks::append_space_and_io_metrics(stats.host.as_ref(), &all, text);
     append_network_metrics(&all, text);
     if let Some(host) = &stats.host {
         append_machine_metrics(host, text);

@@ -107,7 +107,7 @@ pub fn docker_address_to_keep(
 }
 
 /// Replaces the addresses that Docker has put on a link with those of the record, also in the container's /etc/hosts.
-pub fn replace_docker_addresses(
+pub fn replace_docker_ips_with_recorded(
     ctx: &Context,
     record: &AttachmentRecord,
     sandbox: &Path,

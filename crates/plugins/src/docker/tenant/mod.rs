@@ -17,7 +17,7 @@ use netpipe_registry::docker::{
     DockerNetworkRecord, PLACEHOLDER_NETWORK_NAME, TenantNetworkDeclaration,
 };
 use netpipe_spec::{
-    AccessLists, AddressRange, NetworkName, NetworkSpec, TenantName, escape_truncated,
+    AccessLists, AddressRange, NetworkName, NetworkSpec, TenantName, escape_and_truncate,
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{self, docker_declared};
@@ -29,7 +29,7 @@ pub(super) fn handle_create_network(
 ) -> Result<()> {
     let begun = driver.pending.expire_and_count();
     let created = driver.run_with_store(|ctx| {
-        let wanted = network::parse_options(ctx, request)?;
+        let wanted = network::parse_create_network_options(ctx, request)?;
         let tenant = wanted.tenant.clone();
         let tenant = tenant.ok_or_else(|| Error::usage("the option `tenant` has no value"))?;
         // Earlier versions make no `GwAllocCheck`, and no call between the move of a link and the container's start.
@@ -60,7 +60,7 @@ pub(super) fn handle_create_network(
             .concat(),
             ..request.build_base_record(ctx, wanted)
         };
-        records::write_network(ctx, &network)
+        records::write_network_record(ctx, &network)
     });
     driver.pending.mark_creation_finished();
     created
@@ -119,7 +119,7 @@ fn reject_host_subnet_overlap(ctx: &Context, subnets: &[IpNetwork]) -> Result<()
     builtin_driver_options::find_host_subnet_overlap(ctx, subnets)?.map_or(
         Ok(()),
         |(subnet, link)| {
-            let link = escape_truncated(&link.name);
+            let link = escape_and_truncate(&link.name);
             let why = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
             Err(Error::conflict(why).with_hint("specify another subnet, or none"))
         },
@@ -170,14 +170,14 @@ fn update_docker_network_record(
 ) -> Result<DockerNetworkRecord> {
     // The network may be in removal, and its record must then not return.
     let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
-    let mut network = records::load_network(ctx, id)?;
+    let mut network = records::load_network_record(ctx, id)?;
     change(&mut network);
-    records::write_network(ctx, &network).map(|()| network)
+    records::write_network_record(ctx, &network).map(|()| network)
 }
 
 /// Compares the records with Docker's list: new networks join their tenants, and those whose `DeleteNetwork` never
 /// arrived are removed. Returns the networks that cannot join.
-pub fn sync_networks_with_docker(ctx: &Context) -> Result<Vec<UnrepairedProblemReport>> {
+pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<UnrepairedProblemReport>> {
     let mut refused = Vec::new();
     // Read the records first, since Docker lists a network before its record has a name.
     let mut recorded = ctx.registry()?.docker_networks()?;
@@ -197,7 +197,7 @@ pub fn sync_networks_with_docker(ctx: &Context) -> Result<Vec<UnrepairedProblemR
             (Some(found), None) => {
                 // Docker shows the same error at each start of a container.
                 if let Err(error) = create_or_join_network(ctx, &mut network) {
-                    let name = escape_truncated(&found.name);
+                    let name = escape_and_truncate(&found.name);
                     let why = format!("no container can start on the Docker network `{name}`");
                     let hint = format!("run `docker network rm {name}`, and correct its options");
                     let detail = crate::format_error_line(&error.with_prefix(&why));

@@ -1,6 +1,6 @@
 //! A container's labels mean requests of `attach`, or are refused in plain words.
 
-use super::{ATTACH_LABEL, OciHookLabels, parse_attach_line};
+use super::{ATTACH_LABEL, OciHookLabels, parse_label_as_attach_args};
 use netpipe_fuzz::assert_error_printable;
 
 #[test]
@@ -24,12 +24,12 @@ fn labels_parse_or_give_printable_error() {
                 all[ATTACH_LABEL].lines().nth(number - 1).unwrap().trim(),
                 line
             );
-            if let Ok(args) = parse_attach_line(line).inspect_err(assert_error_printable) {
+            if let Ok(args) = parse_label_as_attach_args(line).inspect_err(assert_error_printable) {
                 // Quotes change nothing.
                 let words = shlex::split(line).unwrap();
                 let quoted = words.iter().map(|word| word.replace('\'', "'\\''"));
                 let quoted: Vec<_> = quoted.map(|word| format!("'{word}'")).collect();
-                let again = parse_attach_line(&quoted.join(" ")).unwrap();
+                let again = parse_label_as_attach_args(&quoted.join(" ")).unwrap();
                 assert_eq!(format!("{again:?}"), format!("{args:?}"));
             }
         }

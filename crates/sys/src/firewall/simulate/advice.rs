@@ -8,7 +8,7 @@ use super::chain_walk::{DropCause, DropLocation};
 use super::flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow};
 use crate::firewall::FirewallBackend;
 use crate::firewall::base_chains::BaseChain;
-use netpipe_spec::escape_truncated;
+use netpipe_spec::escape_and_truncate;
 
 /// What nftables.service loads on Debian and Arch, and on Fedora.
 const NFTABLES_CONFIG_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
@@ -77,8 +77,8 @@ impl FirewallBlockerAdvice {
         let is_command = base.family_name() != "bridge";
         let (who, fix) = if !is_command {
             let (chain, table, bridge) = (
-                escape_truncated(chain),
-                escape_truncated(&table),
+                escape_and_truncate(chain),
+                escape_and_truncate(&table),
                 &flow.input,
             );
             (
@@ -91,33 +91,34 @@ impl FirewallBlockerAdvice {
         } else if base.table == "firewalld" {
             (
                 format!("firewalld (chain `{}`)", base.name),
-                format_firewalld_fix(flow, entered, chain),
+                format_firewalld_allow_command(flow, entered, chain),
             )
         } else if is_ufw {
             (
                 format!("ufw (chain `{}`)", base.name),
-                format_ufw_fix(flow, is_ufws(chain)),
+                format_ufw_allow_command(flow, is_ufws(chain)),
             )
         } else {
             let (legacy, fix) = match backend {
-                FirewallBackend::Legacy => {
-                    ("the legacy ", format_iptables_fix(flow, "-legacy", at))
-                }
+                FirewallBackend::Legacy => (
+                    "the legacy ",
+                    format_iptables_allow_command(flow, "-legacy", at),
+                ),
                 FirewallBackend::Nft if base.is_iptables_filter_chain() => {
-                    ("", format_iptables_fix(flow, "", at))
+                    ("", format_iptables_allow_command(flow, "", at))
                 }
                 FirewallBackend::Nft => (
                     "",
-                    format_nft_fix(
+                    format_nft_allow_command(
                         flow,
                         &table,
                         at,
                         cause,
-                        find_config_defining_chain(&table, at.0),
+                        find_nftables_conf_with_chain(&table, at.0),
                     ),
                 ),
             };
-            let (chain, table) = (escape_truncated(chain), escape_truncated(&table));
+            let (chain, table) = (escape_and_truncate(chain), escape_and_truncate(&table));
             (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
         };
         let how = if cause == DropCause::Policy {
@@ -149,7 +150,7 @@ impl FirewallBlockerAdvice {
             detail: format!(
                 "a rule in chain `{}` guards the ports of Docker's bridges, but not a tenant's port \
                  {port}/{protocol} in {family}: the host sees neither the container's address nor its port",
-                escape_truncated(chain)
+                escape_and_truncate(chain)
             ),
             fix: format!(
                 "repeat the rule with `-o npr+ -p {protocol} -m conntrack --ctdir ORIGINAL \
@@ -165,7 +166,7 @@ impl FirewallBlockerAdvice {
             cause: DropCause::Docker,
             detail: format!(
                 "Docker keeps its networks apart: chain `{}` of table `{DOCKER_NFT_TABLE}` drops {}",
-                escape_truncated(chain),
+                escape_and_truncate(chain),
                 flow.what
             ),
             fix: "connect both to one network with `docker network connect`, or publish the port"
@@ -219,7 +220,7 @@ fn format_match_conditions(
     all.concat()
 }
 
-fn format_ufw_fix(flow: &SimulatedFlow, is_denied: bool) -> String {
+fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
     let route = if flow.hook == FilterHook::Forward {
         " route"
     } else {
@@ -256,7 +257,7 @@ fn format_ufw_fix(flow: &SimulatedFlow, is_denied: bool) -> String {
     }
 }
 
-fn format_iptables_fix(
+fn format_iptables_allow_command(
     flow: &SimulatedFlow,
     flavour: &str,
     (chain, behind): (&str, usize),
@@ -287,7 +288,7 @@ fn format_iptables_fix(
 
 /// The file of nftables.service, if it defines the chain. A rule for another chain would keep the
 /// whole file from loading.
-fn find_config_defining_chain(table: &str, chain: &str) -> Option<&'static str> {
+fn find_nftables_conf_with_chain(table: &str, chain: &str) -> Option<&'static str> {
     let has = |file: &&str| {
         fs::read_to_string(file).is_ok_and(|it| script_defines_chain(&it, table, chain))
     };
@@ -320,7 +321,7 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
 }
 
 /// The rule is added to the kernel too, for a reload would flush the rules of the engines.
-fn format_nft_fix(
+fn format_nft_allow_command(
     flow: &SimulatedFlow,
     table: &str,
     (chain, behind): (&str, usize),
@@ -367,7 +368,7 @@ fn find_firewalld_zone(entered: &[String]) -> Option<&str> {
     })
 }
 
-fn format_firewalld_fix(flow: &SimulatedFlow, entered: &[String], chain: &str) -> String {
+fn format_firewalld_allow_command(flow: &SimulatedFlow, entered: &[String], chain: &str) -> String {
     const FIREWALL_CMD_PERMANENT: &str = "firewall-cmd --permanent";
     let is_denied = chain.ends_with("_deny");
     let zone = find_firewalld_zone(entered).map(|zone| format!(" --zone={}", shell_quote(zone)));
@@ -454,12 +455,12 @@ mod tests {
         let (from, to) = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
         let flow = SimulatedFlow::new_to_host(String::new(), "br$0", from, to, FlowProtocol::Dns);
         assert_eq!(
-            format_ufw_fix(&flow, false),
+            format_ufw_allow_command(&flow, false),
             "ufw allow in on 'br$0' to 10.0.0.1 port 53"
         );
         let entered = ["filter_IN_policy_a_allow", "filter_IN_my_lan_allow"].map(String::from);
         assert_eq!(
-            format_firewalld_fix(&flow, &entered, "filter_INPUT"),
+            format_firewalld_allow_command(&flow, &entered, "filter_INPUT"),
             "firewall-cmd --permanent --zone=my_lan --add-rich-rule='rule family=ipv4 destination \
              address=10.0.0.1 service name=dns accept' && firewall-cmd --reload \
              # this opens it on every interface of the zone"
@@ -467,7 +468,7 @@ mod tests {
         let rule = "insert rule inet f in iifname \"br$0\" ip daddr 10.0.0.1 \
                     meta l4proto { tcp, udp } th dport 53 accept";
         assert_eq!(
-            format_nft_fix(&flow, "inet f", ("in", 0), DropCause::Policy, Some("/f")),
+            format_nft_allow_command(&flow, "inet f", ("in", 0), DropCause::Policy, Some("/f")),
             format!("nft '{rule}' && sed -i '$a {rule}' /f")
         );
     }

@@ -218,7 +218,8 @@ impl FirewallSimulator {
                     },
                 )?),
             };
-            let mut sets = |set: &str, key: &[Option<u8>]| lookup_set_element(nft, base, set, key);
+            let mut sets =
+                |set: &str, key: &[Option<u8>]| lookup_key_in_kernel_set(nft, base, set, key);
             let sees_ports = base.family_name() == "bridge";
             let mut meet = |rule: &[u8]| nft_rule::evaluate_rule(rule, flow, sees_ports, &mut sets);
             let all = rules
@@ -288,7 +289,7 @@ fn is_dropped_by_policy(base: &BaseChain, flow: &SimulatedFlow) -> bool {
 }
 
 /// The kernel does the search, since a set may hold ranges, or a million addresses.
-fn lookup_set_element(
+fn lookup_key_in_kernel_set(
     nft: &mut NftBackend,
     base: &BaseChain,
     set: &str,

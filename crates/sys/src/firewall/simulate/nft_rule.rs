@@ -67,11 +67,18 @@ pub(super) fn evaluate_rule(
         match element.find_str(NFTA_EXPR_NAME)? {
             "counter" | "log" => {}
             "meta" => {
-                registers.set_register(data.find_be32(1), evaluate_meta(data, flow, sees_ports));
+                registers.set_register(
+                    data.find_be32(1),
+                    simulate_meta_load(data, flow, sees_ports),
+                );
             }
-            "payload" => registers.set_register(data.find_be32(1), evaluate_payload(data, flow)),
-            "ct" => registers.set_register(data.find_be32(1), evaluate_ct(data, flow)),
-            "fib" => registers.set_register(data.find_be32(1), evaluate_fib(data, flow)),
+            "payload" => {
+                registers.set_register(data.find_be32(1), simulate_payload_load(data, flow));
+            }
+            "ct" => registers.set_register(data.find_be32(1), simulate_ct_load(data, flow)),
+            "fib" => {
+                registers.set_register(data.find_be32(1), simulate_fib_addrtype_load(data, flow));
+            }
             "bitwise" => {
                 registers.set_register(data.find_be32(2), registers.evaluate_bitwise(data));
             }
@@ -272,7 +279,7 @@ fn flow_ether_type(flow: &SimulatedFlow) -> [u8; 2] {
     }
 }
 
-fn evaluate_meta(
+fn simulate_meta_load(
     data: AttributeReader<'_>,
     flow: &SimulatedFlow,
     sees_ports: bool,
@@ -314,7 +321,10 @@ fn evaluate_meta(
     })
 }
 
-fn evaluate_payload(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
+fn simulate_payload_load(
+    data: AttributeReader<'_>,
+    flow: &SimulatedFlow,
+) -> Option<PartlyKnownBytes> {
     let mut header: PartlyKnownBytes = vec![None; 40];
     let mut put = |at: usize, bytes: &[u8]| {
         header[at..at + bytes.len()].copy_from_slice(&wrap_each_byte_as_known(bytes));
@@ -353,7 +363,7 @@ fn evaluate_payload(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<P
     Some(rest.get(..data.find_be32(4)? as usize)?.to_vec())
 }
 
-fn evaluate_ct(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
+fn simulate_ct_load(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
     match data.find_be32(2)?.cast_signed() {
         libc::NFT_CT_STATE => Some(wrap_each_byte_as_known(
             &u32::from(flow.conntrack_state().0).to_ne_bytes(),
@@ -368,7 +378,10 @@ fn evaluate_ct(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<Partly
     }
 }
 
-fn evaluate_fib(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
+fn simulate_fib_addrtype_load(
+    data: AttributeReader<'_>,
+    flow: &SimulatedFlow,
+) -> Option<PartlyKnownBytes> {
     const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
     const NFTA_FIB_F_DADDR: u32 = 2;
     let is_kind =

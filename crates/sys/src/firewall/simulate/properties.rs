@@ -159,9 +159,11 @@ fn nft_and_legacy_rules_evaluate_alike() {
             accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
             None
         );
-        let listed =
-            iptables_legacy::parse_filter_table(flow.family(), &format!("-A FORWARD {words}"))
-                .listed;
+        let listed = iptables_legacy::parse_forward_policy_and_rules(
+            flow.family(),
+            &format!("-A FORWARD {words}"),
+        )
+        .listed;
         let other = foreign_rules::parse_rule_if_it_may_block(AttributeReader(&rule));
         assert_eq!(other.is_some(), !listed.is_empty(), "{words}");
     });
@@ -210,7 +212,7 @@ fn gen_own_rule(
         };
     let mut rule = AttributeWriter::default();
     rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
-    accept_rule_codec::encode_rule(&mut rule, &subject);
+    accept_rule_codec::encode_nft_accept_rule(&mut rule, &subject);
     let mark = subject.owner_comment();
     let words = format!("{condition} -m comment --comment \"{mark}\" -j ACCEPT");
     (flow, subject, rule.0, words)
@@ -227,9 +229,11 @@ fn own_rules_accept_and_are_recognised() {
             let met = met.map(|met| (met.verdict, met.is_certain));
             assert_eq!(met, Some((NftVerdict::Accept, true)), "{words}");
         }
-        let listed =
-            iptables_legacy::parse_filter_table(flow.family(), &format!("-A FORWARD {words}"))
-                .listed;
+        let listed = iptables_legacy::parse_forward_policy_and_rules(
+            flow.family(),
+            &format!("-A FORWARD {words}"),
+        )
+        .listed;
         assert!(
             foreign_rules::is_own_rule_after_blockers(&listed, &subject),
             "{words}"
@@ -326,7 +330,7 @@ fn legacy_rule_is_own_only_with_owner_comment() {
     let flows = sample_flows();
     netpipe_fuzz::fuzz_bytes(500, &samples, &|listing| {
         let listing = String::from_utf8_lossy(listing);
-        let listed = iptables_legacy::parse_filter_table(IpFamily::V4, &listing).listed;
+        let listed = iptables_legacy::parse_forward_policy_and_rules(IpFamily::V4, &listing).listed;
         assert!(listed.len() <= listing.matches("-A ").count());
         for rule in listed {
             if let ForwardChainEntry::Own { subject, .. } = rule {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
 use super::{NfHook, NftChain, NftFamily};
-use crate::firewall::accept_rule_codec::encode_comment;
+use crate::firewall::accept_rule_codec::encode_userdata_comment;
 use crate::firewall::nfnetlink::{self, NfnetlinkSocket};
 use crate::firewall::nft_expr::NftExpr;
 use crate::firewall::set::{NftSet, SetElement};
@@ -44,7 +44,7 @@ impl<'a> TableBatch<'a> {
     pub(super) fn add_table(&mut self, owner: Option<&str>) {
         let flags = NLM_F_CREATE | NLM_F_EXCL;
         self.push_request(NFT_MSG_NEWTABLE, flags, |body| match owner {
-            Some(owner) => body.put(NFTA_TABLE_USERDATA, &encode_comment(owner)),
+            Some(owner) => body.put(NFTA_TABLE_USERDATA, &encode_userdata_comment(owner)),
             None => body.put_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER),
         });
     }
@@ -144,7 +144,7 @@ impl<'a> TableBatch<'a> {
                 terms.iter().for_each(|term| term.encode(list));
             });
             if let Some(remark) = remark {
-                body.put(NFTA_RULE_USERDATA, &encode_comment(remark));
+                body.put(NFTA_RULE_USERDATA, &encode_userdata_comment(remark));
             }
         });
     }
@@ -155,7 +155,7 @@ impl<'a> TableBatch<'a> {
         flags: u16,
         rest: impl FnOnce(&mut AttributeWriter),
     ) {
-        let request = nfnetlink::build_change_request(kind, flags, self.layer as u8, |body| {
+        let request = nfnetlink::build_acked_nft_request(kind, flags, self.layer as u8, |body| {
             body.put_str(NFTA_TABLE, self.table);
             rest(body);
         });

@@ -68,7 +68,7 @@ pub struct NftTablePatch {
     /// The sets of ranges that are emptied first. The kernel refuses bounds that overlap, even for a moment.
     pub(super) refilled: BTreeSet<String>,
     pub edit: SetElementChanges,
-    /// The mark of the connections that the table [allows from now on](super::build_connmark_cache_rules).
+    /// The mark of the connections that the table [allows from now on](super::build_skip_if_allowed_nft_rules).
     pub(super) generation: u32,
 }
 

@@ -5,7 +5,7 @@
 //! in the rules and not in a set: a packet passes the rules of one moment, but may meet the elements of a later one.
 
 use super::{DesiredChainsAndElements, NftRule, NftTable, NftTablePatch, NftTableSnapshot};
-use crate::firewall::accept_rule_codec::parse_comment;
+use crate::firewall::accept_rule_codec::parse_userdata_comment;
 use crate::firewall::nfnetlink::NfnetlinkSocket;
 use crate::firewall::nft_expr::ConntrackExpr::{Answered, HasBits, HasMark, SetMark};
 use crate::firewall::nft_expr::NftExpr;
@@ -20,7 +20,7 @@ const RESERVED_CONNMARK_BITS: u32 = 0xf000_0000;
 
 /// The rules of the base chain, which belong in the table's layout. The chain `judge` returns for a connection that
 /// is allowed for all its packets that match `only`. It gives a verdict to any other packet.
-pub fn build_connmark_cache_rules(judge: &'static str, only: NftExpr) -> Vec<NftRule> {
+pub fn build_skip_if_allowed_nft_rules(judge: &'static str, only: NftExpr) -> Vec<NftRule> {
     // A connection that a helper has expected starts with the mark of the connection that announced it.
     let [is_allowed, is_answered, is_taken, allow] = [
         HasMark(GENERATION_FLAG_BIT),
@@ -112,7 +112,7 @@ impl NftTable {
         let found = nf
             .table_reader(self.layer as u8, self.name)
             .list_rules(chain, &|it| {
-                let comment = it.find(NFTA_RULE_USERDATA).and_then(parse_comment);
+                let comment = it.find(NFTA_RULE_USERDATA).and_then(parse_userdata_comment);
                 (comment? == wanted[0]).then_some(())
             });
         Ok(!found?.is_empty())

@@ -120,7 +120,7 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
                     data.put(NFTA_MATCH_INFO, &range);
                 });
             };
-            nfnetlink::build_change_request(NFT_MSG_NEWRULE, NLM_F_CREATE, NFPROTO_IPV4, |it| {
+            nfnetlink::build_acked_nft_request(NFT_MSG_NEWRULE, NLM_F_CREATE, NFPROTO_IPV4, |it| {
                 it.put_str(NFTA_TABLE, "nat");
                 it.put_str(NFTA_RULE_CHAIN, chain);
                 it.put_nested(NFTA_RULE_EXPRESSIONS, expressions);
@@ -222,7 +222,7 @@ fn build_snat_target(port: u16) -> XtTarget {
 }
 
 fn build_new_or_del_table_request(kind: u16, family: u8, name: &str) -> NetlinkRequest {
-    nfnetlink::build_change_request(kind, 0, family, |body| body.put_str(NFTA_TABLE, name))
+    nfnetlink::build_acked_nft_request(kind, 0, family, |body| body.put_str(NFTA_TABLE, name))
 }
 
 fn has_inet_table_named(nf: &mut NfnetlinkSocket, name: &str) -> KernelResult<bool> {

@@ -31,7 +31,7 @@ use super::uapi::*;
 use crate::netlink::attribute::AttributeWriter;
 
 pub use compare::{DesiredChainsAndElements, NftTableDiff, NftTablePatch};
-pub use connmark_cache::build_connmark_cache_rules;
+pub use connmark_cache::build_skip_if_allowed_nft_rules;
 pub use expiring_elements::ExpiringSetElement;
 pub use port_ingress::PortIngressTable;
 pub use read::{NftTableSnapshot, OpenNftTable};
@@ -58,12 +58,12 @@ pub enum NftFamily {
 
 impl fmt::Display for NftFamily {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(family_name(*self as u8))
+        f.write_str(nfproto_to_nft_family_name(*self as u8))
     }
 }
 
 /// nft's word for one of `NFPROTO_*`.
-pub(super) fn family_name(family: u8) -> &'static str {
+pub(super) fn nfproto_to_nft_family_name(family: u8) -> &'static str {
     match family {
         NFPROTO_INET => "inet",
         NFPROTO_IPV4 => "ip",
@@ -135,7 +135,7 @@ pub struct NftTable {
     /// The table's comment.
     pub owner: String,
     /// Whether the table is too large to be replaced at each change. Then this value is only its layout: the sets,
-    /// and the base chains, which have no rules but those of [`build_connmark_cache_rules`].
+    /// and the base chains, which have no rules but those of [`build_skip_if_allowed_nft_rules`].
     /// [`DesiredChainsAndElements`] have all rules.
     pub is_patched: bool,
     pub chains: Vec<NftChain>,

@@ -5,7 +5,7 @@
 
 use super::batch::TableBatch;
 use super::{NftChain, NftFamily, NftTable, read};
-use crate::firewall::accept_rule_codec::parse_comment;
+use crate::firewall::accept_rule_codec::parse_userdata_comment;
 use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
 use crate::firewall::uapi::*;
 use crate::link;
@@ -37,7 +37,9 @@ impl PortIngressTable<'_> {
     pub fn list_ports_with_table() -> KernelResult<Vec<IfName>> {
         let port = |_, it: AttributeReader<'_>| {
             it.find_str(NFTA_TABLE)?.strip_prefix(PORT_TABLE_PREFIX)?;
-            parse_comment(it.find(NFTA_TABLE_USERDATA)?)?.parse().ok()
+            parse_userdata_comment(it.find(NFTA_TABLE_USERDATA)?)?
+                .parse()
+                .ok()
         };
         query_or_default_if_no_nftables(|mut nf| {
             nf.dump(NFT_MSG_GETTABLE, NFPROTO_NETDEV, |_| {}, port)

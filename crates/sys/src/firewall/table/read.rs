@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{NftFamily, NftTable};
-use crate::firewall::accept_rule_codec::parse_comment;
+use crate::firewall::accept_rule_codec::parse_userdata_comment;
 use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
 use crate::firewall::set::{NftSet, NftValue, SetElement, encode_concatenated_values};
 use crate::firewall::table_reader::NftTableReader;
@@ -86,7 +86,9 @@ impl OpenNftTable {
         let found =
             NfnetlinkSocket::open_optionally_ignored_by_agent(is_quiet).and_then(|mut nf| {
                 let head = nf.table_reader(layer as u8, name).get_table(&|table| {
-                    let owner = table.find(NFTA_TABLE_USERDATA).and_then(parse_comment);
+                    let owner = table
+                        .find(NFTA_TABLE_USERDATA)
+                        .and_then(parse_userdata_comment);
                     let (flags, size) = (
                         table.find_be32(NFTA_TABLE_FLAGS)?,
                         table.find_be32(NFTA_TABLE_USE)?,
@@ -191,7 +193,9 @@ impl OpenNftTable {
 
 /// A rule's comment, which is empty if it has none.
 pub(super) fn parse_rule_comment(rule: AttributeReader<'_>) -> String {
-    let comment = rule.find(NFTA_RULE_USERDATA).and_then(parse_comment);
+    let comment = rule
+        .find(NFTA_RULE_USERDATA)
+        .and_then(parse_userdata_comment);
     comment.unwrap_or_default().to_owned()
 }
 

@@ -6,8 +6,8 @@ use ipnetwork::IpNetwork;
 use super::deny_log::{
     build_log_only_chains, build_unmatched_packet_chains, deny_log_sets, log_rate_limit_set,
 };
-use super::lan::{HostLanAddresses, host_address_set, lan_set};
-use super::list_chains::{backend_hairpin_set, compile_access_lists};
+use super::lan::{HostLanAddresses, host_address_set, lan_subnets_nft_set};
+use super::list_chains::{access_lists_to_nft_rules, backend_hairpin_set};
 use super::member_names::{ip_to_owner_and_names_nft_map, name_hash_and_ip_pairs_set};
 use super::resolved_ips::resolved_ips_set;
 use super::{
@@ -15,14 +15,14 @@ use super::{
     icmp_protocol_number, match_initial_syn, simultaneous_open,
 };
 use crate::managed_network::ManagedNetworks;
-use crate::nft::{FILTER_PRIORITY, base_chain, build_table, match_link, match_not_link, rule};
+use crate::nft::{FILTER_PRIORITY, base_chain, build_table, match_ifname, match_not_ifname, rule};
 use crate::ports::ingress;
 use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
     ConntrackExpr, DesiredChainsAndElements, IpFamily, NfHook, NftExpr, NftRule, NftSet, NftTable,
-    SetKeyField, build_connmark_cache_rules,
+    SetKeyField, build_skip_if_allowed_nft_rules,
 };
 
 const FORWARD_CHAIN: &str = "forward";
@@ -32,12 +32,12 @@ const OUTBOUND_CHAIN: &str = "leaving";
 /// Behind the router's `forward`, so that a packet which isolation stops is not noted.
 const FORWARD_CHAIN_PRIORITY: i32 = FILTER_PRIORITY + 10;
 
-pub fn build_table_layout(store: StoreId) -> NftTable {
+pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
     let base = base_chain(
         FORWARD_CHAIN,
         NfHook::Forward,
         FORWARD_CHAIN_PRIORITY,
-        build_forward_rules(),
+        build_forward_chain_nft_rules(),
     );
     NftTable {
         is_patched: true,
@@ -48,10 +48,10 @@ pub fn build_table_layout(store: StoreId) -> NftTable {
 
 /// Only a server's list `in` allows a whole connection. Its verdict follows from the addresses and the table, unless a
 /// new route leads the connection to the uplink, where the client's list `out` decides.
-fn build_forward_rules() -> Vec<NftRule> {
-    build_connmark_cache_rules(
+fn build_forward_chain_nft_rules() -> Vec<NftRule> {
+    build_skip_if_allowed_nft_rules(
         DISPATCH_CHAIN,
-        match_not_link(Destination, names::ROUTER_UPLINK_IFNAME),
+        match_not_ifname(Destination, names::ROUTER_UPLINK_IFNAME),
     )
 }
 
@@ -74,7 +74,7 @@ fn all_set_definitions() -> Vec<NftSet> {
 
 /// The sets whose elements [`build_base_ruleset`] has.
 pub fn lan_and_host_sets() -> impl Iterator<Item = NftSet> {
-    let both = |family| [lan_set(family), host_address_set(family)];
+    let both = |family| [lan_subnets_nft_set(family), host_address_set(family)];
     IpFamily::ALL.into_iter().flat_map(both)
 }
 
@@ -106,7 +106,7 @@ pub fn build_base_ruleset(
     for (_, spec) in served.networks_of_tenant(tenant) {
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
         for subnet in &spec.subnets {
-            for (direction, rules) in compile_access_lists(
+            for (direction, rules) in access_lists_to_nft_rules(
                 served.for_tenant(tenant),
                 lists,
                 IpFamily::from_ip(subnet.ip()),
@@ -138,7 +138,7 @@ pub fn build_base_ruleset(
     }
     outbound.push(rule!("no list" => NftExpr::Accept));
     let chains = [
-        (FORWARD_CHAIN, build_forward_rules()),
+        (FORWARD_CHAIN, build_forward_chain_nft_rules()),
         (DISPATCH_CHAIN, inbound),
         (OUTBOUND_CHAIN, outbound),
     ];
@@ -161,7 +161,7 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     let overlay = names::routed_vxlan_ifname();
     // The other host has tracked its sender as the client, so neither host would judge this connection.
     let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
-    let (far, [tcp, syn]) = (match_link(Source, overlay.as_str()), match_initial_syn());
+    let (far, [tcp, syn]) = (match_ifname(Source, overlay.as_str()), match_initial_syn());
     rules.push(rule!("simultaneous open" => answer, far, tcp, syn, NftExpr::Drop));
     rules.extend(simultaneous_open::build_non_tcp_jumps_to_reverse_check());
     for (why, name, verdict) in [
@@ -178,7 +178,7 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     ] {
         for (sender, end) in [(Source, Destination), (Destination, Source)] {
             let sent = NftExpr::Connection(ConntrackExpr::SentBy(sender));
-            rules.push(rule!(why => sent, match_link(end, name), verdict.clone()));
+            rules.push(rule!(why => sent, match_ifname(end, name), verdict.clone()));
         }
     }
     // Also at an answer, because the connection may be older than the table.
@@ -186,7 +186,7 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
         let sent = NftExpr::Connection(ConntrackExpr::SentBy(end));
         let mark = NftExpr::Connection(ConntrackExpr::SetMark(ingress::PUBLISHED_PORT_CONNMARK));
         rules.push(
-            rule!("published ports" => sent, match_link(end, names::ROUTER_UPLINK_IFNAME), mark),
+            rule!("published ports" => sent, match_ifname(end, names::ROUTER_UPLINK_IFNAME), mark),
         );
     }
     rules.extend(IpFamily::ALL.map(|family| {

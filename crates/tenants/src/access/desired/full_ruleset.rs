@@ -8,15 +8,15 @@ use ipnetwork::IpNetwork;
 use super::base_ruleset::build_base_ruleset;
 use super::deny_log::build_log_only_chains;
 use super::list_chains::{
-    chain_names_for_address, collect_attachment_chains, parse_chain_direction_and_address,
-    preserve_lost_network_chains,
+    add_desired_chains_for_attachment_ip, chain_names_for_address,
+    parse_chain_direction_and_address, preserve_lost_network_chains,
 };
 use super::member_names::{AddressOwnerAndNames, address_in_element};
 use super::{AccessDirection, HostLanAddresses, TABLE_NAME};
 use crate::managed_network::ManagedNetworks;
 use crate::mesh::member::AttachmentIdAndAccessListNames;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{TenantName, escape_truncated};
+use netpipe_spec::{TenantName, escape_and_truncate};
 use netpipe_sys::firewall::{
     DesiredChainsAndElements, NftTablePatch, NftTableSnapshot, NftValue, SetElement,
 };
@@ -141,7 +141,7 @@ impl AccessTableInputs<'_> {
                     true,
                 ),
             );
-            collect_attachment_chains(&mut pieces, self.served, record, ip);
+            add_desired_chains_for_attachment_ip(&mut pieces, self.served, record, ip);
         }
         pieces.elements.extend(
             holdings
@@ -169,7 +169,7 @@ pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
             format!(
                 "the list `{}` of {}",
                 direction.as_str(),
-                escape_truncated(&guarded)
+                escape_and_truncate(&guarded)
             )
         }
         None => "the common rules".to_owned(),

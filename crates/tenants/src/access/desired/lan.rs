@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use netpipe_plan::router::names::{self, ip_with_prefix_len};
+use netpipe_plan::router::names::{self, build_ip_network};
 use netpipe_spec::access::InboundSource;
 use netpipe_sys::firewall::{
     IpFamily, NftDataType, NftExpr, NftSet, NftValue, PacketSide, SetElement, SetKeyField,
@@ -30,7 +30,7 @@ pub struct HostLanAddresses {
     own: BTreeSet<IpNetwork>,
 }
 
-pub(super) fn lan_set(family: IpFamily) -> NftSet {
+pub(super) fn lan_subnets_nft_set(family: IpFamily) -> NftSet {
     NftSet::new_interval(NftSet::name_with_family_suffix("lan", family), family)
 }
 
@@ -61,7 +61,7 @@ impl HostLanAddresses {
     }
 
     fn subnets(&self) -> impl Iterator<Item = IpNetwork> {
-        let private = PRIVATE_SUBNETS.map(|(ip, length)| ip_with_prefix_len(ip, length));
+        let private = PRIVATE_SUBNETS.map(|(ip, length)| build_ip_network(ip, length));
         private.into_iter().chain(self.own.iter().copied())
     }
 
@@ -128,7 +128,7 @@ impl HostLanAddresses {
                 IpFamily::V6 => Ipv6Addr::from_bits(bits).into(),
             };
             Some(SetElement::new(
-                lan_set(family).name,
+                lan_subnets_nft_set(family).name,
                 &[NftValue::Address(ip)],
                 value,
             ))
@@ -153,9 +153,15 @@ fn ip_to_u128(ip: IpAddr) -> u128 {
 }
 
 pub(super) fn match_in_lan(family: IpFamily, end: PacketSide) -> NftExpr {
-    NftExpr::In(lan_set(family).name, vec![SetKeyField::Peer(family, end)])
+    NftExpr::In(
+        lan_subnets_nft_set(family).name,
+        vec![SetKeyField::Peer(family, end)],
+    )
 }
 
 pub(super) fn match_not_in_lan(family: IpFamily, end: PacketSide) -> NftExpr {
-    NftExpr::NotIn(lan_set(family).name, vec![SetKeyField::Peer(family, end)])
+    NftExpr::NotIn(
+        lan_subnets_nft_set(family).name,
+        vec![SetKeyField::Peer(family, end)],
+    )
 }

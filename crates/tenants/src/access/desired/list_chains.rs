@@ -62,7 +62,7 @@ pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
 
 /// Adds the chains of one address of a local attachment. Its network's lists hold by subnet, so only an address
 /// outside those subnets needs a copy of them.
-pub fn collect_attachment_chains(
+pub fn add_desired_chains_for_attachment_ip(
     pieces: &mut DesiredChainsAndElements,
     served: &ManagedNetworks,
     record: &AttachmentRecord,
@@ -91,7 +91,7 @@ pub fn collect_attachment_chains(
         let itself = SetElement::new(backend_hairpin_set(family).name, &key, &[]);
         pieces.elements.insert(itself);
     }
-    for (direction, rules) in compile_access_lists(served.for_tenant(tenant), lists, family) {
+    for (direction, rules) in access_lists_to_nft_rules(served.for_tenant(tenant), lists, family) {
         let chain = chain_name_for_ip_or_subnet(direction, ip);
         let verdict = NftValue::Verdict(NftVerdict::Goto(chain.clone()));
         let map = address_to_chain_map(direction, family).name;
@@ -132,7 +132,7 @@ pub fn preserve_lost_network_chains(
 }
 
 /// The rules of those lists that are given.
-pub(super) fn compile_access_lists(
+pub(super) fn access_lists_to_nft_rules(
     tenant: TenantNameAndManagedNetworks<'_>,
     (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
     family: IpFamily,
@@ -140,7 +140,7 @@ pub(super) fn compile_access_lists(
     let inbound = inbound.map(|list| {
         let rules = [
             build_udp_simultaneous_open_rules(tenant, list, family),
-            build_inbound_rules(tenant, list, family),
+            inbound_list_to_nft_rules(tenant, list, family),
         ];
         (AccessDirection::In, list.watch, rules.concat())
     });
@@ -148,7 +148,7 @@ pub(super) fn compile_access_lists(
         (
             AccessDirection::Out,
             list.watch,
-            build_outbound_rules(list, family),
+            outbound_list_to_nft_rules(list, family),
         )
     });
     let ended = |(direction, is_watched, mut rules): (AccessDirection, bool, Vec<NftRule>)| {
@@ -169,7 +169,7 @@ fn build_packet_accept_rule(why: &'static str, parts: &[&[NftExpr]]) -> NftRule 
     NftRule { why, terms }
 }
 
-/// Allows the whole connection: the base chain [remembers](netpipe_sys::firewall::build_connmark_cache_rules) those
+/// Allows the whole connection: the base chain [remembers](netpipe_sys::firewall::build_skip_if_allowed_nft_rules) those
 /// that return.
 fn build_connection_accept_rule(why: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
@@ -185,14 +185,18 @@ fn match_server_ports(ports: PortRange, server: PacketSide) -> Vec<NftExpr> {
 }
 
 /// None for a subnet of the other family.
-fn match_subnet(family: IpFamily, end: PacketSide, subnet: IpNetwork) -> Option<Vec<NftExpr>> {
+fn subnet_match_exprs(
+    family: IpFamily,
+    end: PacketSide,
+    subnet: IpNetwork,
+) -> Option<Vec<NftExpr>> {
     let is_all = subnet.prefix() == 0;
     let term = (!is_all).then_some(NftExpr::Connection(ConntrackExpr::Within(end, subnet)));
     (IpFamily::from_ip(subnet.ip()) == family).then(|| Vec::from_iter(term))
 }
 
 /// The ways in which a client can match, which is that `end` of the connection.
-fn build_client_matches(
+fn inbound_source_to_nft_matches(
     tenant: TenantNameAndManagedNetworks<'_>,
     who: &InboundSource,
     family: IpFamily,
@@ -242,13 +246,13 @@ fn build_client_matches(
                 vec![match_member_name(family, end, "host")],
             ]
         }
-        InboundSource::Subnet(subnet) => Vec::from_iter(match_subnet(family, end, *subnet)),
+        InboundSource::Subnet(subnet) => Vec::from_iter(subnet_match_exprs(family, end, *subnet)),
         InboundSource::Network(name) => {
             let spec = tenant.served.networks.get(name);
             let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant.name));
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
             subnets
-                .filter_map(|it| match_subnet(family, end, *it))
+                .filter_map(|it| subnet_match_exprs(family, end, *it))
                 .collect()
         }
         InboundSource::Name(name) => vec![vec![match_member_name(family, end, name.as_str())]],
@@ -286,7 +290,7 @@ fn build_udp_simultaneous_open_rules(
         for client in entry
             .from
             .iter()
-            .flat_map(|who| build_client_matches(tenant, who, family, Destination))
+            .flat_map(|who| inbound_source_to_nft_matches(tenant, who, family, Destination))
         {
             rules.extend(ports.iter().map(|ports| crossed(ports, &client)));
         }
@@ -295,7 +299,7 @@ fn build_udp_simultaneous_open_rules(
     rules
 }
 
-fn build_inbound_rules(
+fn inbound_list_to_nft_rules(
     tenant: TenantNameAndManagedNetworks<'_>,
     list: &InboundList,
     family: IpFamily,
@@ -305,7 +309,7 @@ fn build_inbound_rules(
         for client in entry
             .from
             .iter()
-            .flat_map(|who| build_client_matches(tenant, who, family, Source))
+            .flat_map(|who| inbound_source_to_nft_matches(tenant, who, family, Source))
         {
             if entry.ports.is_empty() {
                 rules.push(build_connection_accept_rule("entry", &[&client]));
@@ -331,7 +335,7 @@ fn build_inbound_rules(
     rules
 }
 
-fn build_outbound_rules(list: &OutboundList, family: IpFamily) -> Vec<NftRule> {
+fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for entry in &list.entries {
         let ports = entry
@@ -342,7 +346,7 @@ fn build_outbound_rules(list: &OutboundList, family: IpFamily) -> Vec<NftRule> {
             OutboundDestination::Any => Some(Vec::new()),
             OutboundDestination::Lan => Some(vec![match_in_lan(family, Destination)]),
             OutboundDestination::Internet => Some(vec![match_not_in_lan(family, Destination)]),
-            OutboundDestination::Subnet(subnet) => match_subnet(family, Destination, *subnet),
+            OutboundDestination::Subnet(subnet) => subnet_match_exprs(family, Destination, *subnet),
             OutboundDestination::Domain(domain) => {
                 rules.extend(build_domain_accept_rules(domain, &ports, family));
                 continue;

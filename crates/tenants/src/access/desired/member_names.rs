@@ -74,7 +74,7 @@ pub(super) fn ip_to_owner_and_names_nft_map(family: IpFamily) -> NftSet {
 }
 
 /// The index, and the key of an address's position in it.
-pub fn owner_map_key_for_ip_and_index(ip: IpAddr, position: u32) -> (NftSet, Vec<NftValue>) {
+pub fn owner_map_key_at_position(ip: IpAddr, position: u32) -> (NftSet, Vec<NftValue>) {
     let key = vec![NftValue::Address(ip), NftValue::Number(position)];
     (ip_to_owner_and_names_nft_map(IpFamily::from_ip(ip)), key)
 }
@@ -139,7 +139,7 @@ impl AddressOwnerAndNames {
     pub fn build_set_elements(&self, ip: IpAddr) -> Vec<SetElement> {
         let digests = std::iter::once(&self.holder.0).chain(&self.names);
         let index = (0..).zip(digests).map(|(position, digest)| {
-            let (set, key) = owner_map_key_for_ip_and_index(ip, position);
+            let (set, key) = owner_map_key_at_position(ip, position);
             SetElement::new(set.name, &key, &digest.to_nft_values())
         });
         let names = self.name_set_keys(ip);
@@ -149,7 +149,7 @@ impl AddressOwnerAndNames {
 }
 
 /// The addresses that a patch takes from their holders, or gives to new ones. A renamed holder keeps its address.
-pub fn find_reassigned_addresses(patch: &NftTablePatch) -> VacatedAndTakenAddresses {
+pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTakenAddresses {
     let holders = |elements: &[SetElement]| {
         let all = AddressOwnerAndNames::parse_map_elements(elements).into_iter();
         BTreeSet::from_iter(all.map(|(ip, it)| (ip, it.holder.router_port_hash())))

@@ -12,7 +12,7 @@ mod resolved_ips;
 mod simultaneous_open;
 
 pub use base_ruleset::{
-    base_chain_and_set_count, build_base_ruleset, build_table_layout, lan_and_host_sets,
+    base_chain_and_set_count, build_base_ruleset, build_nft_table_skeleton, lan_and_host_sets,
 };
 pub use deny_log::{
     DENY_LOG_BURST, DENY_LOG_TIMEOUT, DeniedFlowLogEntry, DeniedPacketTotals, MAX_DENY_LOG_ENTRIES,
@@ -21,12 +21,12 @@ pub use deny_log::{
 pub use full_ruleset::{AccessTableInputs, describe_access_list_drift, has_access_lists};
 pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses, PRIVATE_SUBNETS};
 pub use list_chains::{
-    chain_names_for_address, collect_attachment_chains, nft_set_keys_for_address,
+    add_desired_chains_for_attachment_ip, chain_names_for_address, nft_set_keys_for_address,
     preserve_lost_network_chains,
 };
 pub use member_names::{
-    AddressOwnerAndNames, AddressOwnerHash, find_reassigned_addresses,
-    owner_map_key_for_ip_and_index,
+    AddressOwnerAndNames, AddressOwnerHash, find_ips_changing_owner_in_patch,
+    owner_map_key_at_position,
 };
 pub use resolved_ips::{
     AllowedDnsAnswer, RESOLVED_IP_TIMEOUT, ResolvedIpOrCnameTarget, resolved_ips_set,

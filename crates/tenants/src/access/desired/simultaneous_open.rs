@@ -11,7 +11,7 @@ use super::{
     AccessDirection, address_to_chain_map, chain_name_for_ip_or_subnet, goto_verdict,
     icmp_protocol_number,
 };
-use crate::nft::{match_link, rule};
+use crate::nft::{match_ifname, rule};
 use netpipe_plan::router::names;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
@@ -44,7 +44,7 @@ pub(super) fn goto_reverse_denied_chain_rule() -> NftRule {
 
 /// The rules that find those packets. TCP and ICMP show by themselves which packet is an answer.
 pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
-    let overlay = |end| match_link(end, names::routed_vxlan_ifname().as_str());
+    let overlay = |end| match_ifname(end, names::routed_vxlan_ifname().as_str());
     let sent = |end| NftExpr::Connection(ConntrackExpr::SentBy(end));
     let evident = [
         L4Protocol::Tcp as u8,

@@ -155,7 +155,7 @@ fn a_list_stays_as_long_as_its_port() {
     });
     assert_eq!(gone, None);
     assert_eq!(
-        before.chains.len() - 1 + build_table_layout(StoreId::random()).sets.len(),
+        before.chains.len() - 1 + build_nft_table_skeleton(StoreId::random()).sets.len(),
         base_chain_and_set_count()
     );
 }
@@ -187,8 +187,8 @@ fn a_rename_vacates_no_address() {
         let after = build_sample_ruleset(&mut NftTableSnapshot::default(), |it| {
             (it.records, it.links) = (vec![now], [String::from(port)].into());
         });
-        let layout = build_table_layout(StoreId::random());
-        find_reassigned_addresses(&NftTablePatch::from_diff(layout, &before, after.unwrap()))
+        let layout = build_nft_table_skeleton(StoreId::random());
+        find_ips_changing_owner_in_patch(&NftTablePatch::from_diff(layout, &before, after.unwrap()))
             .vacated
             .contains(&parse_ip("10.0.0.5"))
     };

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netpipe_plan::router::names;
-use netpipe_spec::{IfName, TenantExitSelector, escape_truncated};
+use netpipe_spec::{IfName, TenantExitSelector, escape_and_truncate};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
@@ -57,7 +57,7 @@ impl fmt::Display for ExitUnavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoLink(name) => write!(f, "this host has no link `{name}`"),
-            Self::Down(name) => write!(f, "`{}` is down", escape_truncated(name)),
+            Self::Down(name) => write!(f, "`{}` is down", escape_and_truncate(name)),
             Self::NoAddressOn(name) => write!(f, "`{name}` has no address of that family"),
             Self::NotNamed => f.write_str("the exit has no address of that family"),
             Self::NotHeld => {
@@ -182,7 +182,7 @@ impl HostRoutingState {
             true => Ipv6Addr::UNSPECIFIED.into(),
             false => Ipv4Addr::UNSPECIFIED.into(),
         };
-        routes.push(copy(names::ip_with_prefix_len(everywhere, 0), widest));
+        routes.push(copy(names::build_ip_network(everywhere, 0), widest));
         Some(EgressLink {
             link: link.name.parse().ok()?,
             routes,

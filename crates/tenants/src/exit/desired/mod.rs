@@ -6,7 +6,7 @@ mod egress_path;
 mod rules;
 
 pub use egress_path::{EgressLink, EgressSourceIpAndLink, ExitUnavailable, HostRoutingState};
-pub use rules::{TABLE_NAME, build_exit_table, tenant_uplink_in_set_element};
+pub use rules::{TABLE_NAME, build_exit_nft_table, parse_uplink_from_set_element};
 
 use std::net::IpAddr;
 

@@ -7,7 +7,7 @@ use super::ResolvedExit;
 use crate::managed_network::nat::HostNatConfig;
 use crate::nft::{
     self, AFTER_SRCNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, base_chain,
-    match_link, regular_chain, rule,
+    match_ifname, regular_chain, rule,
 };
 use netpipe_plan::router::names::UPLINK_IFNAME_PATTERN;
 use netpipe_spec::StoreId;
@@ -36,7 +36,7 @@ const FWMARK_CHAIN_PRIORITY: i32 = -90;
 const TCP_SYN_OFFSET_AND_MASK: (u32, u8) = (13, 0x02);
 
 /// The uplink that an element of the table is about.
-pub fn tenant_uplink_in_set_element(element: &SetElement) -> Option<&str> {
+pub fn parse_uplink_from_set_element(element: &SetElement) -> Option<&str> {
     match element.key.first()? {
         NftValue::Link(name) => Some(name),
         _ => None,
@@ -60,15 +60,15 @@ fn match_exit_connmark() -> NftExpr {
 }
 
 fn match_from_tenant_uplink(tenant: &ResolvedExit) -> NftExpr {
-    match_link(Source, tenant.uplink_name().as_str())
+    match_ifname(Source, tenant.uplink_name().as_str())
 }
 
 /// Marks the packets that the tenant's own routing table is for. Those that arrive by the exit get the mark too,
 /// because `rp_filter` looks up their way back.
-fn build_fwmark_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
+fn build_nft_rules_setting_fwmark(all: &[ResolvedExit]) -> Vec<NftRule> {
     let mark = || NftExpr::AddMark(EXIT_FWMARK);
     let arrival = |tenant: &ResolvedExit| {
-        let by = match_link(Source, tenant.required_egress_link()?.link.as_str());
+        let by = match_ifname(Source, tenant.required_egress_link()?.link.as_str());
         let to = NftExpr::Within(Destination, tenant.address.into());
         let note = NftExpr::Connection(ConntrackExpr::AddBits(EXIT_FWMARK));
         Some(rule!("arrives by the exit" => by, to, note, mark()))
@@ -104,7 +104,7 @@ fn build_forward_only_via_exit_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
         terms.extend(
             tenant
                 .required_egress_link()
-                .map(|it| match_link(Destination, it.link.as_str())),
+                .map(|it| match_ifname(Destination, it.link.as_str())),
         );
         terms.push(Accept);
         let why = "the exit";
@@ -145,7 +145,7 @@ fn build_snat_chain(all: &[ResolvedExit]) -> NftChain {
 /// Stops a connection that has another translation, and all of them once the host has lost the address.
 fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
     // The kernel's neighbour discovery on an uplink seems to have come by that link.
-    let inward = rule!("to a router" => match_link(Destination, UPLINK_IFNAME_PATTERN), Accept);
+    let inward = rule!("to a router" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Accept);
     let mut rules = vec![
         build_non_exit_accept_rule(),
         inward,
@@ -172,11 +172,11 @@ fn rules_accepting_to_local_containers(nat: &HostNatConfig) -> Vec<NftRule> {
     let bridges = nat.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
     let all =
         BTreeSet::from_iter(bridges.chain([UPLINK_IFNAME_PATTERN, "docker*", "br-*", "podman*"]));
-    let accept = |name| rule!("containers of this host" => match_link(Destination, name), Accept);
+    let accept = |name| rule!("containers of this host" => match_ifname(Destination, name), Accept);
     all.into_iter().map(accept).collect()
 }
 
-pub fn build_exit_table(all: &[ResolvedExit], nat: &HostNatConfig, store: StoreId) -> NftTable {
+pub fn build_exit_nft_table(all: &[ResolvedExit], nat: &HostNatConfig, store: StoreId) -> NftTable {
     let is_tenants = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
     let unseal = rule!("these frames are not forwarded without this table" => is_tenants, NftExpr::TakeAsOwn);
     let chains = vec![
@@ -185,7 +185,7 @@ pub fn build_exit_table(all: &[ResolvedExit], nat: &HostNatConfig, store: StoreI
             "steer",
             NfHook::Prerouting,
             FWMARK_CHAIN_PRIORITY,
-            build_fwmark_rules(all),
+            build_nft_rules_setting_fwmark(all),
         ),
         base_chain(
             "forward",

@@ -127,7 +127,7 @@ impl BackendsByFrontend {
 }
 
 /// The difference that a patch removes, in words.
-pub fn describe_patch(patch: &NftTablePatch) -> String {
+pub fn describe_nft_table_difference(patch: &NftTablePatch) -> String {
     let elements = patch.edit.new.iter().chain(&patch.edit.gone);
     let fronts = elements.filter_map(Frontend::from_set_element);
     let fronts = BTreeSet::from_iter(fronts.map(|(front, _)| front));
@@ -139,7 +139,7 @@ pub fn describe_patch(patch: &NftTablePatch) -> String {
 }
 
 /// The flows that an edit of the table makes stale.
-pub fn find_stale_flows(edit: &SetElementChanges) -> StaleServiceFlows {
+pub fn conntrack_flows_made_stale_by_edit(edit: &SetElementChanges) -> StaleServiceFlows {
     let backends = |all: &[SetElement]| {
         let backend = |it: &SetElement| {
             Some((

@@ -2,7 +2,7 @@
 
 use super::TABLE_NAME;
 use super::maps::{FrontendKind, FrontendNftMaps, hairpin_set};
-use crate::nft::{build_table, match_link, match_not_link, rule};
+use crate::nft::{build_table, match_ifname, match_not_ifname, rule};
 use netpipe_plan::router::names::ROUTER_UPLINK_IFNAME;
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
@@ -23,7 +23,7 @@ const SRCNAT_PRIORITY: i32 = 90;
 /// The beginning of the name of each chain for a number of backends.
 const BALANCER_CHAIN_PREFIX: &str = "one_of_";
 
-pub fn build_table_layout(store: StoreId) -> NftTable {
+pub fn build_nft_maps_and_empty_chains(store: StoreId) -> NftTable {
     let maps = FrontendNftMaps::all_kinds_and_families().flat_map(|maps| {
         [
             maps.backend_count_map(),
@@ -70,8 +70,8 @@ fn backend_count_verdict_map() -> NftSet {
 /// Only ports are reached from outside: the router lets in whatever is translated.
 fn match_iifname_for_frontend_kind(maps: FrontendNftMaps) -> NftExpr {
     match maps.is_keyed_by_port() {
-        true => match_link(Source, ROUTER_UPLINK_IFNAME),
-        false => match_not_link(Source, ROUTER_UPLINK_IFNAME),
+        true => match_ifname(Source, ROUTER_UPLINK_IFNAME),
+        false => match_not_ifname(Source, ROUTER_UPLINK_IFNAME),
     }
 }
 
@@ -88,7 +88,7 @@ fn build_random_dnat_rules(why: &'static str, count: u32) -> impl Iterator<Item 
 }
 
 /// The chains that every table has.
-pub fn build_base_chains() -> DesiredChainsAndElements {
+pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
     let count = |maps: FrontendNftMaps| {
         let mut terms = vec![match_iifname_for_frontend_kind(maps)];
         terms.extend(

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::{BackendOwnerHash, BackendsByFrontend, Frontend, build_table_layout};
+use super::{BackendOwnerHash, BackendsByFrontend, Frontend, build_nft_maps_and_empty_chains};
 use crate::mesh::services::MeshServices;
 use netpipe_plan::router::stale::StaleServiceFlows;
 use netpipe_registry::record::AttachmentId;
@@ -48,8 +48,13 @@ fn stale_flows_after_change(before: &[u8], after: &[u8]) -> StaleServiceFlows {
         ..NftTableSnapshot::default()
     };
     let wanted = sample_frontends(after).build_chains_and_elements(&seen);
-    super::find_stale_flows(
-        &NftTablePatch::from_diff(build_table_layout(StoreId::random()), &seen, wanted).edit,
+    super::conntrack_flows_made_stale_by_edit(
+        &NftTablePatch::from_diff(
+            build_nft_maps_and_empty_chains(StoreId::random()),
+            &seen,
+            wanted,
+        )
+        .edit,
     )
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::apply::attachment_plan::{self, group_by_target, match_requests_to_records};
-use crate::apply::link_lookup::resolve_attach_request;
+use crate::apply::link_lookup::file_item_to_attach_request;
 use crate::apply::prune::PruneSet;
 use crate::apply::snapshot::HostRecordsSnapshot;
 use netpipe_attach::attach::managed_network;
@@ -38,11 +38,11 @@ pub(super) fn check_networks_and_ports(
     let holders = list_remaining_port_owners(survey, leaving, &all)?;
     let (networks, coming) = (
         survey.networks_after_apply(),
-        declared_host_addresses(survey.topology),
+        collect_bridge_tunnel_and_nat_ips(survey.topology),
     );
     let mut earlier: Vec<&RequestedAttachment<'_>> = Vec::new();
     for one in &all {
-        let checked = check_against_network(survey.ctx, &one.request, &networks)
+        let checked = check_request_fits_network(survey.ctx, &one.request, &networks)
             .and_then(|()| reject_duplicate_ports(one, &earlier))
             .and_then(|()| reject_ports_in_use(survey, one, &holders, &coming));
         problems.ok_or_add(one.item.spot, &one.item.path, checked);
@@ -70,7 +70,7 @@ fn list_requested_attachments<'s>(
         let records = survey.attachments.get(&name).map_or(&[][..], Vec::as_slice);
         let requests: Vec<_> = items
             .iter()
-            .map(|item| resolve_attach_request(survey, item))
+            .map(|item| file_item_to_attach_request(survey, item))
             .collect();
         let pairs = match_requests_to_records(survey, &requests, records);
         for ((request, at), item) in requests.into_iter().zip(pairs).zip(items) {
@@ -83,7 +83,7 @@ fn list_requested_attachments<'s>(
                     }
                     all.push(RequestedAttachment {
                         item,
-                        service: publish::find_service_for_ports(
+                        service: publish::choose_service_owning_ports(
                             &request,
                             tenant_of(&request),
                             None,
@@ -132,7 +132,7 @@ fn list_remaining_port_owners(
 }
 
 /// The addresses that the file gives the host.
-fn declared_host_addresses(topology: &Topology) -> BTreeSet<IpAddr> {
+fn collect_bridge_tunnel_and_nat_ips(topology: &Topology) -> BTreeSet<IpAddr> {
     let bridges = topology.bridges.iter().flat_map(|one| &one.addresses);
     let tunnels = topology.tunnels.iter().flat_map(|one| &one.spec.addresses);
     let links = bridges.copied().chain(tunnels.map(|address| address.ip));
@@ -143,7 +143,7 @@ fn declared_host_addresses(topology: &Topology) -> BTreeSet<IpAddr> {
     links.map(|own| own.ip()).chain(gateways.copied()).collect()
 }
 
-fn check_against_network(
+fn check_request_fits_network(
     ctx: &Context,
     request: &AttachRequest,
     networks: &[(NetworkName, NetworkSpec)],
@@ -164,7 +164,7 @@ fn check_against_network(
         Some((_, spec)) if spec.is_managed() && spec.gateways.is_empty() => Ok(()),
         found => {
             let network = found.map(|(name, spec)| (name, spec));
-            managed_network::validate_request(request, network)?;
+            managed_network::check_request_fits_network(request, network)?;
             access::validate::validate_access_lists(ctx, &request.access_lists(), network)?;
             let own = Vec::from_iter(request.static_addresses().map(|address| address.ip));
             services::allocate::check_services_can_be_allocated(
@@ -213,13 +213,13 @@ fn reject_ports_in_use(
         .filter(|own| own.published_ports_service_id() == one.service);
     ports.retain(|port| !known.is_some_and(|own| own.publish.contains(port)));
     let others = holders.iter();
-    publish::check_attachment_conflicts(
+    publish::reject_ports_of_other_attachments(
         survey.ctx,
         &ports,
         service,
         others.filter(|it| one.record.is_none_or(|own| own.owner != it.owner)),
     )?;
-    let mut ports = fabric_port::check_remote_conflicts(survey.ctx, &ports, service)?;
+    let mut ports = fabric_port::check_ports_against_other_hosts(survey.ctx, &ports, service)?;
     ports.retain(|port| port.address.is_none_or(|ip| !coming.contains(&ip)));
     publish::check_host_ip_and_port_available(survey.ctx, &ports)
 }

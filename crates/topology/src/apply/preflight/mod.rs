@@ -11,7 +11,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_spec::topology::{AttachmentItem, FileProblems, NetworkItem};
 use netpipe_spec::{IfName, LinkArg, TargetArg, Topology};
-use netpipe_tenants::ipam::network_update::affects_members;
+use netpipe_tenants::ipam::network_update::change_affects_attachments;
 
 /// A topology with the kernel's names of links, whose networks leave nothing open.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub fn resolve_and_validate(
     let warnings = ctx.take_warnings();
     let mut problems = FileProblems::default();
     let survey = HostRecordsSnapshot::read(ctx, &topology, options)?;
-    let leaving = prune::build_prune_set(&survey)?;
+    let leaving = prune::select_objects_to_prune(&survey)?;
     topology.networks =
         networks::fill_in_subnets_vlans_and_gateways(&survey, &leaving, &mut problems);
     let survey = HostRecordsSnapshot::read(ctx, &topology, options)?;
@@ -84,7 +84,8 @@ fn no_managed_or_changed_network_involved(ctx: &Context, topology: &Topology) ->
     let known = ctx.registry()?.networks()?;
     Ok(!known.iter().any(|(name, spec)| {
         let item = topology.networks.iter().find(|item| item.name == *name);
-        spec.is_managed() || item.is_some_and(|item| affects_members(spec, &item.request.spec))
+        spec.is_managed()
+            || item.is_some_and(|item| change_affects_attachments(spec, &item.request.spec))
     }))
 }
 

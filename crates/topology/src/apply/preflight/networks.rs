@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::apply::PruneMode;
 use crate::apply::networks::{
     check_ownership_allows_change, is_applied_after_bridges, list_members_given_new_link_or_route,
-    specs_match, with_unpruned_settings,
+    specs_match, with_kept_access_lists_and_excludes,
 };
 use crate::apply::prune::PruneSet;
 use crate::apply::snapshot::HostRecordsSnapshot;
@@ -45,7 +45,10 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
         if let Some(spec) = problems.ok_or_add(item.spot, &format!("networks.{}", item.name), done)
         {
             all.retain(|(name, _)| *name != item.name);
-            all.push(build_named_record(item.name.clone(), spec.clone()));
+            all.push(spec_to_named_network_record(
+                item.name.clone(),
+                spec.clone(),
+            ));
             item.request = spec.into();
         }
     }
@@ -97,12 +100,12 @@ fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) ->
         spec.bridge.as_ref() == exit.link() || own.any(|it| exit.addresses().contains(&it.ip()))
     };
     tunnels.any(|it| Some(&it.spec.name) == exit.link())
-        || placeholder_records_for_links(topology, false)
+        || link_ips_and_vlans_as_fake_networks(topology, false)
             .iter()
             .any(is_exit)
 }
 
-fn build_named_record(name: NetworkName, spec: NetworkSpec) -> NamedNetworkRecord {
+fn spec_to_named_network_record(name: NetworkName, spec: NetworkSpec) -> NamedNetworkRecord {
     let record = NetworkRecord {
         segment: None,
         max_connections: None,
@@ -127,11 +130,14 @@ fn placeholder_record_for_network(item: &NetworkItem) -> NamedNetworkRecord {
         subnets: asked.subnets.clone(),
         ..NetworkSpec::default()
     };
-    build_named_record(item.name.clone(), spec)
+    spec_to_named_network_record(item.name.clone(), spec)
 }
 
 /// The same for the addresses and VLANs that the file's links will have.
-fn placeholder_records_for_links(topology: &Topology, vlans: bool) -> Vec<NamedNetworkRecord> {
+fn link_ips_and_vlans_as_fake_networks(
+    topology: &Topology,
+    vlans: bool,
+) -> Vec<NamedNetworkRecord> {
     let bridges = topology.bridges.iter();
     let bridges = bridges.map(|one| (&one.name, None, one.addresses.clone()));
     let tunnels = topology.tunnels.iter().map(|one| {
@@ -152,7 +158,7 @@ fn placeholder_records_for_links(topology: &Topology, vlans: bool) -> Vec<NamedN
             subnets,
             ..NetworkSpec::default()
         };
-        build_named_record(NetworkName::for_host_addresses(link), spec)
+        spec_to_named_network_record(NetworkName::for_host_addresses(link), spec)
     })
     .collect()
 }
@@ -170,7 +176,7 @@ fn complete_and_check_spec(
     }
     let is_open = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
     let spec = if is_open {
-        let links = placeholder_records_for_links(survey.topology, request.auto_vlan);
+        let links = link_ips_and_vlans_as_fake_networks(survey.topology, request.auto_vlan);
         resolve_request::complete_network_spec(ctx, name, request, &[all, &links].concat())?
     } else {
         resolve_request::complete_network_spec(ctx, name, request, all)?
@@ -182,7 +188,7 @@ fn complete_and_check_spec(
             .exit
             .as_ref()
             .is_some_and(|it| is_exit_link_or_ip_in_file(survey.topology, it));
-    let wanted = with_unpruned_settings(survey, known, &spec);
+    let wanted = with_kept_access_lists_and_excludes(survey, known, &spec);
     match known {
         Some(known) if specs_match(ctx, &known.spec, &wanted) => {}
         Some(known) if may_ask => {
@@ -235,9 +241,12 @@ fn use_bridge_ip_as_gateway_or_reject(
     request: &mut NetworkRequest,
 ) -> Result<()> {
     let spec = &mut request.spec;
-    for (_, NetworkRecord { spec: link, .. }) in placeholder_records_for_links(topology, false) {
+    for (_, NetworkRecord { spec: link, .. }) in
+        link_ips_and_vlans_as_fake_networks(topology, false)
+    {
         for own in &link.subnets {
-            let Some((subnet, _)) = allocation::first_overlap(&spec.subnets, &[*own]) else {
+            let Some((subnet, _)) = allocation::first_overlapping_subnets(&spec.subnets, &[*own])
+            else {
                 continue;
             };
             if !spec.nat || spec.bridge != link.bridge || own.prefix() != subnet.prefix() {

@@ -9,7 +9,7 @@ use crate::ipam::network;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault_injection;
-use netpipe_host::address::{AddressRequesterKind, unrecorded_use};
+use netpipe_host::address::{AddressRequesterKind, ip_and_mac_in_use};
 use netpipe_host::bridge::{self, DesiredBridgeConfig, ovs_bridge};
 use netpipe_host::tunnel as tunnels;
 use netpipe_registry::compose::{
@@ -34,7 +34,7 @@ pub struct ComposeUpOutcome {
 }
 
 /// Creates the missing objects, and rolls back on failure. The caller holds the lock.
-pub(super) fn create_service_objects(
+pub(super) fn create_missing_network_objects(
     ctx: &Context,
     known: Option<&ComposeServiceRecord>,
     project: &ComposeName,
@@ -172,7 +172,7 @@ fn restore_bridge_and_build_claim(
     }
 
     let ovs = match asked.link.kind {
-        None if super::link_exists(ctx, name)? => ovs_bridge::exists(ctx, name)?,
+        None if super::is_ifname_used_on_host(ctx, name)? => ovs_bridge::exists(ctx, name)?,
         _ => asked.is_ovs(),
     };
     let mut claim = BridgeClaim {
@@ -267,7 +267,7 @@ impl<'a> UpOperation<'a> {
                 .filter_map(|other| other.bridge.as_ref())
                 .any(|its| its.made && its.name == claim.name);
         if let Some(found) = found.as_ref().filter(|_| !of_compose) {
-            return validate_existing_bridge(found, asked);
+            return require_bridge_has_ips_and_ports(found, asked);
         }
         let mut wanted = build_bridge_request(asked, claim.ovs)?;
         // A tunnel may have lowered an existing bridge's MTU.
@@ -283,7 +283,8 @@ impl<'a> UpOperation<'a> {
     }
 
     fn ensure_tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
-        let tunnels::TunnelAddOutcome { record, made } = crate::tunnel::add(self.ctx, spec)?;
+        let tunnels::TunnelAddOutcome { record, made } =
+            crate::guarded_host_tunnel::add_with_container_drop_rules(self.ctx, spec)?;
         if made {
             self.outcome.made.push(format!("tunnel {}", spec.name));
         }
@@ -344,7 +345,7 @@ impl<'a> UpOperation<'a> {
             }
             leaving.leaving = true;
             registry.roll_back_record(&leaving, Some(&leaving))?;
-            down::remove_objects_and_record(&ctx, &leaving).map(|outcome| outcome.stays)
+            down::delete_unused_objects_and_record(&ctx, &leaving).map(|outcome| outcome.stays)
         };
         match undo() {
             Ok(stays) => stays.iter().fold(error, |error, stays| {
@@ -390,7 +391,7 @@ impl AddressSelection {
         let mut chosen = Self::default();
         let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
         let mut used = addresses_excluded_from_auto(wanted);
-        used.extend(unrecorded_use::list_host_and_gateway_ips(
+        used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
@@ -462,7 +463,10 @@ fn reclaim_and_require_ip_free(
 
 /// Refuses a foreign bridge that lacks a requested property, because netpipe could not undo adding
 /// it.
-fn validate_existing_bridge(found: &super::ObservedBridge, asked: &ProviderBridge) -> Result<()> {
+fn require_bridge_has_ips_and_ports(
+    found: &super::ObservedBridge,
+    asked: &ProviderBridge,
+) -> Result<()> {
     let name = &asked.link.name;
     let mut addresses = asked.addresses.iter().map(|address| address.ip);
     if let Some(ip) = addresses.find(|ip| !found.addresses.contains(ip)) {

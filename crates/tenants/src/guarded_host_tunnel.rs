@@ -14,15 +14,15 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec};
 
 /// See [`tunnel::add`].
-pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
-    delete_stale_tunnel_drop_rules(ctx, tunnel::add(ctx, spec, write_tunnel_guard_rules))
+pub fn add_with_container_drop_rules(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
+    delete_stale_tunnel_drop_rules(ctx, tunnel::add(ctx, spec, write_container_drop_nft_rules))
 }
 
-/// See [`tunnel::exact::apply_exact_options`].
+/// See [`tunnel::exact::create_or_reconfigure_tunnel`].
 pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
     delete_stale_tunnel_drop_rules(
         ctx,
-        tunnel::exact::apply_exact_options(ctx, spec, write_tunnel_guard_rules),
+        tunnel::exact::create_or_reconfigure_tunnel(ctx, spec, write_container_drop_nft_rules),
     )
 }
 
@@ -31,29 +31,29 @@ pub fn delete_and_update_nat(ctx: &Context, name: &IfName) -> Result<bool> {
     delete_stale_tunnel_drop_rules(ctx, tunnel::delete(ctx, name))
 }
 
-/// See [`tunnel::add_peer`].
+/// See [`guarded_host_tunnel::add_peer`].
 pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     delete_stale_tunnel_drop_rules(
         ctx,
-        tunnel::add_peer(ctx, name, host, write_tunnel_guard_rules),
+        tunnel::add_peer(ctx, name, host, write_container_drop_nft_rules),
     )
 }
 
-/// See [`tunnel::delete_peer`].
+/// See [`guarded_host_tunnel::delete_peer`].
 pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     delete_stale_tunnel_drop_rules(
         ctx,
-        tunnel::delete_peer(ctx, name, host, write_tunnel_guard_rules),
+        tunnel::delete_peer(ctx, name, host, write_container_drop_nft_rules),
     )
 }
 
 /// Finishes a killed command, and guards the tunnel before a repair recreates it.
 pub fn finish_killed_change_and_add_rules(ctx: &Context, record: &TunnelRecord) -> Result<()> {
-    tunnel::resume_interrupted_command(ctx, record, write_tunnel_guard_rules)?;
-    write_tunnel_guard_rules(ctx)
+    tunnel::resume_interrupted_command(ctx, record, write_container_drop_nft_rules)?;
+    write_container_drop_nft_rules(ctx)
 }
 
-fn write_tunnel_guard_rules(ctx: &Context) -> Result<()> {
+fn write_container_drop_nft_rules(ctx: &Context) -> Result<()> {
     // Without NAT, no container sends from the host's address.
     if !nat_undo::state_file_exists(ctx) {
         return Ok(());
@@ -73,7 +73,7 @@ fn delete_stale_tunnel_drop_rules<T>(ctx: &Context, outcome: Result<T>) -> Resul
     } else if nat_undo::state_file_exists(ctx) {
         // The error carries the signal, which would stop this part of the undo.
         ctx.interrupt.clear_received_signal();
-        if let Err(error) = write_tunnel_guard_rules(ctx) {
+        if let Err(error) = write_container_drop_nft_rules(ctx) {
             ctx.warn(format!("{error}; see `netpipe check`"));
         }
     }

@@ -63,7 +63,7 @@ pub(super) fn reject_host_or_gateway_ip(
     let may_be = |ip: &&IpAddr| ctx.probes.host.get().is_none_or(|all| all.contains(ip));
     for ip in wanted.ips.iter().filter(may_be) {
         // An unroutable address is neither the host's nor its router's.
-        let Ok(way) = route_get::find_route(host, *ip, None) else {
+        let Ok(way) = route_get::lookup_route_to_ip(host, *ip, None) else {
             continue;
         };
         let whose = match way.is_own {

@@ -19,7 +19,9 @@ pub use down::ComposeDownOutcome;
 pub use edit::{OptionParserAndNetworkUpdater, has_changed_options};
 pub use up::ComposeUpOutcome;
 
-use crate::object_claims::{self, NetworkBridgeOrTunnelName, ObjectUsageReader, lock_object_users};
+use crate::object_claims::{
+    self, NetworkBridgeOrTunnelName, ObjectUsageReader, lock_all_claims_on_host,
+};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
@@ -35,7 +37,7 @@ use netpipe_spec::{ComposeName, DeclaredNetworkResources, IfName};
 /// # Errors
 /// A conflict if an object belongs to someone else, or if attachments cannot follow an edit.
 /// After any other error nothing is changed.
-pub fn bring_up_service(
+pub fn ensure_service_network_objects(
     ctx: &Context,
     support: &dyn OptionParserAndNetworkUpdater,
     project: &ComposeName,
@@ -43,7 +45,7 @@ pub fn bring_up_service(
     wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     with_error_context(&format!("cannot bring up `{project}/{service}`"), || {
-        let _lock = lock_object_users(ctx)?;
+        let _lock = lock_all_claims_on_host(ctx)?;
         let known = match find_service_or_reject_other_netns(ctx, project, service)? {
             Some(record) => undo_unfinished_operation(ctx, support, record, wanted)?,
             None => None,
@@ -60,7 +62,7 @@ pub fn bring_up_service(
             Some(_) => wanted.clone(),
             None => resolve_link_altnames(ctx, wanted.clone())?,
         };
-        up::create_service_objects(ctx, known.as_ref(), project, service, &wanted)
+        up::create_missing_network_objects(ctx, known.as_ref(), project, service, &wanted)
     })
 }
 
@@ -77,9 +79,9 @@ fn undo_unfinished_operation(
 
     let mut remaining = Some(record.clone());
     if record.is_unfinished() {
-        down::remove_objects_and_record(
+        down::delete_unused_objects_and_record(
             &ctx.to_uninterruptible(),
-            &down::mark_record_for_removal(ctx, &record)?,
+            &down::mark_service_record_for_removal(ctx, &record)?,
         )?;
         remaining = find_service_record(ctx, &record.project, &record.service)?;
     }
@@ -94,7 +96,7 @@ pub fn undo_interrupted_edit(
     support: &dyn OptionParserAndNetworkUpdater,
     seen: &ComposeServiceRecord,
 ) -> Result<bool> {
-    let _lock = lock_object_users(ctx)?;
+    let _lock = lock_all_claims_on_host(ctx)?;
     let record = find_service_or_reject_other_netns(ctx, &seen.project, &seen.service)?;
     let Some(record) = record.filter(|record| record.edit.is_some() && !record.is_unfinished())
     else {
@@ -126,20 +128,20 @@ fn resolve_link_altnames(
 ///
 /// # Errors
 /// A part could not be removed. The same command continues from there.
-pub fn take_down_service(
+pub fn remove_service_network_objects(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
 ) -> Result<ComposeDownOutcome> {
     with_error_context(&format!("cannot take down `{project}/{service}`"), || {
-        let _lock = lock_object_users(ctx)?;
+        let _lock = lock_all_claims_on_host(ctx)?;
         let Some(record) = find_service_or_reject_other_netns(ctx, project, service)? else {
             return Ok(ComposeDownOutcome::default());
         };
         // The last point at which a signal cancels the command.
         ctx.interrupt.fail_if_interrupted()?;
-        let leaving = down::mark_record_for_removal(ctx, &record)?;
-        down::remove_objects_and_record(&ctx.to_uninterruptible(), &leaving)
+        let leaving = down::mark_service_record_for_removal(ctx, &record)?;
+        down::delete_unused_objects_and_record(&ctx.to_uninterruptible(), &leaving)
     })
 }
 
@@ -165,14 +167,14 @@ pub fn list_reserved_addresses(
     Ok(all.iter().map(key).collect())
 }
 
-/// The objects that [`take_down_service()`] would remove.
-pub fn removable_objects(
+/// The objects that [`remove_service_network_objects()`] would remove.
+pub fn list_objects_down_would_remove(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<Vec<NetworkBridgeOrTunnelName>> {
     let mut query = ObjectUsageReader::new(ctx);
     let mut objects = Vec::new();
-    for (object, made) in object_claims::objects_of_compose_service(record) {
+    for (object, made) in object_claims::network_objects_of_compose_service(record) {
         if query
             .read_usage(&object)?
             .is_removed_when_released_by(&record.into(), made)
@@ -196,7 +198,7 @@ pub fn list_services_of_all_projects(ctx: &Context) -> Result<Vec<ComposeService
 }
 
 /// Removes objects that stopped services left because they were in use. Called after a detach.
-pub fn remove_unused_objects(ctx: &Context) -> Result<()> {
+pub fn delete_all_stopped_service_leftovers(ctx: &Context) -> Result<()> {
     for record in ctx
         .registry()?
         .list_compose_records()?
@@ -216,7 +218,7 @@ pub fn delete_stopped_service_leftovers(
     ctx: &Context,
     seen: &ComposeServiceRecord,
 ) -> Result<bool> {
-    let _lock = lock_object_users(ctx)?;
+    let _lock = lock_all_claims_on_host(ctx)?;
     let Some(record) = ctx
         .registry()?
         .get_record::<ComposeServiceRecord>(&seen.key())?
@@ -226,9 +228,9 @@ pub fn delete_stopped_service_leftovers(
     if !record.is_unfinished() || ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
         return Ok(false);
     }
-    let left = down::mark_record_for_removal(ctx, &record)?;
+    let left = down::mark_service_record_for_removal(ctx, &record)?;
     Ok(
-        down::remove_objects_and_record(&ctx.to_uninterruptible(), &left)?
+        down::delete_unused_objects_and_record(&ctx.to_uninterruptible(), &left)?
             .stays
             .is_empty(),
     )
@@ -290,7 +292,7 @@ pub(super) fn find_claimed_bridge(
     }))
 }
 
-pub(super) fn link_exists(ctx: &Context, name: &IfName) -> Result<bool> {
+pub(super) fn is_ifname_used_on_host(ctx: &Context, name: &IfName) -> Result<bool> {
     Ok(links::find(&mut ctx.open_host_netlink()?, name)?.is_some())
 }
 

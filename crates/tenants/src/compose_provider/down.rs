@@ -42,7 +42,7 @@ impl ComposeDownOutcome {
 
 /// Removes the unused objects that were created for a record, and then the record unless an object
 /// stays. The caller holds the lock.
-pub(super) fn remove_objects_and_record(
+pub(super) fn delete_unused_objects_and_record(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<ComposeDownOutcome> {
@@ -96,7 +96,7 @@ fn release_claims_and_delete_unused(
 ) -> Result<(ComposeServiceRecord, ComposeDownOutcome)> {
     let mut outcome = ComposeDownOutcome::default();
     let others = super::list_other_active_services_on_host(ctx, record)?;
-    transfer_object_ownership(ctx, record, &others)?;
+    transfer_ownership_to_other_services(ctx, record, &others)?;
     let mut left = record.clone();
     release_reserved_addresses(ctx, record, &mut outcome)?;
     // Remove a port before its bridge.
@@ -119,7 +119,7 @@ fn release_claims_and_delete_unused(
 }
 
 /// Transfers the objects created for this record to other services that use them.
-fn transfer_object_ownership(
+fn transfer_ownership_to_other_services(
     ctx: &Context,
     record: &ComposeServiceRecord,
     others: &[ComposeServiceRecord],
@@ -334,10 +334,10 @@ fn remove_unshared_bridge_addresses(
     leaving.retain(|ip| !found.addresses.contains(ip));
     leaving.extend(&found.addresses);
     leaving.retain(only_mine);
-    bridge::addresses::remove(ctx, &claim.name, &leaving)
+    bridge::addresses::remove_from_record_and_bridge(ctx, &claim.name, &leaving)
 }
 
-pub(super) fn mark_record_for_removal(
+pub(super) fn mark_service_record_for_removal(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<ComposeServiceRecord> {

@@ -10,7 +10,7 @@ use super::{down, resolve_link_altnames};
 use crate::ipam::network_update::validate_network_change;
 use crate::object_claims::{
     NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, mark_removable_by_last_user,
-    objects_of_compose_service,
+    network_objects_of_compose_service,
 };
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -58,7 +58,7 @@ pub(super) fn apply_changed_options_or_roll_back(
     known: &ComposeServiceRecord,
     wanted: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
-    let from = &read_former_options(ctx, support, known)?;
+    let from = &read_recorded_service_options(ctx, support, known)?;
     let to = &resolve_link_altnames(ctx, wanted.clone())?;
     let edit = ServiceEdit {
         ctx,
@@ -96,7 +96,7 @@ pub(super) fn restore_options_after_killed_edit(
         return Ok(record);
     };
     let from = &resolve_link_altnames(ctx, support.parse_options(edited)?)?;
-    let to = &read_former_options(ctx, support, &record)?;
+    let to = &read_recorded_service_options(ctx, support, &record)?;
     Ok(ServiceEdit {
         ctx,
         support,
@@ -108,7 +108,7 @@ pub(super) fn restore_options_after_killed_edit(
 }
 
 /// The recorded options, with the addresses that `auto` has chosen, and without what `down` has removed.
-fn read_former_options(
+fn read_recorded_service_options(
     ctx: &Context,
     support: &dyn OptionParserAndNetworkUpdater,
     record: &ComposeServiceRecord,
@@ -143,7 +143,7 @@ fn read_former_options(
 }
 
 /// The bridge that a service asks for, in a form that can be compared. `up` reports invalid options.
-fn requested_bridge(segment: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
+fn declared_bridge_config(segment: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
     let asked = segment.bridge.as_ref()?;
     build_bridge_request(asked, asked.is_ovs()).ok()
 }
@@ -155,7 +155,7 @@ fn object_has_same_options_in_both(
     other: &DeclaredNetworkResources,
 ) -> bool {
     let sorted_bridge = |segment| {
-        let mut bridge = requested_bridge(segment)?;
+        let mut bridge = declared_bridge_config(segment)?;
         bridge.addresses.sort();
         bridge.ports.sort();
         Some(bridge)
@@ -190,7 +190,7 @@ impl ServiceEdit<'_> {
         record: &ComposeServiceRecord,
         object: &NetworkBridgeOrTunnelName,
     ) -> bool {
-        let is_ovs = |segment| requested_bridge(segment).map(|bridge| bridge.ovs);
+        let is_ovs = |segment| declared_bridge_config(segment).map(|bridge| bridge.ovs);
         let drops_bridge = record.bridge.as_ref().is_some_and(|claim| {
             let changes_kind =
                 is_ovs(self.from) != is_ovs(self.to) && is_ovs(self.to) != Some(claim.ovs);
@@ -227,9 +227,9 @@ impl ServiceEdit<'_> {
             if sibling.project != record.project || !usage.users().contains(&user) {
                 continue;
             }
-            let its = read_former_options(self.ctx, self.support, &sibling)?;
+            let its = read_recorded_service_options(self.ctx, self.support, &sibling)?;
             let only_names_it = matches!(object, NetworkBridgeOrTunnelName::Bridge(name)
-                if requested_bridge(&its) == Some(DesiredBridgeConfig { compose: true, ..DesiredBridgeConfig::with_defaults(name) }));
+                if declared_bridge_config(&its) == Some(DesiredBridgeConfig { compose: true, ..DesiredBridgeConfig::with_defaults(name) }));
             if !only_names_it
                 && !object_has_same_options_in_both(object, &its, self.from)
                 && !object_has_same_options_in_both(object, &its, self.to)
@@ -242,8 +242,8 @@ impl ServiceEdit<'_> {
 
     /// Refuses what is known to fail, before any traffic is disturbed.
     fn validate_object_changes(&self, record: &ComposeServiceRecord) -> Result<()> {
-        let removable = super::removable_objects(self.ctx, record)?;
-        for (object, _) in objects_of_compose_service(record) {
+        let removable = super::list_objects_down_would_remove(self.ctx, record)?;
+        for (object, _) in network_objects_of_compose_service(record) {
             if self.would_release_object(record, &object) {
                 if removable.contains(&object) {
                     self.require_no_attachments(record, &object)?;
@@ -350,7 +350,7 @@ impl ServiceEdit<'_> {
     fn desired_bridge(&self, record: &ComposeServiceRecord) -> Option<DesiredBridgeConfig> {
         Some(DesiredBridgeConfig {
             ovs: record.bridge.as_ref()?.ovs,
-            ..requested_bridge(self.to)?
+            ..declared_bridge_config(self.to)?
         })
     }
 
@@ -369,7 +369,10 @@ impl ServiceEdit<'_> {
 
         // The bridge comes first, because the others depend on it.
         let mut changed = Vec::new();
-        for (object, made) in objects_of_compose_service(&record).into_iter().rev() {
+        for (object, made) in network_objects_of_compose_service(&record)
+            .into_iter()
+            .rev()
+        {
             self.ctx.interrupt.fail_if_interrupted()?;
             if !object_has_same_options_in_both(&object, self.from, self.to)
                 && self.find_other_users(&record, &object)?.is_empty()
@@ -400,9 +403,9 @@ impl ServiceEdit<'_> {
             NetworkBridgeOrTunnelName::Bridge(name) => {
                 // A missing bridge is created later, under a claim that says so.
                 if let Some(wanted) = self.desired_bridge(record)
-                    && super::link_exists(self.ctx, name)?
+                    && super::is_ifname_used_on_host(self.ctx, name)?
                 {
-                    bridge::change::apply_exact_options(self.ctx, &wanted)?;
+                    bridge::change::create_or_reconfigure_bridge(self.ctx, &wanted)?;
                 }
             }
             NetworkBridgeOrTunnelName::Network(name) => {
@@ -412,7 +415,7 @@ impl ServiceEdit<'_> {
             }
             NetworkBridgeOrTunnelName::Tunnel(_) => {
                 if let Some(spec) = &self.to.tunnel {
-                    crate::tunnel::apply_exact_options(self.ctx, spec)?;
+                    crate::guarded_host_tunnel::apply_exact_options(self.ctx, spec)?;
                 }
             }
         }
@@ -454,7 +457,7 @@ impl ServiceEdit<'_> {
         };
         let restored = self.apply(record)?.record;
         if before.leaving {
-            down::mark_record_for_removal(self.ctx, &restored)?;
+            down::mark_service_record_for_removal(self.ctx, &restored)?;
         }
         Ok(())
     }
