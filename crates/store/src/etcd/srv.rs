@@ -122,11 +122,7 @@ fn query_over_udp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
 
     let deadline = Instant::now() + DNS_QUERY_TIMEOUT;
     loop {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        if remaining.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        socket.set_read_timeout(Some(remaining))?;
+        socket.set_read_timeout(Some(time_until(deadline)?))?;
         let length = socket.recv(&mut answer)?;
         if answer.get(..2) == question.get(..2) {
             answer.truncate(length);
@@ -137,14 +133,41 @@ fn query_over_udp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
 
 fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect_timeout(&server, DNS_QUERY_TIMEOUT)?;
-    stream.set_read_timeout(Some(DNS_QUERY_TIMEOUT))?;
+    let deadline = Instant::now() + DNS_QUERY_TIMEOUT;
     let length = u16::try_from(question.len()).map_err(invalid_data_error)?;
     stream.write_all(&[&length.to_be_bytes(), question].concat())?;
     let mut length = [0; 2];
-    stream.read_exact(&mut length)?;
+    read_exact_before(&stream, &mut length, deadline)?;
     let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
-    stream.read_exact(&mut answer)?;
+    read_exact_before(&stream, &mut answer, deadline)?;
     Ok(answer)
+}
+
+/// A socket's timeout starts again with each read, so it alone would not stop a server that sends byte by byte.
+fn read_exact_before(
+    mut stream: &TcpStream,
+    buffer: &mut [u8],
+    deadline: Instant,
+) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        stream.set_read_timeout(Some(time_until(deadline)?))?;
+        match stream.read(&mut buffer[filled..]) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(length) => filled += length,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+fn time_until(deadline: Instant) -> io::Result<Duration> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    if remaining.is_zero() {
+        return Err(io::ErrorKind::TimedOut.into());
+    }
+    Ok(remaining)
 }
 
 /// The servers in an answer.
@@ -200,6 +223,21 @@ mod tests {
         while !query.is_finished() {
             assert!(std::time::Instant::now() < deadline, "the query goes on");
             server.send_to(&[0, 2], client).unwrap();
+            std::thread::sleep(super::DNS_QUERY_TIMEOUT / 20);
+        }
+        assert!(query.join().unwrap().is_err());
+    }
+
+    #[test]
+    fn a_slow_response_over_tcp_does_not_extend_the_timeout() {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = server.local_addr().unwrap();
+        let query = std::thread::spawn(move || super::query_over_tcp(address, &[0, 1]));
+        let (mut client, _) = server.accept().unwrap();
+
+        let deadline = std::time::Instant::now() + super::DNS_QUERY_TIMEOUT * 10;
+        while std::io::Write::write_all(&mut client, &[0xff]).is_ok() {
+            assert!(std::time::Instant::now() < deadline, "the query goes on");
             std::thread::sleep(super::DNS_QUERY_TIMEOUT / 20);
         }
         assert!(query.join().unwrap().is_err());
