@@ -104,7 +104,7 @@ pub struct VtepRecord {
 }
 
 impl VtepRecord {
-    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca_key`].
+    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca`].
     pub fn supports_access_lists(&self) -> bool {
         self.ca.is_some()
     }

@@ -31,7 +31,7 @@ pub fn delete_and_update_nat(ctx: &Context, name: &IfName) -> Result<bool> {
     delete_stale_tunnel_drop_rules(ctx, tunnel::delete(ctx, name))
 }
 
-/// See [`guarded_host_tunnel::add_peer`].
+/// See [`tunnel::add_peer`].
 pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     delete_stale_tunnel_drop_rules(
         ctx,
@@ -39,7 +39,7 @@ pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     )
 }
 
-/// See [`guarded_host_tunnel::delete_peer`].
+/// See [`tunnel::delete_peer`].
 pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     delete_stale_tunnel_drop_rules(
         ctx,
