@@ -11,6 +11,7 @@ mod gateway;
 pub mod group;
 mod host_snapshot;
 pub mod host_target;
+mod link_checks;
 pub mod managed_network;
 pub mod neighbour_mtu;
 pub mod omitted_options;
