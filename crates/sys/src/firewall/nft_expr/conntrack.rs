@@ -5,10 +5,11 @@
 use ipnetwork::IpNetwork;
 
 use super::PacketSide;
-use super::encode::{
-    CT_STATE_ESTABLISHED, CT_STATE_RELATED, emit_bitwise_and, emit_bitwise_or, emit_cmp,
-    emit_ct_bits_match, emit_immediate, emit_named_expr_element,
+use super::emit::{
+    emit_bitwise_and, emit_bitwise_or, emit_cmp, emit_ct_bits_match, emit_immediate,
+    emit_named_expr_element,
 };
+use super::encode::{CT_STATE_ESTABLISHED, CT_STATE_RELATED};
 use crate::firewall::accept_rule::IpFamily;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};

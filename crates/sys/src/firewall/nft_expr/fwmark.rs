@@ -2,7 +2,7 @@
 //!
 //! Source: net/netfilter/nft_meta.c, nft_ct.c and nft_fib.c.
 
-use super::encode::{
+use super::emit::{
     emit_bitwise_and, emit_cmp, emit_immediate, emit_meta_load, emit_meta_set_from_register,
     emit_meta_set_to_constant, emit_named_expr_element, emit_payload_load, ifname_pattern_to_bytes,
 };

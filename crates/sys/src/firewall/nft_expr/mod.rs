@@ -1,13 +1,13 @@
 //! The matches and actions of the rules in netpipe's own tables.
 
 mod conntrack;
+mod emit;
 mod encode;
 mod fwmark;
 
 pub use conntrack::ConntrackExpr;
-pub(super) use encode::{
-    IPS_DST_NAT, emit_cmp, emit_ifname_load, emit_named_expr_element, emit_subnet_match,
-};
+pub(super) use emit::{emit_cmp, emit_ifname_load, emit_named_expr_element, emit_subnet_match};
+pub(super) use encode::IPS_DST_NAT;
 pub use fwmark::FwmarkExpr;
 
 use std::net::{Ipv4Addr, Ipv6Addr};
