@@ -5,7 +5,13 @@
 use std::collections::HashMap;
 
 use super::colour::NetworkPalette;
-use super::shapes::{ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel};
+use super::container_box::{
+    ContainerBox, ROW_HEIGHT_PX, build_container_box_text_labels, build_container_boxes,
+    edge_ifname_and_addresses,
+};
+use super::shapes::{
+    ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel, new_text_label,
+};
 use super::text_metrics::{FontStyle, compare_natural_order};
 use super::{compare_by_y_then_name, edges_of_kind, format_node_title};
 use netpipe_observe::graph::model::{
@@ -106,16 +112,6 @@ pub fn mirror_horizontally(host: &mut HostDrawing) {
 fn left_edge_anchor(plug: &Rect, y: i32) -> (i32, i32) {
     let (low, high) = (plug.y + 8, plug.bottom() - 8);
     (plug.x, y.clamp(low, high.max(low)))
-}
-
-pub fn new_text_label(x: i32, y: i32, face: FontStyle, text: String, faint: bool) -> TextLabel {
-    TextLabel {
-        x,
-        y,
-        face,
-        text,
-        faint,
-    }
 }
 
 /// The labels of a box with a name and, below it, what has that name.
@@ -567,170 +563,6 @@ fn format_port_address_and_kind(node: &GraphNode) -> String {
         .filter_map(|word| about.find(word))
         .min();
     about[..end.unwrap_or(about.len())].to_owned()
-}
-
-const ROW_HEIGHT_PX: i32 = 15;
-const MAX_ADDRESSES_OR_PORTS_SHOWN: usize = 4;
-const MAX_IFNAME_WIDTH_PX: i32 = 120;
-
-struct InterfaceTextRow {
-    ifname: String,
-    text: String,
-    faint: bool,
-}
-
-struct ContainerBox<'g> {
-    node: &'g GraphNode,
-    rows: Vec<InterfaceTextRow>,
-    /// For each edge, the row at which it starts, and whether that is the far end.
-    starts: Vec<(usize, &'g GraphEdge, bool)>,
-    /// The first parent.
-    on: Option<&'g str>,
-}
-
-fn build_container_boxes<'g>(graph: &'g NetworkGraph, host: &'g str) -> Vec<ContainerBox<'g>> {
-    let mut cards: Vec<ContainerBox<'g>> = graph
-        .nodes_on_host(host, NodeKind::Container)
-        .map(|node| ContainerBox {
-            node,
-            rows: Vec::new(),
-            starts: Vec::new(),
-            on: None,
-        })
-        .collect();
-    let ids = cards.iter().map(|card| card.node.id.as_str());
-    let at: HashMap<&str, usize> = ids.zip(0..).collect();
-    for edge in &graph.edges {
-        if !matches!(edge.kind, EdgeKind::Attachment | EdgeKind::Wire) {
-            continue;
-        }
-        if let Some(at) = at.get(edge.from.as_str()) {
-            cards[*at].add_interface_rows(edge, false);
-        }
-        let far = edge.to.as_deref().filter(|_| edge.kind == EdgeKind::Wire);
-        if let Some(at) = far.and_then(|far| at.get(far)) {
-            cards[*at].add_interface_rows(edge, true);
-        }
-    }
-    cards.sort_by(|one, other| compare_natural_order(&one.node.name, &other.node.name));
-    cards
-}
-
-impl<'g> ContainerBox<'g> {
-    fn add_interface_rows(&mut self, edge: &'g GraphEdge, far: bool) {
-        let (ifname, addresses) = edge_ifname_and_addresses(edge, far);
-        self.starts.push((self.rows.len(), edge, far));
-        if edge.kind == EdgeKind::Attachment && self.on.is_none() {
-            self.on = edge.to.as_deref();
-        }
-        let shown = addresses.iter().take(MAX_ADDRESSES_OR_PORTS_SHOWN);
-        let mut texts: Vec<(String, bool)> = shown.map(|ip| (ip.clone(), false)).collect();
-        if addresses.len() > MAX_ADDRESSES_OR_PORTS_SHOWN {
-            texts.push((
-                format!(
-                    "and {} more",
-                    addresses.len() - MAX_ADDRESSES_OR_PORTS_SHOWN
-                ),
-                true,
-            ));
-        }
-        let ports = if far { &[][..] } else { &edge.publish };
-        let shown = ports.iter().take(MAX_ADDRESSES_OR_PORTS_SHOWN);
-        texts.extend(shown.map(|port| (format!("port {port}"), true)));
-        if ports.len() > MAX_ADDRESSES_OR_PORTS_SHOWN {
-            texts.push((
-                format!("and {} more", ports.len() - MAX_ADDRESSES_OR_PORTS_SHOWN),
-                true,
-            ));
-        }
-        let notes = [
-            edge.vlan
-                .as_deref()
-                .filter(|vlan| vlan.starts_with("trunk:"))
-                .map(str::to_owned),
-            (edge.to.is_none()).then(|| "leads nowhere".to_owned()),
-            edge.shape.clone().filter(|_| !far),
-            edge.format_backend_state(),
-        ];
-        texts.extend(notes.into_iter().flatten().map(|note| (note, true)));
-        if texts.is_empty() {
-            texts.push(("no address".into(), true));
-        }
-        for (nth, (text, faint)) in texts.into_iter().enumerate() {
-            let ifname = ifname.filter(|_| nth == 0).unwrap_or_default().to_owned();
-            self.rows.push(InterfaceTextRow {
-                ifname,
-                text,
-                faint,
-            });
-        }
-    }
-
-    fn height(&self) -> i32 {
-        28 + ROW_HEIGHT_PX * i32::try_from(self.rows.len()).unwrap_or(0)
-    }
-
-    fn address_column_offset(&self) -> i32 {
-        let rows = self.rows.iter();
-        let widths = rows.map(|row| {
-            FontStyle::Code
-                .text_width(&row.ifname)
-                .min(MAX_IFNAME_WIDTH_PX)
-        });
-        10 + widths.max().unwrap_or(0) + 8
-    }
-
-    fn width(&self) -> i32 {
-        let rows = self.rows.iter();
-        let texts =
-            rows.map(|row| self.address_column_offset() + FontStyle::Code.text_width(&row.text));
-        let widest = texts
-            .chain([10 + FontStyle::Name.text_width(&self.node.name)])
-            .max();
-        (widest.unwrap_or(0) + 12).clamp(150, 330)
-    }
-}
-
-fn build_container_box_text_labels(card: &ContainerBox<'_>, place: Rect) -> Vec<TextLabel> {
-    let name = FontStyle::Name.truncate_to_width(&card.node.name, place.w - 18);
-    let mut labels = vec![new_text_label(
-        place.x + 10,
-        place.y + 17,
-        FontStyle::Name,
-        name,
-        false,
-    )];
-    let indent = card.address_column_offset();
-    for (nth, row) in card.rows.iter().enumerate() {
-        let y = place.y + 33 + ROW_HEIGHT_PX * i32::try_from(nth).unwrap_or(0);
-        if !row.ifname.is_empty() {
-            let ifname = FontStyle::Code.truncate_to_width(&row.ifname, MAX_IFNAME_WIDTH_PX);
-            labels.push(new_text_label(
-                place.x + 10,
-                y,
-                FontStyle::Code,
-                ifname,
-                false,
-            ));
-        }
-        let text = FontStyle::Code.truncate_to_width(&row.text, place.w - indent - 10);
-        labels.push(new_text_label(
-            place.x + indent,
-            y,
-            FontStyle::Code,
-            text,
-            row.faint,
-        ));
-    }
-    labels
-}
-
-/// The interface and the addresses at one end of an edge.
-fn edge_ifname_and_addresses(edge: &GraphEdge, far: bool) -> (Option<&str>, &[String]) {
-    match far {
-        true => (edge.peer_ifname.as_deref(), &edge.peer_addresses),
-        false => (edge.ifname.as_deref(), &edge.addresses),
-    }
 }
 
 fn format_edge_tooltip(edge: &GraphEdge, far: bool) -> String {

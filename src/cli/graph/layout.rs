@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::colour::NetworkPalette;
-use super::host_layout::{self, HostDrawing, new_text_label};
-use super::shapes::{ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel};
+use super::host_layout::{self, HostDrawing};
+use super::shapes::{
+    ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel, new_text_label,
+};
 use super::text_metrics::{FontStyle, compare_natural_order};
 use super::{compare_by_y_then_name, edges_of_kind, nodes_of_kind};
 use crate::cli::status::format_count_with_noun;

@@ -2,6 +2,7 @@
 
 mod access;
 mod colour;
+mod container_box;
 mod dot;
 mod host_layout;
 mod layout;

@@ -100,3 +100,13 @@ impl Diagram {
         }
     }
 }
+
+pub fn new_text_label(x: i32, y: i32, face: FontStyle, text: String, faint: bool) -> TextLabel {
+    TextLabel {
+        x,
+        y,
+        face,
+        text,
+        faint,
+    }
+}
