@@ -223,9 +223,10 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         out.print_field("store", &status.store);
     }
     for engine in &status.engines {
-        let state = match status.connected.contains(engine) {
-            true => "connected",
-            false => "waited for",
+        let state = if status.connected.contains(engine) {
+            "connected"
+        } else {
+            "waited for"
         };
         out.print_field("engine", format!("{} {state}", engine.display()));
     }
@@ -322,9 +323,12 @@ fn resume_repairs(global: &GlobalOptions, out: &ConsolePrinter, thing: Option<&s
         all.iter().any(|one| one.name.as_deref() == Some(thing))
     };
     // Its record may be gone by now.
-    let name = thing.map(|thing| match is_paused(thing) {
-        true => Ok(thing.to_owned()),
-        false => pause_arg_to_recorded_object_name(&open_read_only_context(global)?, thing),
+    let name = thing.map(|thing| {
+        if is_paused(thing) {
+            Ok(thing.to_owned())
+        } else {
+            pause_arg_to_recorded_object_name(&open_read_only_context(global)?, thing)
+        }
     });
     let name = name.transpose()?;
     let (ended, left) = pause::update_pause_file(&state_dir, |all| {

@@ -331,9 +331,10 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
         &record.owner.ifname,
         record.link_label(),
     );
-    let freed = match outcome.freed.is_empty() {
-        true => String::new(),
-        false => format!(", freed {}", comma_list_or_dash(&outcome.freed)),
+    let freed = if outcome.freed.is_empty() {
+        String::new()
+    } else {
+        format!(", freed {}", comma_list_or_dash(&outcome.freed))
     };
     let lists = record.own_access_lists().to_shell_options().into_iter();
     let lists: String = lists.flat_map(|option| [" ".to_owned(), option]).collect();

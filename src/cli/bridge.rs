@@ -166,10 +166,13 @@ impl RunCommand for BridgeCommand {
                 views.extend(switched.iter().map(BridgeView::from));
                 out.print_json_or_table(TABLE_HEADER, views.into_iter(), format_table_row);
             }
-            Self::Show(BridgeNameArg { name }) => match ovs_bridge::exists(ctx, &name)? {
-                true => print_ovs_bridge(ctx, &name, out)?,
-                false => print_linux_bridge(ctx, &name, out)?,
-            },
+            Self::Show(BridgeNameArg { name }) => {
+                if ovs_bridge::exists(ctx, &name)? {
+                    print_ovs_bridge(ctx, &name, out)?
+                } else {
+                    print_linux_bridge(ctx, &name, out)?
+                }
+            }
             Self::Port(port) => port.run(ctx, out)?,
         }
         Ok(())
@@ -355,8 +358,9 @@ fn format_ovs_port(port: &OvsPortView<'_>) -> String {
         port.error
             .map(|error| format!("error: {}", escape_and_truncate(error))),
     );
-    match parts.is_empty() {
-        true => escape_and_truncate(port.name),
-        false => format!("{} ({})", escape_and_truncate(port.name), parts.join("; ")),
+    if parts.is_empty() {
+        escape_and_truncate(port.name)
+    } else {
+        format!("{} ({})", escape_and_truncate(port.name), parts.join("; "))
     }
 }

@@ -201,9 +201,10 @@ fn format_checked_object_kinds(found: &[ObjectReconcileOutcome]) -> String {
     let kinds = kinds.into_iter().filter(|(is_there, _)| *is_there);
     let mut words: Vec<&str> = kinds.map(|(_, word)| word).collect();
     let last = words.pop().unwrap_or_default();
-    match words.is_empty() {
-        true => last.to_owned(),
-        false => format!("{} and {last}", words.join(", ")),
+    if words.is_empty() {
+        last.to_owned()
+    } else {
+        format!("{} and {last}", words.join(", "))
     }
 }
 

@@ -172,16 +172,17 @@ impl RunCommand for ComposeProviderCommand {
                     provider::handle_up(ctx, &project, &wanted.service.service, &segment).map(send)
                 }
             }
-            ComposeSubcommand::Down(ComposeServiceArgs { service, dry_run }) => match dry_run {
-                true => out.print_dry_run_commands(list_service_teardown_commands(
-                    ctx,
-                    &require_project_name(project)?,
-                    &service,
-                )),
-                false => {
+            ComposeSubcommand::Down(ComposeServiceArgs { service, dry_run }) => {
+                if dry_run {
+                    out.print_dry_run_commands(list_service_teardown_commands(
+                        ctx,
+                        &require_project_name(project)?,
+                        &service,
+                    ))
+                } else {
                     provider::handle_down(ctx, &require_project_name(project)?, &service).map(send)
                 }
-            },
+            }
             ComposeSubcommand::Stop(ComposeServiceArgs { service, .. }) => {
                 provider::build_stop_reply(ctx, &require_project_name(project)?, &service).map(send)
             }

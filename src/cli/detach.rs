@@ -165,9 +165,10 @@ impl DetachCommand {
             out.print_line(&line);
         }
         if outcome.removed.is_empty() {
-            let others = match outcome.others.is_empty() {
-                true => String::new(),
-                false => format!(", which has {}", comma_list_or_dash(&outcome.others)),
+            let others = if outcome.others.is_empty() {
+                String::new()
+            } else {
+                format!(", which has {}", comma_list_or_dash(&outcome.others))
             };
             out.print_line(&format!("nothing to detach: {target}{others}"));
         }

@@ -94,9 +94,10 @@ impl RunCommand for DhcpCommand {
         match self {
             Self::List { target } => print_leases(ctx, out, target.as_ref()),
             Self::Hold { which, background } => {
-                let manner = match background {
-                    true => RenewerProcessMode::Background,
-                    false => RenewerProcessMode::Foreground,
+                let manner = if background {
+                    RenewerProcessMode::Background
+                } else {
+                    RenewerProcessMode::Foreground
                 };
                 run_or_spawn_lease_renewer(ctx, out, &which.resolve_attachment_id(ctx)?, manner)
             }

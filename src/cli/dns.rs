@@ -61,9 +61,10 @@ impl RunCommand for ListDnsRecordsCommand {
             return Err(missing.with_hint("list the DNS records with: netpipe dns"));
         }
         let has_tenants = found.iter().any(|one| one.tenant.is_some());
-        let columns = match has_tenants {
-            true => "NAME NETWORK ADDRESS HOST TENANT",
-            false => "NAME NETWORK ADDRESS HOST",
+        let columns = if has_tenants {
+            "NAME NETWORK ADDRESS HOST TENANT"
+        } else {
+            "NAME NETWORK ADDRESS HOST"
         };
         out.print_json_or_table(columns, found.into_iter(), |one| {
             let network = one.network.clone().unwrap_or_default();
@@ -71,9 +72,10 @@ impl RunCommand for ListDnsRecordsCommand {
                 one.name.clone(),
                 network,
                 one.address.to_string(),
-                match one.is_service {
-                    true => "(service)".into(),
-                    false => one.host.clone(),
+                if one.is_service {
+                    "(service)".into()
+                } else {
+                    one.host.clone()
                 },
             ];
             let tenant = one.tenant.as_ref().map(ToString::to_string);

@@ -64,9 +64,10 @@ impl DrainArgs {
         require_known_host(ctx, host)?;
         if self.undo {
             let changed = drain::end_host_drain_if(ctx, host, |_| true)?;
-            let line = match changed {
-                true => format!("undone: the drain of host {name}"),
-                false => format!("unchanged: host {name} is not drained"),
+            let line = if changed {
+                format!("undone: the drain of host {name}")
+            } else {
+                format!("unchanged: host {name} is not drained")
             };
             out.print_json_or_line(
                 &json!({ "host": host, "drained": false, "changed": changed }),
@@ -106,9 +107,10 @@ impl DrainArgs {
             let (seconds, open) = (wait.timeout.as_secs(), left.describe());
             let text =
                 format!("cannot finish the drain of host `{name}` within {seconds} s: {open}");
-            let remedy = match self.close {
-                true => "what is left is UDP, or has connected again to a container's own address",
-                false => "to close such connections at the timeout, pass --close",
+            let remedy = if self.close {
+                "what is left is UDP, or has connected again to a container's own address"
+            } else {
+                "to close such connections at the timeout, pass --close"
             };
             let remedy = left.count().map(|_| remedy.to_owned());
             let hints = left.describe_clients(ctx).into_iter().chain(remedy);

@@ -55,9 +55,10 @@ impl RunCommand for GcCommand {
         }
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
         let done = &outcome.done;
-        out.print_json(&match self.dry_run {
-            true => json!({ "done": [], "errors": errors, "would": done }),
-            false => json!({ "done": done, "errors": errors }),
+        out.print_json(&if self.dry_run {
+            json!({ "done": [], "errors": errors, "would": done })
+        } else {
+            json!({ "done": done, "errors": errors })
         });
         let prefix = if self.dry_run { "would be done: " } else { "" };
         for one in done {
@@ -66,9 +67,10 @@ impl RunCommand for GcCommand {
         if done.is_empty() && outcome.errors.is_empty() {
             out.print_line("nothing to collect");
         }
-        match outcome.errors.is_empty() {
-            true => Ok(()),
-            false => Err(detach::first_error_with_rest_as_hints(outcome.errors)),
+        if outcome.errors.is_empty() {
+            Ok(())
+        } else {
+            Err(detach::first_error_with_rest_as_hints(outcome.errors))
         }
     }
 }

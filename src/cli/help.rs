@@ -85,9 +85,10 @@ fn move_examples_before_options(command: Command) -> Command {
     let command = command
         .help_template(HELP_TEMPLATE)
         .before_long_help(examples.join("\n\n"));
-    match rest.is_empty() {
-        true => command.after_long_help(None::<&str>),
-        false => command.after_long_help(rest.join("\n\n")),
+    if rest.is_empty() {
+        command.after_long_help(None::<&str>)
+    } else {
+        command.after_long_help(rest.join("\n\n"))
     }
 }
 

@@ -56,9 +56,10 @@ pub fn log_if_ignorable_and_get_exit_code(
     status: u8,
 ) -> ExitCode {
     let is_hook = words.get(1).is_some_and(|word| word == "hook");
-    match is_hook && oci_hook::log_if_ignore_errors_env_is_set(&error.to_string()) {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::from(status),
+    if is_hook && oci_hook::log_if_ignore_errors_env_is_set(&error.to_string()) {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(status)
     }
 }
 

@@ -124,9 +124,10 @@ fn remove_host_and_its_records(
     // An interrupted removal has already revoked the host, so an agent that has returned since is no reason to refuse.
     let is_begun = (node.as_ref()).is_some_and(|(node, _)| removed.0.contains_key(&node.key));
     let may_run = is_begun || force && ctx.membership.is_some();
-    let estate = match may_run {
-        true => registry.records_of_other_host(host)?,
-        false => registry.records_of_stopped_host(host)?,
+    let estate = if may_run {
+        registry.records_of_other_host(host)?
+    } else {
+        registry.records_of_stopped_host(host)?
     };
     let is_there = !estate.is_empty() || node.is_some();
     // A repeated command finishes a removal. Any other unknown name is a mistake, and must not look like success.
@@ -150,9 +151,10 @@ fn remove_host_and_its_records(
         #[cfg(feature = "cluster")]
         Some(own) if !dry_run && (is_there || force) => {
             let admin = netpipe_fabric::FabricAdminClient::open_for_command(ctx, "remove a host")?;
-            let silent = match may_run {
-                true => admin.force_remove_host(ctx, host)?,
-                false => admin.remove_stopped_host(ctx, host, &estate)?,
+            let silent = if may_run {
+                admin.force_remove_host(ctx, host)?
+            } else {
+                admin.remove_stopped_host(ctx, host, &estate)?
             };
             if is_there && !silent.is_empty() {
                 let silent = netpipe_spec::join_with_commas(&silent);
@@ -222,9 +224,10 @@ fn print_removal_report(
     is_there: bool,
     dry_run: bool,
 ) -> Value {
-    let (removed, freed) = match dry_run {
-        true => ("would be removed", "would be freed"),
-        false => ("removed", "freed"),
+    let (removed, freed) = if dry_run {
+        ("would be removed", "would be freed")
+    } else {
+        ("removed", "freed")
     };
     let (mut records, mut addresses) = (Vec::new(), Vec::new());
     for (kind, name) in &estate.records {

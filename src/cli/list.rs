@@ -105,9 +105,10 @@ impl ListAttachmentsCommand {
             }
             return Ok(all);
         }
-        let mut all = match self.all_hosts {
-            true => list::remote_attachments(ctx, target, is_chosen)?,
-            false => Vec::new(),
+        let mut all = if self.all_hosts {
+            list::remote_attachments(ctx, target, is_chosen)?
+        } else {
+            Vec::new()
         };
         match list::local_attachments(ctx, target) {
             // A name that another host has is not misspelt.
@@ -190,9 +191,10 @@ fn format_attachment_row(
     kernel: Option<KernelLinkState>,
     out: &ConsolePrinter,
 ) -> Vec<String> {
-    let tone = match record.is_unfinished() {
-        true => StatusColour::Warn,
-        false => StatusColour::Good,
+    let tone = if record.is_unfinished() {
+        StatusColour::Warn
+    } else {
+        StatusColour::Good
     };
     let state = out.colourize(tone, record.state_label());
     let kernel = kernel.map(|kernel| match kernel {
@@ -200,13 +202,13 @@ fn format_attachment_row(
         _ => out.colourize(StatusColour::Bad, kernel.as_str()),
     });
     let addresses = record.static_and_leased_addresses().into_iter();
-    let addresses =
-        addresses.map(
-            |ip| match record.leasing.is_address_expired(&ip, unix_now_secs()) {
-                true => out.colourize(StatusColour::Bad, &format!("{ip}(expired)")),
-                false => ip.to_string(),
-            },
-        );
+    let addresses = addresses.map(|ip| {
+        if record.leasing.is_address_expired(&ip, unix_now_secs()) {
+            out.colourize(StatusColour::Bad, &format!("{ip}(expired)"))
+        } else {
+            ip.to_string()
+        }
+    });
     vec![
         record.owner.target.to_string(),
         record.owner.ifname.to_string(),

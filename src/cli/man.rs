@@ -165,9 +165,12 @@ fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()
 type RenderSectionFn = fn(&Page, &mut dyn std::io::Write) -> std::io::Result<()>;
 
 fn render_clap_section(command: &Command, part: RenderSectionFn) -> Result<String> {
-    let with_headings = command.clone().mut_args(|arg| match arg.is_positional() {
-        true => arg.help_heading("Arguments"),
-        false => arg,
+    let with_headings = command.clone().mut_args(|arg| {
+        if arg.is_positional() {
+            arg.help_heading("Arguments")
+        } else {
+            arg
+        }
     });
     let mut text = Vec::new();
     part(&Page::new(with_headings), &mut text).or_fail_with(|| "cannot render the page".into())?;
@@ -235,12 +238,13 @@ fn help_footer_to_roff(text: &str) -> String {
 /// Text as roff takes it: no escapes, no requests, hyphens that can be copied.
 fn escape_roff(text: &str) -> String {
     let plain = text.replace('\\', "\\e").replace('-', "\\-");
-    let lines = plain
-        .lines()
-        .map(|line| match line.starts_with(['.', '\'']) {
-            true => format!("\\&{line}"),
-            false => line.to_owned(),
-        });
+    let lines = plain.lines().map(|line| {
+        if line.starts_with(['.', '\'']) {
+            format!("\\&{line}")
+        } else {
+            line.to_owned()
+        }
+    });
     lines.collect::<Vec<_>>().join("\n")
 }
 

@@ -362,9 +362,10 @@ fn run_if_cni_or_netavark_call(words: &[OsString]) -> Option<ExitCode> {
     if let Some(text) = reply.text {
         out.write_raw(format!("{text}\n").as_bytes());
     }
-    Some(match out.take_write_error().is_ok() && !reply.is_error {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
+    Some(if out.take_write_error().is_ok() && !reply.is_error {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     })
 }
 

@@ -80,9 +80,10 @@ impl RunCommand for NetnsCommand {
 }
 
 fn format_table_row(row: &NetnsView<'_>) -> Vec<String> {
-    let attached = match row.namespace {
-        true => comma_list_or_dash(&row.attachments),
-        false => "(no namespace behind the name)".into(),
+    let attached = if row.namespace {
+        comma_list_or_dash(&row.attachments)
+    } else {
+        "(no namespace behind the name)".into()
     };
     vec![netpipe_spec::escape_and_truncate(row.name), attached]
 }

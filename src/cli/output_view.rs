@@ -134,14 +134,16 @@ impl NetworkAclAndServiceStatusLookup {
         ctx: &Context,
         mut records: impl Iterator<Item = &'r AttachmentRecord> + Clone,
     ) -> Result<Self> {
-        let mut all = match records.clone().any(|record| record.tenant.is_some()) {
-            true => ctx.registry()?.readable_networks()?,
-            false => Vec::new(),
+        let mut all = if records.clone().any(|record| record.tenant.is_some()) {
+            ctx.registry()?.readable_networks()?
+        } else {
+            Vec::new()
         };
         all.retain(|(_, spec)| spec.has_access_lists());
-        let services = match records.any(|record| record.backend.is_some()) {
-            true => AllServicesStatus::read(ctx)?,
-            false => AllServicesStatus::default(),
+        let services = if records.any(|record| record.backend.is_some()) {
+            AllServicesStatus::read(ctx)?
+        } else {
+            AllServicesStatus::default()
         };
         let networks = all.into_iter().collect();
         Ok(Self { networks, services })

@@ -172,12 +172,14 @@ fn attach_guest(
     if !meant.stays {
         return Ok(());
     }
-    let nobody = match outcome.may_have_stale_renewer() {
-        true => renewer_process::wait_for_exit(ctx, owner)?,
-        false => renewer_process::find_renewer_pid(ctx, owner).is_none(),
+    let nobody = if outcome.may_have_stale_renewer() {
+        renewer_process::wait_for_exit(ctx, owner)?
+    } else {
+        renewer_process::find_renewer_pid(ctx, owner).is_none()
     };
-    match nobody {
-        true => renewer_process::start_in_background(ctx, owner).map(drop),
-        false => Ok(()),
+    if nobody {
+        renewer_process::start_in_background(ctx, owner).map(drop)
+    } else {
+        Ok(())
     }
 }

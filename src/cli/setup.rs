@@ -133,18 +133,20 @@ impl SetupCommand {
         {
             out.print_warning("running containers get their engines' DNS back, which asks public servers for netpipe's names");
         }
-        let units = match self.dry_run {
-            true => Ok(Vec::new()),
-            false => plan.run(manages && systemd::is_init_system()),
+        let units = if self.dry_run {
+            Ok(Vec::new())
+        } else {
+            plan.run(manages && systemd::is_init_system())
         };
         plan.ctx
             .take_warnings()
             .iter()
             .for_each(|text| out.print_warning(text));
         let units = units?;
-        let wanted = match self.undo {
-            true => Ok(ManPagesAndCompletions::default()),
-            false => render_man_and_completions(&places),
+        let wanted = if self.undo {
+            Ok(ManPagesAndCompletions::default())
+        } else {
+            render_man_and_completions(&places)
         };
         let manual = sync_man_and_completion_files(wanted, &places, self.dry_run, out);
         let steps = || plan.steps.iter().chain(&manual);
@@ -175,9 +177,10 @@ impl SetupCommand {
             print_engine_cdi_support(&plan.ctx, out);
         }
         if manages && !self.undo {
-            out.print_line(match plan.has_networks {
-                true => "next: check this host with `netpipe doctor`",
-                false => "next: netpipe network add shop, and then docker run --network shop IMAGE",
+            out.print_line(if plan.has_networks {
+                "next: check this host with `netpipe doctor`"
+            } else {
+                "next: netpipe network add shop, and then docker run --network shop IMAGE"
             });
         }
         Ok(())

@@ -102,9 +102,10 @@ fn print_resource_usage(stats: &stats::StatsReport, is_single: bool, out: &Conso
         .map(|one| format_container_row(one, out));
     let head = "CONTAINER STATE CPU MEMORY DISK TASKS IMAGE PORTS COMMAND";
     let spare = "COMMAND TASKS DISK";
-    match is_single {
-        true => out.print_truncated_table(head, spare, rows.collect()),
-        false => print_table_if_nonempty(out, head, spare, rows),
+    if is_single {
+        out.print_truncated_table(head, spare, rows.collect())
+    } else {
+        print_table_if_nonempty(out, head, spare, rows)
     }
     let all = stats.containers.iter().flat_map(|one| &one.interfaces);
     let rows = stats.containers.iter().flat_map(|one| {
@@ -176,9 +177,10 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
 
 /// The columns of these interfaces.
 fn format_interface_header<'a>(mut all: impl Iterator<Item = &'a InterfaceStats>) -> String {
-    let tenant = match all.any(|one| one.tenant.is_some()) {
-        true => " TENANT",
-        false => "",
+    let tenant = if all.any(|one| one.tenant.is_some()) {
+        " TENANT"
+    } else {
+        ""
     };
     format!("INTERFACE LINK VLAN NETWORK RECEIVES SENDS DROPPED ERRORS{tenant}")
 }

@@ -243,12 +243,13 @@ impl RunCommand for TenantCommand {
                 let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, &tenant)?;
                 mirrored_network::sync_changed_networks(ctx, &networks);
                 let removed = !networks.is_empty();
-                let line = match removed {
-                    true => format!(
+                let line = if removed {
+                    format!(
                         "removed: tenant {tenant}, with {}",
                         netpipe_spec::join_with_commas(&networks)
-                    ),
-                    false => format!("not there: tenant {tenant}"),
+                    )
+                } else {
+                    format!("not there: tenant {tenant}")
                 };
                 out.print_json_or_line(
                     &json!({ "name": tenant, "removed": removed, "networks": networks }),

@@ -347,21 +347,23 @@ const PLACEHOLDER_ENCAP: TunnelEncapParams =
 
 impl TunnelView<'_> {
     fn print_details(&self, out: &ConsolePrinter) {
-        let inherited = |number: u8, inherit: u8| match number == inherit {
-            true => "inherit".to_owned(),
-            false => number.to_string(),
+        let inherited = |number: u8, inherit: u8| {
+            if number == inherit {
+                "inherit".to_owned()
+            } else {
+                number.to_string()
+            }
         };
         out.print_line(self.name);
         out.print_field("kind", self.kind);
         out.print_field("state", self.state);
         out.print_field("local", comma_list_or_dash(self.local));
         out.print_field("remote", comma_list_or_dash(self.remote));
-        match self.kind.is_gre() {
-            true => out.print_field("key", comma_list_or_dash(self.key)),
-            false => {
-                out.print_field("vni", comma_list_or_dash(self.vni));
-                out.print_field("port", comma_list_or_dash(self.port));
-            }
+        if self.kind.is_gre() {
+            out.print_field("key", comma_list_or_dash(self.key))
+        } else {
+            out.print_field("vni", comma_list_or_dash(self.vni));
+            out.print_field("port", comma_list_or_dash(self.port));
         }
         out.print_field("dev", comma_list_or_dash(self.dev));
         out.print_field("ttl", inherited(self.ttl, 0));

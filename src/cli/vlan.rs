@@ -172,9 +172,12 @@ fn change_port_vlans(
 }
 
 fn format_table_row(view: &PortVlansView<'_>) -> Vec<String> {
-    let set = |vlans: &VlanSet| match vlans.is_empty() {
-        true => "-".to_owned(),
-        false => vlans.to_string(),
+    let set = |vlans: &VlanSet| {
+        if vlans.is_empty() {
+            "-".to_owned()
+        } else {
+            vlans.to_string()
+        }
     };
     vec![
         view.bridge.to_owned(),

@@ -161,9 +161,10 @@ fn start_watchers(
     for member in 0..=wanted.members {
         let is_late = member == wanted.members;
         let all = WatcherConfig {
-            name: match is_late {
-                true => "late".into(),
-                false => format!("all at {}", member + 1),
+            name: if is_late {
+                "late".into()
+            } else {
+                format!("all at {}", member + 1)
             },
             member,
             stays: !is_late,

@@ -39,9 +39,10 @@ fn events_of(host: &Host, body: String) -> Vec<EngineEvent> {
         for mut client in listener.incoming().map(Result::unwrap) {
             let lines = BufReader::new(&client).lines().map_while(Result::ok);
             let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-            let _ = match head[0].starts_with("GET /v1.41/events?since=") {
-                true => write!(client, "HTTP/1.1 200 OK\r\n\r\n{body}"),
-                false => write!(client, "HTTP/1.1 204 OK\r\nApi-Version: 1.41\r\n\r\n"),
+            let _ = if head[0].starts_with("GET /v1.41/events?since=") {
+                write!(client, "HTTP/1.1 200 OK\r\n\r\n{body}")
+            } else {
+                write!(client, "HTTP/1.1 204 OK\r\nApi-Version: 1.41\r\n\r\n")
             };
             open.push(client);
         }

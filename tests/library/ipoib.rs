@@ -118,9 +118,10 @@ fn the_message_is_that_of_iproute2() {
         let our_bytes = newlink(&std::fs::read_to_string(trace).unwrap());
         assert_eq!(comparable(our_bytes), comparable(their_bytes), "{line}");
         // A kernel without IPoIB does not know the kind; one with it finds no such NIC.
-        let errno = match ours.out.contains(&format!("errno {}", libc::EOPNOTSUPP)) {
-            true => "Unknown device type",
-            false => "No such device",
+        let errno = if ours.out.contains(&format!("errno {}", libc::EOPNOTSUPP)) {
+            "Unknown device type"
+        } else {
+            "No such device"
         };
         assert!(refused.contains(errno), "{refused}{}", ours.out);
     }

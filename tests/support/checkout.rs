@@ -50,9 +50,10 @@ pub fn require_env_var(variable: &str) -> String {
 /// The start of a command line whose program has mounts of its own, also without root. Root takes no user
 /// namespace, in which another user's home, and so the checkout, would be closed to it.
 pub fn unshare_mounts_prefix() -> &'static [&'static str] {
-    match nix::unistd::geteuid().is_root() {
-        true => &["unshare", "--mount"],
-        false => &["unshare", "--mount", "--map-root-user"],
+    if nix::unistd::geteuid().is_root() {
+        &["unshare", "--mount"]
+    } else {
+        &["unshare", "--mount", "--map-root-user"]
     }
 }
 

@@ -92,9 +92,10 @@ impl<'a> TestCommand<'a> {
     /// A program in a namespace. It inherits no setting of netpipe's or Docker's.
     pub fn new(place: &'a Namespaces, program: impl AsRef<OsStr>, args: impl IntoArgs) -> Self {
         let words = args.into_args();
-        let mut command = match program.as_ref() == "docker" {
-            true => docker_command(&words),
-            false => Command::new(program),
+        let mut command = if program.as_ref() == "docker" {
+            docker_command(&words)
+        } else {
+            Command::new(program)
         };
         command.args(words).stdin(Stdio::null());
         clean_environment(&mut command);

@@ -57,9 +57,10 @@ impl RunOutput {
 
     /// Its output as an error, unless its status is 0.
     pub fn into_result(self) -> Result<(), String> {
-        match self.ended.success() {
-            true => Ok(()),
-            false => Err(format!("{}: {}{}", self.ended, self.out, self.err)),
+        if self.ended.success() {
+            Ok(())
+        } else {
+            Err(format!("{}: {}{}", self.ended, self.out, self.err))
         }
     }
 

@@ -74,9 +74,10 @@ impl Host {
     pub fn set_vswitchd_running(&self, runs: bool) {
         let mut ovs = self.ovs.borrow_mut();
         let ovs = ovs.as_mut().expect("a database was started");
-        match runs {
-            true => ovs.start_vswitchd(&self.place),
-            false => ovs.stop_vswitchd(),
+        if runs {
+            ovs.start_vswitchd(&self.place)
+        } else {
+            ovs.stop_vswitchd()
         }
     }
 

@@ -89,9 +89,10 @@ impl WanHost {
 
     /// Its address in the underlay.
     pub fn underlay_ip(&self, over_ipv6: bool) -> String {
-        match over_ipv6 {
-            true => format!("fd00:{}::2", self.number),
-            false => format!("192.0.{}.2", self.number),
+        if over_ipv6 {
+            format!("fd00:{}::2", self.number)
+        } else {
+            format!("192.0.{}.2", self.number)
         }
     }
 

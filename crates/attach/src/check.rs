@@ -52,9 +52,10 @@ fn read_target_snapshot(
     records: Vec<AttachmentRecord>,
 ) -> Result<TargetSnapshotResult> {
     let (inside, _) = NetnsSnapshot::read(&place.netns, |_| list_sysctl_keys_of_records(&records))?;
-    let guard = match records.iter().any(|record| record.router_port.is_some()) {
-        true => DockerDnsRejectTableState::read(&place.netns)?,
-        false => DockerDnsRejectTableState::default(),
+    let guard = if records.iter().any(|record| record.router_port.is_some()) {
+        DockerDnsRejectTableState::read(&place.netns)?
+    } else {
+        DockerDnsRejectTableState::default()
     };
     Ok(Ok(TargetSnapshot {
         inside,

@@ -85,8 +85,9 @@ pub fn require_free_or_reclaimable_ip(
             && target_state::may_plugin_reuse_gone_targets_ips(ctx, record).unwrap_or(false)
     };
     let has_gone = ctx.registry()?.attachments()?.records.iter().any(is_gone);
-    match has_gone || netpipe_tenants::services::allocate::has_unused_services(ctx, name)? {
-        true => Ok(()),
-        false => room,
+    if has_gone || netpipe_tenants::services::allocate::has_unused_services(ctx, name)? {
+        Ok(())
+    } else {
+        room
     }
 }

@@ -40,11 +40,12 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
         return Ok(());
     }
     let cookie = ctx.resolve_target(target, None)?.netns.cookie()?;
-    match there.is_in_netns(ctx.boot_id()?, cookie) {
-        true => Err(Error::conflict(format!(
+    if there.is_in_netns(ctx.boot_id()?, cookie) {
+        Err(Error::conflict(format!(
             "`{target}` has `{ifname}` already"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -400,9 +401,10 @@ pub fn check_link_matches_record(
         }
     }
     let drift: Vec<_> = drift.iter().map(ToString::to_string).collect();
-    match drift.is_empty() {
-        true => Ok(()),
-        false => Err(Error::failed(drift.join("; "))),
+    if drift.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::failed(drift.join("; ")))
     }
 }
 
@@ -431,8 +433,9 @@ pub fn detach_containers_gone_from_engine(
         }));
         errors.extend(detach_for_plugin_call(ctx, target, ifname).err());
     }
-    match errors.is_empty() {
-        true => Ok(()),
-        false => Err(first_error_with_rest_as_hints(errors)),
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(first_error_with_rest_as_hints(errors))
     }
 }

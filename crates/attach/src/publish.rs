@@ -208,9 +208,10 @@ pub fn reject_ports_of_other_attachments<'r>(
         return Ok(());
     };
     let names_host = record.has_fabric_ports() || ports.iter().any(|one| one.fabric);
-    let mut error = match names_host && ctx.fabric_overlay().is_some() {
-        true => port_claims::published_port_taken_error(protocol, port, record),
-        false => port_in_use_error(port, protocol, &port_claims::describe_attachment(record)),
+    let mut error = if names_host && ctx.fabric_overlay().is_some() {
+        port_claims::published_port_taken_error(protocol, port, record)
+    } else {
+        port_in_use_error(port, protocol, &port_claims::describe_attachment(record))
     };
     if service.is_some() && record.published_ports_service_id().as_ref() == service {
         error = error.with_hint(

@@ -206,9 +206,12 @@ fn write_record_and_set_qdiscs(
     let mut executor = site.executor(ctx);
     let outcome =
         fault_injection::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
-    keep_or_roll_back_steps(executor, outcome, || match recorded {
-        true => registry.update_attachment(&after.record, &end.record),
-        false => Ok(()),
+    keep_or_roll_back_steps(executor, outcome, || {
+        if recorded {
+            registry.update_attachment(&after.record, &end.record)
+        } else {
+            Ok(())
+        }
     })?;
     let changed = recorded || !steps.is_empty();
     let record = after.to_record()?;

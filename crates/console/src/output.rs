@@ -211,9 +211,10 @@ impl ConsolePrinter {
 
     /// One line in either format, which has the priority of `level` in the journal.
     pub fn print_event<T: Serialize>(&self, level: &str, value: &T, text: &str) {
-        let line = match self.json {
-            true => serde_json::to_string(value).unwrap_or_default(),
-            false => escape_control_chars(text, self.colour).into_owned(),
+        let line = if self.json {
+            serde_json::to_string(value).unwrap_or_default()
+        } else {
+            escape_control_chars(text, self.colour).into_owned()
         };
         self.write_raw(prefix_journal_priority(io::stdout(), level, line + "\n").as_bytes());
     }
@@ -249,9 +250,10 @@ impl ConsolePrinter {
 
     /// The outcome of a command in one sentence; with `--json`, as a [`Self::print_compose_message`].
     pub fn print_outcome(&self, kind: &str, text: &str) {
-        match self.json {
-            true => self.print_compose_message(kind, text),
-            false => self.print_line(text),
+        if self.json {
+            self.print_compose_message(kind, text)
+        } else {
+            self.print_line(text)
         }
     }
 
@@ -402,10 +404,10 @@ impl ConsolePrinter {
 
     /// Bytes that may be anything: as they are to a file or a program, harmless to a terminal.
     pub fn print_bytes(&self, bytes: &[u8]) {
-        match Self::is_terminal() {
-            true => self
-                .write_raw(escape_control_chars(&String::from_utf8_lossy(bytes), false).as_bytes()),
-            false => self.write_raw(bytes),
+        if Self::is_terminal() {
+            self.write_raw(escape_control_chars(&String::from_utf8_lossy(bytes), false).as_bytes())
+        } else {
+            self.write_raw(bytes)
         }
     }
 

@@ -369,9 +369,10 @@ impl EngineClient {
             return Ok(());
         }
         let socket = self.socket.display();
-        let engine = match name.is_empty() {
-            true => format!("the engine at {socket}"),
-            false => format!("`{}` at {socket}", escape_and_truncate(name)),
+        let engine = if name.is_empty() {
+            format!("the engine at {socket}")
+        } else {
+            format!("`{}` at {socket}", escape_and_truncate(name))
         };
         Err(Error::usage(format!(
             "{engine} runs in a virtual machine, where its containers are too"
@@ -435,12 +436,13 @@ fn kernel_release_to_docker_format(release: &str) -> String {
     let is_number = |c: char| c.is_ascii_digit();
     let minor = release.split_once('.').map_or("", |(_, rest)| rest);
     let rest = minor.trim_start_matches(is_number);
-    match rest
+    if rest
         .strip_prefix('.')
         .is_some_and(|third| third.starts_with(is_number))
     {
-        true => release.to_owned(),
-        false => format!("{}.0{rest}", &release[..release.len() - rest.len()]),
+        release.to_owned()
+    } else {
+        format!("{}.0{rest}", &release[..release.len() - rest.len()])
     }
 }
 

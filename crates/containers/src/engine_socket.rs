@@ -44,9 +44,10 @@ pub fn is_same_socket(one: impl AsRef<Path>, other: impl AsRef<Path>) -> bool {
     if one == other {
         return true;
     }
-    match one.exists() && other.exists() {
-        true => mounts::is_same_file(one, other),
-        false => socket_path_on_host(one) == socket_path_on_host(other),
+    if one.exists() && other.exists() {
+        mounts::is_same_file(one, other)
+    } else {
+        socket_path_on_host(one) == socket_path_on_host(other)
     }
 }
 

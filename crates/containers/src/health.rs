@@ -192,11 +192,12 @@ impl EngineClient {
     ) -> Result<ContainerHealthAndSignals> {
         let (found, signals, is_podmans) = self.run_request(id, interrupt, async |api| {
             let (found, is_podmans) = (api.inspect_container(id).await?, api.is_podman().await?);
-            let signals = match is_podmans {
-                true => SentSignals::empty_since_start(),
+            let signals = if is_podmans {
+                SentSignals::empty_since_start()
+            } else {
                 // A proxy before the socket may refuse this request.
-                false => (with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await)
-                    .unwrap_or_default(),
+                (with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await)
+                    .unwrap_or_default()
             };
             Ok((found, signals, is_podmans))
         })?;

@@ -36,8 +36,9 @@ impl OriginalAttachArgv {
 /// Quotes a word for the shell. Commas and the like stay unquoted, as users type them.
 pub fn shell_quote(word: &str) -> Cow<'_, str> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
-    match word.chars().all(is_plain) {
-        true => word.into(),
-        false => shlex::try_quote(word).unwrap_or_else(|_| "…".into()),
+    if word.chars().all(is_plain) {
+        word.into()
+    } else {
+        shlex::try_quote(word).unwrap_or_else(|_| "…".into())
     }
 }

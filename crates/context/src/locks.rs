@@ -25,14 +25,13 @@ impl Context {
         if let Some(held) = self.held.get(bucket) {
             return Ok(held);
         }
-        let taken = match self.held.would_break_lock_order(bucket) {
-            false => lock::acquire_exclusive(&self.state_dir, "target", &name, &self.interrupt)?,
-            true => {
-                lock::try_acquire_exclusive(&self.state_dir, "target", &name)?.ok_or_else(|| {
-                    Error::failed(format!("another netpipe works on `{target}`"))
-                        .with_hint("repeat the command when that process has finished")
-                })?
-            }
+        let taken = if self.held.would_break_lock_order(bucket) {
+            lock::try_acquire_exclusive(&self.state_dir, "target", &name)?.ok_or_else(|| {
+                Error::failed(format!("another netpipe works on `{target}`"))
+                    .with_hint("repeat the command when that process has finished")
+            })?
+        } else {
+            lock::acquire_exclusive(&self.state_dir, "target", &name, &self.interrupt)?
         };
         Ok(self.held.add(bucket, taken))
     }

@@ -123,11 +123,12 @@ define_options! {
 }
 
 fn parse_host_name(text: &str) -> Result<String> {
-    match is_valid_name(text, 253, "._-", "._-") {
-        true => Ok(text.to_owned()),
-        false => Err(Error::usage(
+    if is_valid_name(text, 253, "._-", "._-") {
+        Ok(text.to_owned())
+    } else {
+        Err(Error::usage(
             "a host name has letters, digits, '.', '-' and '_'",
-        )),
+        ))
     }
 }
 
@@ -266,9 +267,10 @@ impl SharedStoreOptions {
                 Err(Error::usage("`embedded` stands alone: it is no member"))
             }
         };
-        match self.is_embedded() {
-            true => Ok(Vec::new()),
-            false => self.kv.iter().map(url).collect(),
+        if self.is_embedded() {
+            Ok(Vec::new())
+        } else {
+            self.kv.iter().map(url).collect()
         }
     }
 

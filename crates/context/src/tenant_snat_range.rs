@@ -36,8 +36,9 @@ pub fn save(ctx: &Context, range: TenantSnatRange) -> Result<()> {
 }
 
 pub fn delete_saved(ctx: &Context) -> Result<()> {
-    match dry_run::is_enabled() {
-        true => Ok(()),
-        false => file::remove_if_exists(&state_file_path(ctx)),
+    if dry_run::is_enabled() {
+        Ok(())
+    } else {
+        file::remove_if_exists(&state_file_path(ctx))
     }
 }

@@ -428,9 +428,10 @@ impl<'m> DnsMessage<'m> {
             }
             (false, None) => MAX_PLAIN_UDP_BYTES,
         };
-        let mut bytes = match answer.is_whole && answer.end_offset() <= room {
-            true => answer.bytes().to_vec(),
-            false => answer.truncated_copy(room),
+        let mut bytes = if answer.is_whole && answer.end_offset() <= room {
+            answer.bytes().to_vec()
+        } else {
+            answer.truncated_copy(room)
         };
         bytes[..2].copy_from_slice(&self.bytes[..2]);
         bytes[HEADER_BYTES..self.asked].copy_from_slice(self.question_bytes());
@@ -446,9 +447,10 @@ impl<'m> DnsMessage<'m> {
         let fits = self.records[..needed].partition_point(|one| one.span.end <= room);
         let kept = &self.records[..fits];
         let answers = kept.partition_point(|one| one.section == Section::Answer);
-        let flags = match fits < needed || !self.is_whole {
-            true => self.u16_at(2) | flag::TRUNCATED,
-            false => self.u16_at(2),
+        let flags = if fits < needed || !self.is_whole {
+            self.u16_at(2) | flag::TRUNCATED
+        } else {
+            self.u16_at(2)
         };
         let counts = [1, answers, fits - answers, opt.iter().len()];
         let mut bytes = encode_header(self.id(), flags, counts);

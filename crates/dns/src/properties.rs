@@ -53,9 +53,10 @@ fn generate_query<'n>(name: &'n str, kind: TYPE, draw: &mut ValueGenerator<'_>) 
 /// The size of the largest answer that an asker takes (RFC 6891 section 6.2.3).
 fn max_response_size(query: &Packet<'_>, by_tcp: bool) -> usize {
     let offered: usize = query.opt().map_or(0, |opt| opt.udp_packet_size.into());
-    match by_tcp {
-        true => u16::MAX.into(),
-        false => offered.clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES),
+    if by_tcp {
+        u16::MAX.into()
+    } else {
+        offered.clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES)
     }
 }
 

@@ -124,18 +124,17 @@ fn answer_locally_or_choose_forwarding(
         if may_forward {
             return AnswerOrForwardDecision::Forward;
         }
-        return AnswerOrForwardDecision::Answer(
-            match short.is_none() && view.has_tenant_network() {
-                // The container may have outbound access that netpipe knows nothing of, and a next server there.
-                true => query.build_response(rcode::REFUSED, 0, &[], &[]),
-                false => query.build_response(
-                    rcode::NXDOMAIN,
-                    0,
-                    &[],
-                    &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
-                ),
-            },
-        );
+        return AnswerOrForwardDecision::Answer(if short.is_none() && view.has_tenant_network() {
+            // The container may have outbound access that netpipe knows nothing of, and a next server there.
+            query.build_response(rcode::REFUSED, 0, &[], &[])
+        } else {
+            query.build_response(
+                rcode::NXDOMAIN,
+                0,
+                &[],
+                &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
+            )
+        });
     };
     match build_authoritative_response(query, &all, asker, ttl) {
         Some(answer) if is_dockers => AnswerOrForwardDecision::AfterDocker(answer),

@@ -43,12 +43,13 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
         );
         let table = patch.table_name();
         let failed = wrap_kernel_error(format!("cannot write the nftables table `{table}`"), error);
-        match is_lack {
-            true => failed.with_hint(
+        if is_lack {
+            failed.with_hint(
                 "access lists need nftables with connection tracking and its marks \
                  (CONFIG_NFT_CT, CONFIG_NF_CONNTRACK_MARK)",
-            ),
-            false => failed,
+            )
+        } else {
+            failed
         }
     })
 }

@@ -137,9 +137,10 @@ impl Executor<'_> {
         let Some(port) = &question.port else {
             return Ok(start + patience);
         };
-        let longest = match question.limited {
-            true => patience,
-            false => STP_FORWARDING_TIMEOUT,
+        let longest = if question.limited {
+            patience
+        } else {
+            STP_FORWARDING_TIMEOUT
         };
         if !self.wait_for_forwarding_until(port, start + longest)? {
             let seconds = longest.as_secs();
@@ -148,9 +149,10 @@ impl Executor<'_> {
                 .with_hint("see `bridge -d link`: the spanning tree takes twice the forward delay")
                 .with_hint("pass a longer --dhcp-timeout, or none"));
         }
-        let from = match question.limited {
-            true => start,
-            false => Instant::now(),
+        let from = if question.limited {
+            start
+        } else {
+            Instant::now()
         };
         Ok(from + patience)
     }

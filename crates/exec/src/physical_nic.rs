@@ -252,12 +252,13 @@ fn nic_return_error(nic: &NicMovedIntoTarget, error: KernelError) -> Error {
     let NicMovedIntoTarget { name, ifname, .. } = nic;
     let exists = error.is_already_exists();
     let failed = Error::failed(format!("cannot return `{name}` to the host")).with_cause(error);
-    match exists {
-        true => failed.with_hint(format!(
+    if exists {
+        failed.with_hint(format!(
             "another link of the host is named `{name}` or `{ifname}` by now: rename it, and \
              repeat the command"
-        )),
-        false => failed,
+        ))
+    } else {
+        failed
     }
 }
 

@@ -31,11 +31,12 @@ pub(super) fn apply_exit_routing_step(
     outcome.map_err(|error| {
         let lacks_tables = matches!(error.errno, libc::EOPNOTSUPP | libc::EAFNOSUPPORT);
         let failed = wrap_kernel_error(format!("`{}` failed", step.to_shell_command()), error);
-        match lacks_tables {
-            true => failed.with_hint(
+        if lacks_tables {
+            failed.with_hint(
                 "use a kernel built with CONFIG_IP_MULTIPLE_TABLES and CONFIG_IPV6_MULTIPLE_TABLES",
-            ),
-            false => failed,
+            )
+        } else {
+            failed
         }
     })
 }

@@ -176,9 +176,10 @@ impl Executor<'_> {
     ) -> Result<bool> {
         let done = self.with_netlink_and_ifindex(NetnsSide::Host, name, |host, index| {
             let route = route::Route::new(to, None, index, None);
-            match add {
-                true => route::add(host, &route).map(|()| true),
-                false => route::delete(host, &route),
+            if add {
+                route::add(host, &route).map(|()| true)
+            } else {
+                route::delete(host, &route)
             }
         })?;
         match done {

@@ -287,9 +287,12 @@ fn deregister_and_delete_key(
             host.alone.records.shared_store_config(),
         )?;
         let admin = FabricAdminClient::open(&remote, false)?;
-        admin.remove_host(&own.name, |all| match keeps_records {
-            true => Ok(()),
-            false => admin.delete_host_records(all, &own.name),
+        admin.remove_host(&own.name, |all| {
+            if keeps_records {
+                Ok(())
+            } else {
+                admin.delete_host_records(all, &own.name)
+            }
         })?;
         let all = [keys::fabric_prefix(), keys::join_tokens_prefix()].map(Op::delete_prefix);
         admin.kv.txn(&Txn::unconditional(

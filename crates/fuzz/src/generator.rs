@@ -61,9 +61,10 @@ impl ValueGenerator<'_> {
     }
 
     pub fn gen_ip(&mut self, is_v4: bool) -> IpAddr {
-        match is_v4 {
-            true => self.gen_ipv4().into(),
-            false => Ipv6Addr::from(self.gen_byte_array::<16>()).into(),
+        if is_v4 {
+            self.gen_ipv4().into()
+        } else {
+            Ipv6Addr::from(self.gen_byte_array::<16>()).into()
         }
     }
 

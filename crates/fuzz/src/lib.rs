@@ -122,9 +122,12 @@ fn find_failure_with_proptest(
         max_shrink_iters: 1024,
         ..Config::default()
     });
-    let outcome = runner.run(&inputs, |input| match panics_on_input(property, &input) {
-        true => Err(TestCaseError::fail("it panics")),
-        false => Ok(()),
+    let outcome = runner.run(&inputs, |input| {
+        if panics_on_input(property, &input) {
+            Err(TestCaseError::fail("it panics"))
+        } else {
+            Ok(())
+        }
     });
     match outcome {
         Ok(()) => None,
@@ -158,9 +161,10 @@ fn shrink_failing_input(mut input: Vec<u8>, property: PropertyFn<'_>) -> Vec<u8>
         let mut at = 0;
         while at + size <= input.len() {
             let shorter = [&input[..at], &input[at + size..]].concat();
-            match panics_on_input(property, &shorter) {
-                true => input = shorter,
-                false => at += size,
+            if panics_on_input(property, &shorter) {
+                input = shorter
+            } else {
+                at += size
             }
         }
         size /= 2;

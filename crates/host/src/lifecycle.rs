@@ -153,22 +153,23 @@ pub(crate) fn require_same_host_netns(
     boot_id: &str,
     host_cookie: u64,
 ) -> Result<()> {
-    match ctx.is_other_host_netns(boot_id, host_cookie)? {
-        false => Ok(()),
-        true => Err(
+    if ctx.is_other_host_netns(boot_id, host_cookie)? {
+        Err(
             Error::failed("it was created in another network namespace of this boot")
                 .with_hint("run netpipe there, or pass another --state-dir here"),
-        ),
+        )
+    } else {
+        Ok(())
     }
 }
 
 fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
     let active = record.with_lifecycle(record.lifecycle().to_active());
-    match T::REUSES_RECORD_AFTER_REBOOT {
-        true => ctx
-            .registry()?
-            .update_record_without_sync(record, &active)?,
-        false => ctx.registry()?.update_record(record, &active)?,
+    if T::REUSES_RECORD_AFTER_REBOOT {
+        ctx.registry()?
+            .update_record_without_sync(record, &active)?
+    } else {
+        ctx.registry()?.update_record(record, &active)?
     }
     Ok(active)
 }
@@ -244,10 +245,11 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     let mut leftover = executor.roll_back();
     drop(executor);
     leftover.extend(record.clean_up_after_rollback(ctx, netlink));
-    let forgotten = match leftover.is_empty() {
-        true => restore_previous_record(ctx, record, earlier),
+    let forgotten = if leftover.is_empty() {
+        restore_previous_record(ctx, record, earlier)
+    } else {
         // Keep the record, by which `gc` finds the leftovers.
-        false => ctx.registry()?.roll_back_record(record, Some(record)),
+        ctx.registry()?.roll_back_record(record, Some(record))
     };
     Err(add_failed_undo_hints(error, leftover, forgotten))
 }
@@ -335,9 +337,10 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
     record: &T,
 ) -> Result<()> {
     // The reboot removed the object, so whatever exists now belongs to someone else.
-    let steps = match T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, record)? {
-        true => record.plan_deletion(ctx, netlink)?,
-        false => Vec::new(),
+    let steps = if T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, record)? {
+        record.plan_deletion(ctx, netlink)?
+    } else {
+        Vec::new()
     };
     let mut failed = Executor::new(netlink, None, &ctx.interrupt)
         .run_steps_best_effort(&steps)
@@ -363,9 +366,10 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
         return Ok(None);
     };
     let mut netlink = ctx.open_host_netlink()?;
-    let recovered = match record.lifecycle().is_active() {
-        true => CrashRecoveryOutcome::Unchanged(record),
-        false => finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?,
+    let recovered = if record.lifecycle().is_active() {
+        CrashRecoveryOutcome::Unchanged(record)
+    } else {
+        finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?
     };
     let done = recovered.gc_message();
     let Some(record) = recovered.into_remaining_record() else {
@@ -434,9 +438,10 @@ pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     let is_leaving = record.lifecycle().phase() == LifecyclePhase::Leaving;
     // A record from an earlier boot is only the template for a new one.
     let recovered =
-        match is_leaving || T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, &record)? {
-            true => finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?,
-            false => CrashRecoveryOutcome::Outdated,
+        if is_leaving || T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, &record)? {
+            finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?
+        } else {
+            CrashRecoveryOutcome::Outdated
         };
     match (now()?, recovered) {
         (Some(record), _) => record.repair(ctx, &mut netlink),

@@ -28,9 +28,10 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
     if groups.is_empty() {
         let name = escape_and_truncate(name);
         let missing = Error::not_found(format!("there is no control group `{name}`"));
-        return Err(match roots.is_empty() {
-            true => missing.with_hint("no cgroup file system is mounted here: see cgroups(7)"),
-            false => missing.with_hint("see `systemd-cgls`, or the directories of /sys/fs/cgroup"),
+        return Err(if roots.is_empty() {
+            missing.with_hint("no cgroup file system is mounted here: see cgroups(7)")
+        } else {
+            missing.with_hint("see `systemd-cgls`, or the directories of /sys/fs/cgroup")
         });
     }
     // One container has a group in each hierarchy.

@@ -167,9 +167,10 @@ impl NetnsSnapshot {
     pub fn first_free_ifname(&self, place: &ResolvedTarget, taken: &[IfName]) -> IfName {
         let mut n = 0;
         loop {
-            let name = match place.has_networks {
-                true => IfName::np_numbered(n),
-                false => IfName::eth_numbered(n + 1),
+            let name = if place.has_networks {
+                IfName::np_numbered(n)
+            } else {
+                IfName::eth_numbered(n + 1)
             };
             if self.link(&name).is_none() && !taken.contains(&name) {
                 return name;

@@ -101,9 +101,10 @@ pub fn resolve_link_spec_as_bridge(
         (None, Some(_)) => Ok(Err(found)),
         (Some(_), _) | (None, None) => {
             let mtu = found.as_ref().map(|link| link.mtu);
-            let tunnels = match facts.tunnels && facts.bridge.is_some() {
-                true => find_min_tunnel_mtu(netlink, &mut client, name)?,
-                false => None,
+            let tunnels = if facts.tunnels && facts.bridge.is_some() {
+                find_min_tunnel_mtu(netlink, &mut client, name)?
+            } else {
+                None
             };
             Ok(Ok(OvsBridge {
                 db,

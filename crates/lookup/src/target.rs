@@ -325,11 +325,12 @@ impl ResolvedTarget {
 /// Says of a container that was not found if a named namespace is called so.
 fn add_netns_prefix_hint(name: &str, error: Error) -> Error {
     let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
-    match is_unknown && Path::new(NETNS_DIR).join(name).exists() {
-        true => error.replace_hints(format!(
+    if is_unknown && Path::new(NETNS_DIR).join(name).exists() {
+        error.replace_hints(format!(
             "for the network namespace of that name, write `netns:{name}`"
-        )),
-        false => error,
+        ))
+    } else {
+        error
     }
 }
 

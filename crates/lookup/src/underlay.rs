@@ -130,12 +130,13 @@ fn find_route_to_remote(
     let found = route_get::lookup_route_to_ip(netlink, remote, dev.map(|dev| dev.index))
         .or_fail_with(|| format!("there is no route to {remote}{by}"))
         .map_err(|error| error.with_hint(format!("see `ip route get {remote}{by}`")))?;
-    match found.is_own {
-        true => Err(Error::usage(format!(
+    if found.is_own {
+        Err(Error::usage(format!(
             "the remote end {remote} is an address of this host"
         ))
-        .with_hint("specify the other host's address")),
-        false => Ok(found),
+        .with_hint("specify the other host's address"))
+    } else {
+        Ok(found)
     }
 }
 

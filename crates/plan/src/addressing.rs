@@ -57,9 +57,10 @@ impl DefaultRouteNextHop {
     /// The route this stands for, on a link whose index is not known yet.
     pub fn to_route(self, metrics: DefaultRouteMetrics) -> Result<Route> {
         let metric = if self.is_v4() { metrics.v4 } else { metrics.v6 };
-        let everywhere: IpAddr = match self.is_v4() {
-            true => Ipv4Addr::UNSPECIFIED.into(),
-            false => Ipv6Addr::UNSPECIFIED.into(),
+        let everywhere: IpAddr = if self.is_v4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
         };
         let destination = IpNetwork::new(everywhere, 0)
             .or_fail_with(|| "cannot create a default route".into())?;
@@ -273,15 +274,14 @@ fn disable_accept_ra_step(
     if !has_ipv6 || wanted.follows_routers || wanted.sysctls.iter().any(|asked| asked.key == key) {
         return None;
     }
-    let before = match link_is_there || !inside.has_ipv6() {
-        true => {
-            let now = sysctl_key_for_link_or_default(&key, wanted.dev, link_is_there);
-            inside.sysctls.get(&now).filter(|now| *now != "0")?
-        }
+    let before = if link_is_there || !inside.has_ipv6() {
+        let now = sysctl_key_for_link_or_default(&key, wanted.dev, link_is_there);
+        inside.sysctls.get(&now).filter(|now| *now != "0")?
+    } else {
         // The default, which a new link starts with, is 1 in every namespace unless it was changed;
         // to make sure would cost more than to write a 0 over a 0. It need not be put back, for the
         // link goes with the undo.
-        false => "0",
+        "0"
     };
     Some(Step::new_set_sysctl(
         NetnsSide::Target,

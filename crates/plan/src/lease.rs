@@ -364,12 +364,13 @@ fn remove_lease_from_link_steps(
     let default = lease.default_via.filter(IpAddr::is_ipv4);
     let v4 = lease.kind.is_v4();
     let mut others = record.leasing.leases.iter().filter(|one| *one != lease);
-    let (own_routes, own_defaults) = match others
+    let (own_routes, own_defaults) = if others
         .any(|other| other.kind.is_v4() == v4 && is_leased_address_on_link(record, other, inside))
     {
         // The other lease still reaches the gateways of the user's routes.
-        true => Default::default(),
-        false => lease_dependent_routes::list_for_family(record, v4),
+        Default::default()
+    } else {
+        lease_dependent_routes::list_for_family(record, v4)
     };
     let defaults = default.map(DefaultRouteNextHop::Via).into_iter();
     let defaults = defaults.chain(own_defaults);

@@ -21,9 +21,10 @@ fn has_only_leased_ipv4(record: &AttachmentRecord) -> bool {
 
 /// Whether a gateway is reached by what servers or routers give, and by nothing else.
 fn gateway_needs_lease(record: &AttachmentRecord, gateway: IpAddr) -> bool {
-    let asks = match gateway.is_ipv4() {
-        true => record.leasing.requests_ipv4(),
-        false => record.leasing.requests_ipv6(),
+    let asks = if gateway.is_ipv4() {
+        record.leasing.requests_ipv4()
+    } else {
+        record.leasing.requests_ipv6()
     };
     let mut fixed = record.addresses.iter();
     let by_address = fixed.any(|ip| check_gateway_in_subnet(*ip, gateway).is_ok());
@@ -92,11 +93,10 @@ fn check_gateway_on_link(
     let Some(lease) = new.next().filter(|_| gateway.is_ipv4()) else {
         return Ok(());
     };
-    match has_onlink_route_to(&lease.routes, gateway)
-        || has_onlink_route_to(&record.routes, gateway)
-    {
-        true => Ok(()),
-        false => check_gateway_in_subnet(lease.address, gateway),
+    if has_onlink_route_to(&lease.routes, gateway) || has_onlink_route_to(&record.routes, gateway) {
+        Ok(())
+    } else {
+        check_gateway_in_subnet(lease.address, gateway)
     }
 }
 

@@ -238,10 +238,10 @@ impl BridgeFirewallRules {
         };
         let missing = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
         // The detach of the last attachment removes the rules before the record.
-        match missing.is_empty() || linux_bridge::has_attachment_ports(&mut netlink, &bridge.name)?
-        {
-            true => Ok(missing),
-            false => Ok(Vec::new()),
+        if missing.is_empty() || linux_bridge::has_attachment_ports(&mut netlink, &bridge.name)? {
+            Ok(missing)
+        } else {
+            Ok(Vec::new())
         }
     }
 }

@@ -30,18 +30,21 @@ impl ReconciledObject for CdiSpecFile {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let line = cdi_devices::render_spec_if_outdated(checker.ctx, &self.0)?.map(|_| match self
-            .0
-            .exists()
-        {
-            true => "the file does not have the devices of this host's networks",
-            false => "the file is missing",
+        let line = cdi_devices::render_spec_if_outdated(checker.ctx, &self.0)?.map(|_| {
+            if self.0.exists() {
+                "the file does not have the devices of this host's networks"
+            } else {
+                "the file is missing"
+            }
         });
         let of_podman =
             cdi_devices::list_out_of_sync_podman_network_files(checker.ctx)?.into_iter();
-        let of_podman = of_podman.map(|path| match path.exists() {
-            true => format!("Podman's network `{}` is outdated", path.display()),
-            false => format!("Podman's network `{}` is missing", path.display()),
+        let of_podman = of_podman.map(|path| {
+            if path.exists() {
+                format!("Podman's network `{}` is outdated", path.display())
+            } else {
+                format!("Podman's network `{}` is missing", path.display())
+            }
         });
         let lines = line.map(String::from).into_iter().chain(of_podman);
         Ok(ObjectDiff::from_lines(lines.collect()))

@@ -47,9 +47,10 @@ fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
         registry.find_disputed_addresses(&registry.attachments()?.records, written.collect())?
     {
         // A bridge may have got the address while its target was gone, and keeps it.
-        let held = match one.holders.is_empty() {
-            true => registry.find_owner_on_segment(&one.network, one.ip)?,
-            false => None,
+        let held = if one.holders.is_empty() {
+            registry.find_owner_on_segment(&one.network, one.ip)?
+        } else {
+            None
         };
         if held.is_none_or(|(_, held)| held.holder.is_none()) {
             all.push(one);

@@ -206,9 +206,10 @@ impl Registry<'_> {
         ops.push(Op::put(key.clone(), encode(record)?));
         ops.push(crate::build_link_user_put_op(record));
         let txn = Txn::when([Compare::key_missing(key)]).then(ops);
-        match self.kv.txn(&txn)?.succeeded {
-            true => self.add_as_address_owner(record),
-            false => Err(concurrent_change_error()),
+        if self.kv.txn(&txn)?.succeeded {
+            self.add_as_address_owner(record)
+        } else {
+            Err(concurrent_change_error())
         }
     }
 

@@ -69,15 +69,16 @@ pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
         },
         None => decode(key, value)?,
     };
-    match keys::attachment_key(&record.owner) == key {
-        true => Ok(record),
+    if keys::attachment_key(&record.owner) == key {
+        Ok(record)
+    } else {
         // Later changes of a record use its own key.
-        false => Err(Error::failed(format!(
+        Err(Error::failed(format!(
             "the record `{}` is of another attachment, `{}`",
             netpipe_spec::escape_and_truncate(&String::from_utf8_lossy(key)),
             record.owner
         ))
-        .with_hint("something else wrote it; delete it if nothing needs it")),
+        .with_hint("something else wrote it; delete it if nothing needs it"))
     }
 }
 

@@ -244,9 +244,10 @@ impl Registry<'_> {
         if self.commit_if_unchanged(&[read], Txn::when(compares).then(ops), DiskSyncMode::Now)? {
             return Ok(true);
         }
-        match self.get_record(&before.key())?.as_ref() == Some(before) {
-            true => Ok(false),
-            false => Err(concurrent_change_error()),
+        if self.get_record(&before.key())?.as_ref() == Some(before) {
+            Ok(false)
+        } else {
+            Err(concurrent_change_error())
         }
     }
 

@@ -167,9 +167,12 @@ pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAd
 fn are_tunnel_peers(one: &TunnelRecord, other: &TunnelRecord) -> bool {
     let sends = |from: &TunnelRecord, to: &TunnelRecord| {
         let mut ends = from.encap.remote.iter().chain(&from.peers);
-        ends.any(|end| match end.is_multicast() {
-            true => to.encap.remote == Some(*end),
-            false => to.encap.local == Some(*end),
+        ends.any(|end| {
+            if end.is_multicast() {
+                to.encap.remote == Some(*end)
+            } else {
+                to.encap.local == Some(*end)
+            }
         })
     };
     (one.encap.id, one.vlan) == (other.encap.id, other.vlan)
@@ -205,9 +208,10 @@ impl Registry<'_> {
             keys::all_nic_ports_prefix(),
             keys::every_host_tunnels_prefix(),
         ];
-        let records = match of_all_hosts {
-            true => self.read_ranges(all.map(RangeRequest::for_prefix))?,
-            false => self.read_host_link_records()?,
+        let records = if of_all_hosts {
+            self.read_ranges(all.map(RangeRequest::for_prefix))?
+        } else {
+            self.read_host_link_records()?
         };
         let listed = records.iter().flat_map(ips_in_bridge_port_or_tunnel_record);
         let there = self.read_ranges(listed.map(|one| RangeRequest::for_key(one.key())))?;

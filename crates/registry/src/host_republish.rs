@@ -54,9 +54,10 @@ pub fn republish_host_records(kv: &dyn Kv, known: &LocalRecordSnapshot<'_>) -> R
                 Compare::mod_revision_equals(key.clone(), revision)
             });
             let txn = Txn::when(as_read).then(part.iter().map(|(_, op)| op.clone()));
-            match kv.txn(&txn)?.succeeded {
-                true => count += part.len(),
-                false => is_done = false,
+            if kv.txn(&txn)?.succeeded {
+                count += part.len()
+            } else {
+                is_done = false
             }
         }
         if is_done {
@@ -165,9 +166,12 @@ impl LocalRecordSnapshot<'_> {
                 known.retain(|one| one.owner_host().is_none() && one.service_name().is_none());
                 return known;
             }
-            let left = |one: AddressRecord| match self.is_whole {
-                true => one.without_owner_on_host(self.host),
-                false => Some(one),
+            let left = |one: AddressRecord| {
+                if self.is_whole {
+                    one.without_owner_on_host(self.host)
+                } else {
+                    Some(one)
+                }
             };
             return stored.into_iter().filter_map(left).collect();
         }
@@ -217,9 +221,10 @@ mod tests {
                 target: name.parse().unwrap(),
                 ifname: "eth1".parse().unwrap(),
             };
-            match word.ends_with('+') {
-                true => free.with_borrower(&owner),
-                false => AddressRecord::new_owned_by(&owner),
+            if word.ends_with('+') {
+                free.with_borrower(&owner)
+            } else {
+                AddressRecord::new_owned_by(&owner)
             }
         };
         text.split_whitespace().map(one).collect()

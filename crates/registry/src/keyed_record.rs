@@ -37,13 +37,14 @@ pub(super) fn host_address_diff_ops<T: KeyedRecord>(
 
 pub(super) fn decode_and_verify_key<T: KeyedRecord>(pair: &KeyValue) -> Result<T> {
     let record: T = decode(&pair.key, &pair.value)?;
-    match record.key() == pair.key {
-        true => Ok(record),
-        false => Err(Error::failed(format!(
+    if record.key() == pair.key {
+        Ok(record)
+    } else {
+        Err(Error::failed(format!(
             "the record `{}` is of another place",
             escape_and_truncate(&String::from_utf8_lossy(&pair.key))
         ))
-        .with_hint("something else wrote it; delete it if nothing needs it")),
+        .with_hint("something else wrote it; delete it if nothing needs it"))
     }
 }
 

@@ -109,9 +109,12 @@ impl From<AddressConflict> for Error {
         } = taken;
         let note = ReservationNote::from(held.note.as_deref().unwrap_or_default());
         let network = held.of.as_ref().unwrap_or(&network);
-        let free = |of: &str, command: String| match of == host {
-            true => format!("specify another address, or free it: {command}"),
-            false => format!("specify another address, or free it on host `{of}`: {command}"),
+        let free = |of: &str, command: String| {
+            if of == host {
+                format!("specify another address, or free it: {command}")
+            } else {
+                format!("specify another address, or free it on host `{of}`: {command}")
+            }
         };
         let belongs = format!("belongs to {}", held.describe_owner());
         let (holder, hint) = match (&held.holder, &held.owner, note) {
@@ -154,9 +157,10 @@ impl From<AddressConflict> for Error {
 /// A link that waits for its engine needs no sync: a power cut removes the link, and its record is written again
 /// once the engine has moved it.
 fn disk_sync_mode_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
-    match records.iter().all(|record| record.awaits_engine_move()) {
-        true => DiskSyncMode::Later,
-        false => DiskSyncMode::Now,
+    if records.iter().all(|record| record.awaits_engine_move()) {
+        DiskSyncMode::Later
+    } else {
+        DiskSyncMode::Now
     }
 }
 

@@ -136,9 +136,10 @@ impl<'a> AddressPool<'a> {
         }
         let among = 1 << lost.min(MAX_RANDOM_SPREAD_BITS);
         let all = self.free_candidates(subnet, &known);
-        let free: Vec<_> = match self.from_top {
-            true => all.rev().take(among).collect(),
-            false => all.take(among).collect(),
+        let free: Vec<_> = if self.from_top {
+            all.rev().take(among).collect()
+        } else {
+            all.take(among).collect()
         };
         Ok(random_usize().checked_rem(free.len()).map(|one| free[one]))
     }

@@ -147,16 +147,18 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
             .with_hint("something else wrote it; delete it if nothing needs it")
     };
     // To read a record twice would be a third of the time that reading it takes.
-    let VersionField { version } = match value.starts_with(VERSION_1_JSON_PREFIX) {
-        true => VersionField {
+    let VersionField { version } = if value.starts_with(VERSION_1_JSON_PREFIX) {
+        VersionField {
             version: RECORD_VERSION,
-        },
-        false => serde_json::from_slice(value).map_err(unreadable)?,
+        }
+    } else {
+        serde_json::from_slice(value).map_err(unreadable)?
     };
     let is_network = || crate::keys::parse_network_name(key).is_some();
-    let newest = match version > RECORD_VERSION && is_network() {
-        true => VERSION_WITH_PORT_SECURITY,
-        false => RECORD_VERSION,
+    let newest = if version > RECORD_VERSION && is_network() {
+        VERSION_WITH_PORT_SECURITY
+    } else {
+        RECORD_VERSION
     };
     if version > newest {
         return Err(

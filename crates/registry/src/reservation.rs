@@ -110,9 +110,12 @@ impl VersionedAddressRecord {
 
     /// The change by which one of its holders, who may be a rival, leaves the address.
     pub fn into_remove_owner_op(self, owner: &AttachmentId) -> Result<Op> {
-        let left = |one: AddressRecord| match one.owner.as_ref() == Some(owner) {
-            true => one.without_owner(),
-            false => Some(one),
+        let left = |one: AddressRecord| {
+            if one.owner.as_ref() == Some(owner) {
+                one.without_owner()
+            } else {
+                Some(one)
+            }
         };
         let holders = self.held.into_owners().into_iter().filter_map(left);
         address_conflict::build_set_owners_op(&self.key, holders.collect())

@@ -283,12 +283,13 @@ impl<'a> Registry<'a> {
                 claims: false,
             })
             .collect();
-        match all.len() > room {
-            true => self.build_space_unchanged_guards(&all),
-            false => Ok(all
+        if all.len() > room {
+            self.build_space_unchanged_guards(&all)
+        } else {
+            Ok(all
                 .iter()
                 .map(AddressUniquenessCheck::absence_guard)
-                .collect()),
+                .collect())
         }
     }
 
@@ -367,11 +368,11 @@ impl<'a> Registry<'a> {
         let mut alone = AddressUniquenessGuards::default();
         for one in &all {
             let key = one.key();
-            let seen = match one.may_accept_existing_record() {
-                true => self
-                    .read_versioned_address(&key)?
-                    .filter(|seen| one.is_compatible_with(&seen.held)),
-                false => None,
+            let seen = if one.may_accept_existing_record() {
+                self.read_versioned_address(&key)?
+                    .filter(|seen| one.is_compatible_with(&seen.held))
+            } else {
+                None
             };
             // An existing entry already belongs to this attachment.
             if let Some(record) = one.record.filter(|_| one.claims && seen.is_none()) {

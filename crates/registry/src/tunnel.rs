@@ -115,9 +115,10 @@ impl TunnelRecord {
             link.encap.remote = Some(*peer);
             link.mac = self.mac.map(|mac| {
                 let seed = format!("{mac} {peer}");
-                match mac.has_bridge_port_prefix() {
-                    true => Mac::from_seed_for_bridge_port(seed.as_bytes()),
-                    false => Mac::from_seed(seed.as_bytes()),
+                if mac.has_bridge_port_prefix() {
+                    Mac::from_seed_for_bridge_port(seed.as_bytes())
+                } else {
+                    Mac::from_seed(seed.as_bytes())
                 }
             });
             Some(link)

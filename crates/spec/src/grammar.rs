@@ -59,9 +59,10 @@ pub fn find_similar_name<'n>(
     let word = word.to_lowercase();
     let wrong = |name: &str| {
         let name = name.to_lowercase();
-        match name.split(NAME_SEPARATORS).any(|part| part == word) && name != word {
-            true => 1,
-            false => strsim::osa_distance(&word, &name),
+        if name.split(NAME_SEPARATORS).any(|part| part == word) && name != word {
+            1
+        } else {
+            strsim::osa_distance(&word, &name)
         }
     };
     let short = names

@@ -226,9 +226,10 @@ impl NetworkSpec {
             return self.check_link_local_gateway(gateway, before);
         }
         let subnet = self.require_containing_subnet(gateway, "gateway")?;
-        match before.iter().any(|other| subnet.contains(*other)) {
-            true => Err(two_gateways_in_subnet_error(subnet)),
-            false => check_gateway_is_assignable(gateway, subnet.prefix()),
+        if before.iter().any(|other| subnet.contains(*other)) {
+            Err(two_gateways_in_subnet_error(subnet))
+        } else {
+            check_gateway_is_assignable(gateway, subnet.prefix())
         }
     }
 
@@ -242,9 +243,10 @@ impl NetworkSpec {
             .with_hint("add its subnet with --subnet, such as 2001:db8:5::/64"));
         };
         let has_own = |subnet: &&IpNetwork| self.gateways.iter().any(|one| subnet.contains(*one));
-        match subnets.iter().all(has_own) || before.iter().any(|one| is_ipv6_link_local(*one)) {
-            true => Err(two_gateways_in_subnet_error(**first)),
-            false => Ok(()),
+        if subnets.iter().all(has_own) || before.iter().any(|one| is_ipv6_link_local(*one)) {
+            Err(two_gateways_in_subnet_error(**first))
+        } else {
+            Ok(())
         }
     }
 

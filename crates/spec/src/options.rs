@@ -258,9 +258,12 @@ impl DriverOptions {
     pub fn take_options<T: SettableOptions>(&mut self) -> Result<T> {
         let is_given = |arg: &Arg| arg.get_long().is_some_and(|key| self.has(key));
         let command = T::augment_args(Command::new("netpipe"));
-        let command = command.mut_args(|arg| match is_given(&arg) {
-            true => arg.env(None::<&str>),
-            false => arg,
+        let command = command.mut_args(|arg| {
+            if is_given(&arg) {
+                arg.env(None::<&str>)
+            } else {
+                arg
+            }
         });
         for arg in command.get_arguments().filter(|arg| is_given(arg)) {
             let mut others = command.get_arg_conflicts_with(arg).into_iter();
@@ -331,11 +334,12 @@ fn json_to_string(key: &str, value: &Value) -> Result<String> {
         Value::Number(number) => number.to_string(),
         _ => String::new(),
     };
-    match text.is_empty() || text.len() > MAX_VALUE_BYTES {
-        true => Err(Error::usage(format!(
+    if text.is_empty() || text.len() > MAX_VALUE_BYTES {
+        Err(Error::usage(format!(
             "the option `{key}` needs a text or a number"
-        ))),
-        false => Ok(text),
+        )))
+    } else {
+        Ok(text)
     }
 }
 

@@ -68,9 +68,10 @@ fn parse_loopback_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
         (Err(_), Ok(ip)) => SocketAddr::new(ip, DEFAULT_PORT),
         _ => return Err("`tcp:` needs an IP address, and may have a port"),
     };
-    match address.ip().is_loopback() && address.port() != 0 {
-        true => Ok(OvsdbRemote::Tcp(address)),
-        false => Err("it is not this host's own"),
+    if address.ip().is_loopback() && address.port() != 0 {
+        Ok(OvsdbRemote::Tcp(address))
+    } else {
+        Err("it is not this host's own")
     }
 }
 

@@ -53,13 +53,14 @@ impl FromStr for ServiceName {
             ));
         }
         // A resolver reads a number as an address.
-        match is_valid_name(text, 63, "", "_-") && !text.bytes().all(|byte| byte.is_ascii_digit()) {
-            true => Ok(Self(name)),
-            false => Err(invalid_value_error(
+        if is_valid_name(text, 63, "", "_-") && !text.bytes().all(|byte| byte.is_ascii_digit()) {
+            Ok(Self(name))
+        } else {
+            Err(invalid_value_error(
                 text,
                 "a service name",
                 "use 1 to 63 letters, digits, '_' or '-', starting with a letter or digit, and not only digits",
-            )),
+            ))
         }
     }
 }

@@ -104,11 +104,12 @@ impl TrafficShape {
                 )),
             );
         }
-        let needs = |(part, is_given), (other, is_there): (&str, bool), hint: &str| match is_given
-            && !is_there
-        {
-            true => Err(Error::usage(format!("--{part} needs --{other}")).with_hint(hint)),
-            false => Ok(()),
+        let needs = |(part, is_given), (other, is_there): (&str, bool), hint: &str| {
+            if is_given && !is_there {
+                Err(Error::usage(format!("--{part} needs --{other}")).with_hint(hint))
+            } else {
+                Ok(())
+            }
         };
         let rate = ("rate", self.rate.is_some());
         let hint = "a burst is sent at full speed after a pause, before the rate applies: pass \

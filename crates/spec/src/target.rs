@@ -115,9 +115,10 @@ impl Target {
 fn parse_container_target(text: &str) -> Result<Target> {
     let hint = "TARGET is a container's name or id, `pid:N`, `netns:NAME`, `cgroup:NAME`, or the \
                 path of a namespace file";
-    match is_valid_name(text, 255, "", "_.-") {
-        true => Ok(Target::Container(text.to_owned())),
-        false => Err(invalid_value_error(text, "a container name", hint)),
+    if is_valid_name(text, 255, "", "_.-") {
+        Ok(Target::Container(text.to_owned()))
+    } else {
+        Err(invalid_value_error(text, "a container name", hint))
     }
 }
 
@@ -136,25 +137,27 @@ fn is_valid_file_name(name: &str) -> bool {
 }
 
 fn parse_named_netns_target(text: &str) -> Result<Target> {
-    match is_valid_file_name(text) && !text.starts_with('-') {
-        true => Ok(Target::Netns(text.to_owned())),
-        false => Err(invalid_value_error(
+    if is_valid_file_name(text) && !text.starts_with('-') {
+        Ok(Target::Netns(text.to_owned()))
+    } else {
+        Err(invalid_value_error(
             text,
             "the name of a network namespace",
             "`netns list` shows those that exist",
-        )),
+        ))
     }
 }
 
 fn parse_cgroup_target(text: &str) -> Result<Target> {
     let hint = "write it as in `cgroup:web`, or with groups above it: `cgroup:lxc/web`";
-    match text.len() <= 1024 && text.split('/').all(is_valid_file_name) {
-        true => Ok(Target::Cgroup(text.to_owned())),
-        false => Err(invalid_value_error(
+    if text.len() <= 1024 && text.split('/').all(is_valid_file_name) {
+        Ok(Target::Cgroup(text.to_owned()))
+    } else {
+        Err(invalid_value_error(
             text,
             "the name of a control group",
             hint,
-        )),
+        ))
     }
 }
 

@@ -268,9 +268,10 @@ impl PortVlans {
 
     /// Puts it into these VLANs, tagged or not.
     pub fn add(&mut self, ids: &VlanSet, untagged: bool) {
-        let (to, from) = match untagged {
-            true => (&mut self.untagged, &mut self.tagged),
-            false => (&mut self.tagged, &mut self.untagged),
+        let (to, from) = if untagged {
+            (&mut self.untagged, &mut self.tagged)
+        } else {
+            (&mut self.tagged, &mut self.untagged)
         };
         to.insert_all(ids);
         from.remove_all(ids);
@@ -291,9 +292,10 @@ impl fmt::Display for PortVlans {
         let vlans = vlans.into_iter().filter(|(ids, _)| !ids.is_empty());
         let mut parts: Vec<_> = vlans.map(|(ids, how)| format!("{ids} {how}")).collect();
         parts.extend(self.pvid.map(|pvid| format!("PVID {pvid}")));
-        match parts.is_empty() {
-            true => f.write_str("none"),
-            false => f.write_str(&parts.join(", ")),
+        if parts.is_empty() {
+            f.write_str("none")
+        } else {
+            f.write_str(&parts.join(", "))
         }
     }
 }
@@ -403,9 +405,12 @@ impl VlanSet {
 
     /// Its ranges as they are written: `10` or `20-29`.
     pub fn range_strings(&self) -> Vec<String> {
-        let part = |(first, last)| match first == last {
-            true => format!("{first}"),
-            false => format!("{first}-{last}"),
+        let part = |(first, last)| {
+            if first == last {
+                format!("{first}")
+            } else {
+                format!("{first}-{last}")
+            }
         };
         self.ranges().into_iter().map(part).collect()
     }

@@ -40,9 +40,12 @@ impl KeyRange {
     /// The smallest range that covers all of these.
     pub(crate) fn smallest_covering(ranges: &[Self]) -> Self {
         let key = ranges.iter().map(|range| range.key.clone()).min();
-        let ends = ranges.iter().map(|range| match range.end.is_empty() {
-            true => [&range.key[..], &[0]].concat(),
-            false => range.end.clone(),
+        let ends = ranges.iter().map(|range| {
+            if range.end.is_empty() {
+                [&range.key[..], &[0]].concat()
+            } else {
+                range.end.clone()
+            }
         });
         let end = ends.max_by_key(|end| (end == &[0], end.clone()));
         Self::new(key.unwrap_or_default(), end.unwrap_or_default())

@@ -54,9 +54,10 @@ impl MemberEndpointUrl {
         if self.srv_domain_and_name().is_some() {
             return self.host.clone();
         }
-        let scheme = match self.tls.unwrap_or(secured) {
-            true => "https",
-            false => "http",
+        let scheme = if self.tls.unwrap_or(secured) {
+            "https"
+        } else {
+            "http"
         };
         format!("{scheme}://{}:{}", self.host, self.port)
     }

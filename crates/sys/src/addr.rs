@@ -52,9 +52,10 @@ pub fn list_by_family(
     ipv6: bool,
 ) -> KernelResult<Vec<InterfaceAddress>> {
     let mut message = AddressMessage::default();
-    message.header.family = match ipv6 {
-        true => AddressFamily::Inet6,
-        false => AddressFamily::Inet,
+    message.header.family = if ipv6 {
+        AddressFamily::Inet6
+    } else {
+        AddressFamily::Inet
     };
     let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
     // A kernel that lacks the family tells of all others.

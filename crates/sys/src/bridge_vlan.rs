@@ -114,9 +114,10 @@ pub fn add(
     if let Some(id) = alone {
         builder = builder.vlan(id.get(), flags | Flags::Pvid);
     }
-    match ids.is_empty() {
-        true => Ok(()),
-        false => netlink.send_change(&RouteNetlinkMessage::SetLink(builder.build()), 0),
+    if ids.is_empty() {
+        Ok(())
+    } else {
+        netlink.send_change(&RouteNetlinkMessage::SetLink(builder.build()), 0)
     }
 }
 
@@ -131,9 +132,10 @@ pub fn delete(
     ids: &VlanSet,
 ) -> KernelResult<()> {
     let builder = vlan_message_builder(holder, ids, Flags::empty());
-    match ids.is_empty() {
-        true => Ok(()),
-        false => netlink.send_change(&RouteNetlinkMessage::DelLink(builder.build()), 0),
+    if ids.is_empty() {
+        Ok(())
+    } else {
+        netlink.send_change(&RouteNetlinkMessage::DelLink(builder.build()), 0)
     }
 }
 
@@ -147,11 +149,12 @@ fn vlan_message_builder(
         builder = builder.bridge_self();
     }
     for (first, last) in ids.ranges() {
-        builder = match first == last {
-            true => builder.vlan(first.get(), flags),
-            false => builder
+        builder = if first == last {
+            builder.vlan(first.get(), flags)
+        } else {
+            builder
                 .vlan_range_start(first.get(), flags)
-                .vlan_range_end(last.get(), flags),
+                .vlan_range_end(last.get(), flags)
         };
     }
     builder
@@ -201,9 +204,10 @@ fn parse_vlan_info_into(vlans: &mut PortVlans, first: &mut u16, value: &[u8]) {
         *first = id;
         return;
     }
-    let from = match flags.contains(Flags::RangeEnd) {
-        true => *first,
-        false => id,
+    let from = if flags.contains(Flags::RangeEnd) {
+        *first
+    } else {
+        id
     };
     let ids: VlanSet = (from..=id).filter_map(VlanId::new).collect();
     vlans.add(&ids, flags.contains(Flags::Untagged));

@@ -65,9 +65,10 @@ fn parse_capability_mask(status: &str, set: &str) -> Option<u64> {
 }
 
 pub fn require_root() -> Result<()> {
-    match nix::unistd::geteuid().is_root() {
-        true => Ok(()),
-        false => Err(Error::failed("this command needs root").with_hint("run it with sudo")),
+    if nix::unistd::geteuid().is_root() {
+        Ok(())
+    } else {
+        Err(Error::failed("this command needs root").with_hint("run it with sudo"))
     }
 }
 

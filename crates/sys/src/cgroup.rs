@@ -44,9 +44,10 @@ pub fn list_topmost_matching(root: &Path, wanted: impl Fn(&Path) -> bool) -> Vec
     for _ in 0..MAX_CGROUPS_SCANNED {
         let Some(group) = left.pop() else { break };
         for child in list_children(&group) {
-            match child.strip_prefix(root).is_ok_and(&wanted) {
-                true => found.push(child),
-                false => left.push(child),
+            if child.strip_prefix(root).is_ok_and(&wanted) {
+                found.push(child)
+            } else {
+                left.push(child)
             }
         }
     }

@@ -86,9 +86,10 @@ impl From<&DhcpV4Lease> for Dhcp4Lease {
         Self {
             address: lease.yiaddr,
             mask: lease.subnet_mask,
-            server: match lease.srv_id.is_unspecified() {
-                true => lease.siaddr,
-                false => lease.srv_id,
+            server: if lease.srv_id.is_unspecified() {
+                lease.siaddr
+            } else {
+                lease.srv_id
             },
             seconds: lease.lease_time_sec,
             renew: lease.t1_sec,

@@ -111,9 +111,10 @@ async fn await_any_fd_readable(watched: &[BorrowedFd<'_>]) {
         })
     });
     let each: Vec<_> = each.collect();
-    match each.is_empty() {
-        true => pending().await,
-        false => drop(futures_util::future::select_all(each).await),
+    if each.is_empty() {
+        pending().await
+    } else {
+        drop(futures_util::future::select_all(each).await)
     }
 }
 
@@ -255,9 +256,10 @@ impl RenewalSchedule {
             }
             let is_due = self.open.is_none_or(|(_, again)| now >= again);
             if now >= renew && is_due {
-                let (server, end) = match now < rebind {
-                    true => (Some(self.held.server), rebind),
-                    false => (None, over),
+                let (server, end) = if now < rebind {
+                    (Some(self.held.server), rebind)
+                } else {
+                    (None, over)
                 };
                 let xid = random_xid();
                 match self.send_renew_request(asking, server, xid) {

@@ -25,9 +25,10 @@ pub fn get_tx_checksum(name: &IfName) -> io::Result<bool> {
 /// Leaves them to the device, or not; then segmentation, which needs that, is off as well.
 pub fn set_tx_checksum(name: &IfName, on: bool) -> io::Result<()> {
     run_ethtool_ioctl(name, ETHTOOL_STXCSUM, u32::from(on))?;
-    match get_tx_checksum(name)? == on {
-        true => Ok(()),
-        false => Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)),
+    if get_tx_checksum(name)? == on {
+        Ok(())
+    } else {
+        Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP))
     }
 }
 

@@ -55,9 +55,10 @@ fn acquire_shared_or_exclusive(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<FileLock> {
-    let (at_once, waiting) = match is_shared {
-        true => (FlockArg::LockSharedNonblock, FlockArg::LockShared),
-        false => (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive),
+    let (at_once, waiting) = if is_shared {
+        (FlockArg::LockSharedNonblock, FlockArg::LockShared)
+    } else {
+        (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive)
     };
     let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
     let held = match Flock::lock(file, at_once) {

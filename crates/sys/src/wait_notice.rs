@@ -35,12 +35,13 @@ pub fn describe_process(pid: u32) -> String {
         .chain(words)
         .take(MAX_CMDLINE_ARGS_SHOWN)
         .collect();
-    match words.is_empty() {
-        true => format!("process {pid}"),
-        false => format!(
+    if words.is_empty() {
+        format!("process {pid}")
+    } else {
+        format!(
             "`{}` (process {pid})",
             netpipe_spec::escape_and_truncate(&words.join(" "))
-        ),
+        )
     }
 }
 

@@ -153,9 +153,10 @@ pub(crate) fn block_for_lagging_hosts(
     if new.is_empty() {
         return Ok(false);
     }
-    let since = match ctx.records.is_offline() {
-        true => AddressReuseCause::Outage,
-        false => AddressReuseCause::Release,
+    let since = if ctx.records.is_offline() {
+        AddressReuseCause::Outage
+    } else {
+        AddressReuseCause::Release
     };
     edit_blocklist_file_and_sync_routers(ctx, |all| {
         for (tenant, ip, host) in new {

@@ -468,9 +468,10 @@ fn format_link_arg(record: &AttachmentRecord) -> String {
         LinkKind::Dummy => name.as_str() == LinkKind::Dummy.as_str(),
         _ => false,
     };
-    match said {
-        true => name.to_string(),
-        false => format!("{}:{name}", record.kind),
+    if said {
+        name.to_string()
+    } else {
+        format!("{}:{name}", record.kind)
     }
 }
 

@@ -87,13 +87,14 @@ fn format_host_row(out: &ConsolePrinter, host: &FabricHostStatus) -> Vec<String>
                 None => if host.behind_nat { " (NAT)" } else { "" }.into(),
             }
         ),
-        match host.drained {
-            true => format!(
+        if host.drained {
+            format!(
                 "{} ({})",
                 host.role.as_str(),
                 out.colourize(StatusColour::Warn, "drained")
-            ),
-            false => host.role.as_str().into(),
+            )
+        } else {
+            host.role.as_str().into()
         },
         told(host.agent, "running", "none"),
         passed(|it| it.small),

@@ -170,8 +170,9 @@ pub(super) fn build_container_box_text_labels(
 
 /// The interface and the addresses at one end of an edge.
 pub(super) fn edge_ifname_and_addresses(edge: &GraphEdge, far: bool) -> (Option<&str>, &[String]) {
-    match far {
-        true => (edge.peer_ifname.as_deref(), &edge.peer_addresses),
-        false => (edge.ifname.as_deref(), &edge.addresses),
+    if far {
+        (edge.peer_ifname.as_deref(), &edge.peer_addresses)
+    } else {
+        (edge.ifname.as_deref(), &edge.addresses)
     }
 }

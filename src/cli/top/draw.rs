@@ -157,9 +157,10 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
 }
 
 fn colour_style_if_enabled(screen: &ScreenState, colour: Color) -> Style {
-    match screen.colours {
-        true => Style::new().fg(colour),
-        false => Style::new(),
+    if screen.colours {
+        Style::new().fg(colour)
+    } else {
+        Style::new()
     }
 }
 
@@ -169,14 +170,18 @@ fn format_container_row(screen: &ScreenState, one: &ContainerStats) -> [String; 
     let of =
         |value: &dyn Fn(&ContainerResourceUsage) -> String| load.map(value).unwrap_or_default();
     let sum = |of: fn(&InterfaceStats) -> f64| one.interfaces.iter().map(of).sum::<f64>();
-    let name = match screen.grouped {
-        true => format!("  {}", one.target),
-        false => one.target.clone(),
+    let name = if screen.grouped {
+        format!("  {}", one.target)
+    } else {
+        one.target.clone()
     };
     let quiet = total_traffic_rate(one) <= 0.0;
-    let flow = |value: f64| match quiet {
-        true => String::new(),
-        false => format!("{}/s", format_bytes(value as u64)),
+    let flow = |value: f64| {
+        if quiet {
+            String::new()
+        } else {
+            format!("{}/s", format_bytes(value as u64))
+        }
     };
     [
         name,

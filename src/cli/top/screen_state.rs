@@ -96,9 +96,10 @@ impl ScreenState {
         self.backends.clear();
         for service in &all {
             for backend in service.backends.iter().filter(|one| one.host == host) {
-                let text = match backend.is_healthy() {
-                    true => service.name.to_string(),
-                    false => format!("{} ({})", service.name, backend.state.as_str()),
+                let text = if backend.is_healthy() {
+                    service.name.to_string()
+                } else {
+                    format!("{} ({})", service.name, backend.state.as_str())
                 };
                 self.backends
                     .entry(backend.target.clone())

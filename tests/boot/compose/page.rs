@@ -71,9 +71,10 @@ fn run(host: &Machine, command: &str, shown: &[&str]) -> String {
     }
     until_within(LONGEST_WAIT, command, || {
         let run = host.run(&line);
-        match run.code() == Some(0) && run.out.lines().eq(shown.iter().copied()) {
-            true => Ok(run.out),
-            false => Err(format!("expected {shown:?}: {run:?}")),
+        if run.code() == Some(0) && run.out.lines().eq(shown.iter().copied()) {
+            Ok(run.out)
+        } else {
+            Err(format!("expected {shown:?}: {run:?}"))
         }
     })
 }

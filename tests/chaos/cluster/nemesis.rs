@@ -84,9 +84,12 @@ impl Nemesis {
     /// cluster has to bear.
     pub fn new(seed: u64, only: &[&str]) -> Self {
         let kinds = FAULT_KINDS.into_iter();
-        let kinds = kinds.filter(|(name, kind)| match only.is_empty() {
-            true => *kind != FaultKind::Forget,
-            false => only.contains(name),
+        let kinds = kinds.filter(|(name, kind)| {
+            if only.is_empty() {
+                *kind != FaultKind::Forget
+            } else {
+                only.contains(name)
+            }
         });
         Self {
             rng: fastrand::Rng::with_seed(seed),
@@ -209,9 +212,12 @@ impl Nemesis {
             ..LinkImpairment::default()
         };
         network.update_faults(|faults| {
-            let of = |host| match all || host == victim + 1 {
-                true => quality,
-                false => LinkImpairment::default(),
+            let of = |host| {
+                if all || host == victim + 1 {
+                    quality
+                } else {
+                    LinkImpairment::default()
+                }
             };
             faults.quality = (0..=count).map(of).collect();
         });

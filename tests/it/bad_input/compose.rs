@@ -261,9 +261,10 @@ fn check(
     let alone = lines.next().is_none() && message.len() < 500 && !message.contains('\n');
     let plain = !run.out.contains("\\u001b") && run.err.starts_with("error: ");
     let changed = before.difference(&host.snapshot());
-    match run.code() == Some(status) && told && alone && plain && changed.is_empty() {
-        true => Ok(()),
-        false => Err(format!("{line:?}: {run:?} {changed:?}\n")),
+    if run.code() == Some(status) && told && alone && plain && changed.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("{line:?}: {run:?} {changed:?}\n"))
     }
 }
 
@@ -383,9 +384,12 @@ fn a_record_that_cannot_be_read_is_reported() {
         .status(0);
     host.netpipe("compose --project-name=b up --bridge=br-b net")
         .status(0);
-    host.rewrite_store_values(|value| match value.contains("br-a") {
-        true => value.replace("\"service\":\"net\"", "\"service\":\"../x\""),
-        false => value.to_owned(),
+    host.rewrite_store_values(|value| {
+        if value.contains("br-a") {
+            value.replace("\"service\":\"net\"", "\"service\":\"../x\"")
+        } else {
+            value.to_owned()
+        }
     });
     host.netpipe("compose --project-name=a down net")
         .status(1)

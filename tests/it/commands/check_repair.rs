@@ -37,9 +37,10 @@ fn damaged(on_host: bool, damage: &str, drift: &str) {
     let end = host.netpipe("list --json").json()[0]["host_ifname"].clone();
     let before = host.snapshot();
     let command = damage.replace("END", end.as_str().unwrap());
-    let place: &dyn Fn(&str) -> String = match on_host {
-        true => &|line| host.sh(line),
-        false => &|line| blue.sh(line),
+    let place: &dyn Fn(&str) -> String = if on_host {
+        &|line| host.sh(line)
+    } else {
+        &|line| blue.sh(line)
     };
     place(&command);
     let broken = host.snapshot();

@@ -104,9 +104,10 @@ fn a_kind_is_ok_if_ip_can_make_it() {
         ("geneve", "id 2 remote 127.0.0.1"),
         ("gretap", "remote 127.0.0.1"),
     ] {
-        let (link, options) = match arguments.starts_with("link") {
-            true => (arguments, ""),
-            false => ("", arguments),
+        let (link, options) = if arguments.starts_with("link") {
+            (arguments, "")
+        } else {
+            ("", arguments)
         };
         let scratch = Host::in_namespaces(Namespaces::new_host());
         scratch.sh("ip link add far0 type veth peer name far1");

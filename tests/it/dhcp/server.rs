@@ -304,9 +304,10 @@ impl ScriptedDhcpServer {
                 for reply in replies {
                     // One who has the address is answered there (RFC 2131 section 4.1).
                     let bound = !asked.ciaddr.is_unspecified() && reply.get(242) != Some(&NAK);
-                    let to = match bound {
-                        true => from,
-                        false => "255.255.255.255:68".parse().unwrap(),
+                    let to = if bound {
+                        from
+                    } else {
+                        "255.255.255.255:68".parse().unwrap()
                     };
                     let _ = socket.send_to(&reply, to);
                 }

@@ -39,9 +39,10 @@ pub(super) fn summarize_response(response: &[u8]) -> String {
     });
     let mut all: Vec<_> = each.collect();
     all.sort();
-    match all.is_empty() {
-        true => (response[3] & 15).to_string(),
-        false => all.join(" "),
+    if all.is_empty() {
+        (response[3] & 15).to_string()
+    } else {
+        all.join(" ")
     }
 }
 

@@ -35,13 +35,14 @@ fn floods(from: &TenantContainer, to: &[&TenantContainer]) {
                 std::iter::from_fn(|| socket.recv(&mut heard).ok().map(|_| heard))
                     .any(|it| it == address.octets())
             };
-            match guest.tenant == from.tenant {
-                true => until_within(
+            if guest.tenant == from.tenant {
+                until_within(
                     FAILOVER_TIMEOUT,
                     &format!("{} hears no {address}", guest.name),
                     || hears().then_some(()).ok_or("silence"),
-                ),
-                false => assert!(!hears(), "{} hears {address}", guest.name),
+                )
+            } else {
+                assert!(!hears(), "{} hears {address}", guest.name)
             }
         }
     }

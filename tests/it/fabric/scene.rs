@@ -104,9 +104,10 @@ impl FabricFixture {
     pub fn run_until_store_responds(&self, number: usize, line: &str) -> RunOutput {
         until_within(FAILOVER_TIMEOUT, line, || {
             let run = self.netpipe(number, line);
-            match run.err.contains("does not answer") {
-                true => Err(run),
-                false => Ok(run),
+            if run.err.contains("does not answer") {
+                Err(run)
+            } else {
+                Ok(run)
             }
         })
     }

@@ -117,9 +117,10 @@ fn upgrades(managers_first: bool) {
     let mut managers = [1, 2, 3];
     fastrand::Rng::with_seed(seed).shuffle(&mut managers);
     let [first, second, third] = managers;
-    let (before, after) = match managers_first {
-        true => (vec![first, second], vec![third, 4, 5]),
-        false => (vec![4, first], vec![5, second, third]),
+    let (before, after) = if managers_first {
+        (vec![first, second], vec![third, 4, 5])
+    } else {
+        (vec![4, first], vec![5, second, third])
     };
     before.into_iter().for_each(|it| upgrade(&scene, it));
     join_through(&scene, 5, first);

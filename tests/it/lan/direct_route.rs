@@ -96,9 +96,10 @@ fn reach_each_other(count: usize, docker: bool) {
                 "{} to {address}",
                 one.number
             );
-            let address = match address.contains(':') {
-                true => format!("[{address}]"),
-                false => address,
+            let address = if address.contains(':') {
+                format!("[{address}]")
+            } else {
+                address
             };
             TcpEchoConnection::connect(one.web.namespaces(), other.web.namespaces(), &address)
                 .assert_echoes_bytes(10_000_000);
@@ -439,9 +440,10 @@ fn a_record_that_cannot_be_read_keeps_no_port_from_being_checked() {
         host.netpipe(command).status(0);
     }
     host.rewrite_store_values(|value| {
-        match value.contains("10.2.0.0/24") && value.contains("\"via\"") {
-            true => "nonsense".into(),
-            false => value.to_owned(),
+        if value.contains("10.2.0.0/24") && value.contains("\"via\"") {
+            "nonsense".into()
+        } else {
+            value.to_owned()
         }
     });
     host.netpipe("check")

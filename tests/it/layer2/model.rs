@@ -123,9 +123,10 @@ impl ModelBridge {
 
     /// Whether the VLAN leaves the port with a tag, if it leaves at all.
     fn egress(&self, port: &ModelPort, vlan: u16) -> Option<bool> {
-        match self.filtering {
-            true => port.vlans.get(&vlan).copied(),
-            false => Some(vlan != DEFAULT_VLAN),
+        if self.filtering {
+            port.vlans.get(&vlan).copied()
+        } else {
+            Some(vlan != DEFAULT_VLAN)
         }
     }
 

@@ -138,9 +138,10 @@ impl<'a> BridgedHosts<'a> {
 
     fn damage(&mut self, nth: usize, kind: usize, port: usize) {
         let (host, ovs) = (self.host(nth), self.ovs[nth]);
-        let (kinds, listed) = match ovs {
-            true => (OVS_DAMAGE, host.vsctl("list-ports ovs0")),
-            false => (LINUX_DAMAGE, host.sh("ip -br link show master br0")),
+        let (kinds, listed) = if ovs {
+            (OVS_DAMAGE, host.vsctl("list-ports ovs0"))
+        } else {
+            (LINUX_DAMAGE, host.sh("ip -br link show master br0"))
         };
         let mut ports = Vec::from_iter(listed.lines().filter_map(|it| it.split([' ', '@']).next()));
         ports.sort_unstable();

@@ -124,9 +124,10 @@ impl TunnelParams {
     }
 
     fn remote(&self, host: usize) -> String {
-        match self.over_ipv6 {
-            true => format!("fd00:{}::2", host + 1),
-            false => format!("192.0.{}.2", host + 1),
+        if self.over_ipv6 {
+            format!("fd00:{}::2", host + 1)
+        } else {
+            format!("192.0.{}.2", host + 1)
         }
     }
 }

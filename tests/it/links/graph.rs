@@ -277,9 +277,10 @@ fn a_record_that_cannot_be_read_hides_no_other() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
     host.rewrite_store_values(|value| {
-        match value.contains("netns:red") && value.contains("boot_id") {
-            true => "garbage".into(),
-            false => value.to_owned(),
+        if value.contains("netns:red") && value.contains("boot_id") {
+            "garbage".into()
+        } else {
+            value.to_owned()
         }
     });
     host.netpipe("graph")

@@ -161,11 +161,13 @@ fn a_record_that_cannot_be_read_hides_no_other() {
     let wan = Wan::new(1, 1500);
     let site = &wan.hosts[0];
     add(site);
-    site.host
-        .rewrite_store_values(|value| match value.contains("\"vx10\"") {
-            true => "{\"version\":1}".into(),
-            false => value.into(),
-        });
+    site.host.rewrite_store_values(|value| {
+        if value.contains("\"vx10\"") {
+            "{\"version\":1}".into()
+        } else {
+            value.into()
+        }
+    });
     site.netpipe("check")
         .status(1)
         .stdout_has("tunnel vx10: drift")

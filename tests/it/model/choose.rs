@@ -83,9 +83,10 @@ impl Choice {
     }
 
     fn address(&self, segment: Segment) -> String {
-        match self.is_six {
-            true => format!("fd07::{}/64", self.number),
-            false => format!("{}/24", self.ip(segment)),
+        if self.is_six {
+            format!("fd07::{}/64", self.number)
+        } else {
+            format!("{}/24", self.ip(segment))
         }
     }
 
@@ -194,9 +195,10 @@ impl Choice {
             .allow_address_loss([on])
             .non_atomic();
         let all = CONTAINERS.map(|name| LinkSelector(name, on.1));
-        match self.coin {
-            true => step.allow_address_loss(all).allow_address_loss(bridges()),
-            false => step,
+        if self.coin {
+            step.allow_address_loss(all).allow_address_loss(bridges())
+        } else {
+            step
         }
     }
 

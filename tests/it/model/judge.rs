@@ -183,8 +183,9 @@ fn none(rule: &'static str, exceptions: impl IntoIterator<Item = impl Debug>) ->
         .into_iter()
         .map(|one| format!("{one:?}"))
         .collect();
-    match lines.is_empty() {
-        true => Ok(()),
-        false => Err((rule, lines.join("\n"))),
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        Err((rule, lines.join("\n")))
     }
 }

@@ -112,9 +112,10 @@ pub fn shrink_failing_steps<T: Clone>(
         while start < items.len() {
             let mut fewer = items.clone();
             fewer.drain(start..items.len().min(start + size));
-            match fails(&fewer) {
-                true => items = fewer,
-                false => start += size,
+            if fails(&fewer) {
+                items = fewer
+            } else {
+                start += size
             }
         }
         if size == 1 && items.len() == length {

@@ -149,11 +149,11 @@ fn apply(network: ModelNetwork, container: &'static str, random: &mut Rng) -> Mo
         .expect_published_port(port)
         .allow_address_loss([on])
         .non_atomic();
-    match prunes {
-        true => step
-            .allow_address_loss(CONTAINERS.map(|name| LinkSelector(name, on.1)))
-            .allow_address_loss(NETWORKS.map(ModelNetwork::gateway)),
-        false => step,
+    if prunes {
+        step.allow_address_loss(CONTAINERS.map(|name| LinkSelector(name, on.1)))
+            .allow_address_loss(NETWORKS.map(ModelNetwork::gateway))
+    } else {
+        step
     }
 }
 

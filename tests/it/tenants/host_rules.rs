@@ -86,9 +86,10 @@ fn a_masqueraded_client_keeps_its_address_or_is_told_why_not() {
     site.attach("a2", "shop", "10.1.0.6", &publish_tcp_udp_args("8081:80"));
     let (host, far) = (&site.host, site.host.get_container("far"));
     let comes_from = |ip: &str| {
-        let (to, nodad) = match ip.contains(':') {
-            true => ("fd00:192:168:7::2", "nodad"),
-            false => ("192.168.7.2", ""),
+        let (to, nodad) = if ip.contains(':') {
+            ("fd00:192:168:7::2", "nodad")
+        } else {
+            ("192.168.7.2", "")
         };
         far.sh(&format!(
             "ip address replace {ip} dev lo {nodad}; ip route replace {to} dev eth0 src {ip}"

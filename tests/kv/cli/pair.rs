@@ -50,15 +50,14 @@ fn comparable(pair: &ServerPair, side: usize, text: &[u8]) -> String {
     }
     let lines = text.lines().map(mask_durations).collect::<Vec<_>>();
     let text = lines.join("\n");
-    match text.contains("ADDED") {
+    if text.contains("ADDED") {
         // Members are told in the order of their ids, and this one's is made of the time.
-        true => {
-            let words = text.split([' ', '\n', ',', '"']);
-            let mut words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-            words.sort_unstable();
-            words.join(" ")
-        }
-        false => text,
+        let words = text.split([' ', '\n', ',', '"']);
+        let mut words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
+        words.sort_unstable();
+        words.join(" ")
+    } else {
+        text
     }
 }
 
@@ -81,13 +80,13 @@ pub fn mask_durations(line: &str) -> String {
         line = cut(&line, mark, &[')', ',']);
     }
     // The same, but for the padding of a table's cells.
-    match line.starts_with('│') {
-        true => line
-            .split_whitespace()
+    if line.starts_with('│') {
+        line.split_whitespace()
             .collect::<Vec<_>>()
             .join(" ")
-            .replace('|', "│"),
-        false => line,
+            .replace('|', "│")
+    } else {
+        line
     }
 }
 

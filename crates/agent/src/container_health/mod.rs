@@ -530,9 +530,10 @@ impl HealthTracker {
             .discovery
             .time_until_listing_expiry()
             .unwrap_or(RESYNC_INTERVAL);
-        let all = match self.work.discovery.is_used() {
-            true => reader.registry()?.attachments()?.records,
-            false => reader.registry()?.health_tracked_attachments()?,
+        let all = if self.work.discovery.is_used() {
+            reader.registry()?.attachments()?.records
+        } else {
+            reader.registry()?.health_tracked_attachments()?
         };
         let engines = lock_ignoring_poison(&self.connected).clone();
         for socket in &engines {

@@ -66,9 +66,10 @@ impl ContainerHealthState {
         }
         self.description = Some(vitals.description);
         (self.reported, self.cookie) = (Some(vitals.health), vitals.cookie);
-        match vitals.signals.is_complete {
-            true => self.signals = vitals.signals,
-            false => (vitals.signals.sent.iter()).for_each(|it| self.signals.add(*it)),
+        if vitals.signals.is_complete {
+            self.signals = vitals.signals
+        } else {
+            (vitals.signals.sent.iter()).for_each(|it| self.signals.add(*it))
         }
         true
     }

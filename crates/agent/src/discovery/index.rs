@@ -241,9 +241,10 @@ impl ContainerDiscoveryIndex {
         };
         let is_own = record.owner.host == self.host;
         // Only a fabric connects the routers of different hosts.
-        let is_reachable = match is_own {
-            true => record.boot_id == self.boot,
-            false => self.in_fabric || record.router_port.is_none(),
+        let is_reachable = if is_own {
+            record.boot_id == self.boot
+        } else {
+            self.in_fabric || record.router_port.is_none()
         };
         let id = (record.owner.host.clone(), listing.container.id.clone());
         let asks = listing.asks;

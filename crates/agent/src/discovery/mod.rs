@@ -109,15 +109,14 @@ impl DiscoveryState {
         all: &CacheContents,
     ) {
         let owner = (!record.exists()).then(|| keys::parse_attachment_id(key));
-        match owner
+        if owner
             .flatten()
             .is_some_and(|it| self.store_may_lack_host(&it.host, all))
         {
-            true => self.is_ahead |= !self.index.is_empty(),
-            false => {
-                self.index
-                    .apply_record_change(key, record.get_if_has_listing(), record.exists());
-            }
+            self.is_ahead |= !self.index.is_empty()
+        } else {
+            self.index
+                .apply_record_change(key, record.get_if_has_listing(), record.exists());
         }
         if self.index.needs_load {
             self.reload_from_store(all);

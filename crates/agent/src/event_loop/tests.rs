@@ -216,9 +216,12 @@ async fn an_event_ends_a_long_backoff() {
 
 #[tokio::test(start_paused = true)]
 async fn a_fight_slows_down_and_ends_with_a_calm() {
-    let work = |_, now| match now < 3_600_000 {
-        true => (0, WorkOutcome::Repaired("it is down".into())),
-        false => (0, WorkOutcome::Done),
+    let work = |_, now| {
+        if now < 3_600_000 {
+            (0, WorkOutcome::Repaired("it is down".into()))
+        } else {
+            (0, WorkOutcome::Done)
+        }
     };
     let scene =
         QueueSimulation::play_events(work, Some(1), &[event_at(0, WEB_KEY)], 7_200_000).await;

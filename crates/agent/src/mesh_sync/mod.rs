@@ -146,9 +146,10 @@ fn open_context_without_store_wait(
     settings: &ResolvedHostOptions,
     cache: &RecordCache,
 ) -> Result<Context> {
-    let purpose = match cache.is_current() && !cache.is_store_unavailable() {
-        true => StoreAccessMode::Report,
-        false => StoreAccessMode::restore_with_timeout(Duration::ZERO),
+    let purpose = if cache.is_current() && !cache.is_store_unavailable() {
+        StoreAccessMode::Report
+    } else {
+        StoreAccessMode::restore_with_timeout(Duration::ZERO)
     };
     settings.build_context(purpose, Interrupt::default())
 }

@@ -366,9 +366,10 @@ fn recheck_then_repair_or_prune(
             Ok(()) => {
                 report(AgentEventKind::Repaired, &differences);
                 // A container that restarts often fights nobody.
-                Ok(match diff.restarted {
-                    true => WorkOutcome::Again(EVENT_COALESCE_DELAY),
-                    false => WorkOutcome::Repaired(differences),
+                Ok(if diff.restarted {
+                    WorkOutcome::Again(EVENT_COALESCE_DELAY)
+                } else {
+                    WorkOutcome::Repaired(differences)
                 })
             }
             Err(error) => {

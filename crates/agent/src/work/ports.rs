@@ -48,9 +48,10 @@ pub(super) fn save_and_bind_published_ports(work: &AgentSharedResources) -> Resu
         }
         converge(&work.open_write_context(None)?, ConvergeScope::HostGateway)?;
     }
-    Ok(match share.conflicts.iter().all(|one| one.is_open) {
-        true => WorkOutcome::Done,
-        false => WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL),
+    Ok(if share.conflicts.iter().all(|one| one.is_open) {
+        WorkOutcome::Done
+    } else {
+        WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL)
     })
 }
 

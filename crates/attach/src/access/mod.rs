@@ -92,9 +92,10 @@ fn update_router_and_dns(
 ) -> Result<()> {
     let converge =
         || netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop);
-    match before.outbound == after.outbound || after.awaits_engine_move() {
-        true => converge(),
-        false => bypass_guard::apply_attachment_acl_and_dns_block(ctx, after, converge),
+    if before.outbound == after.outbound || after.awaits_engine_move() {
+        converge()
+    } else {
+        bypass_guard::apply_attachment_acl_and_dns_block(ctx, after, converge)
     }
 }
 

@@ -264,9 +264,10 @@ fn add_full_pool_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Er
     let lists: Vec<_> = lists
         .map(|name| format!("`netpipe ip list {name}`"))
         .collect();
-    match lists.is_empty() {
-        true => error,
-        false => error.replace_hints(format!("see {}, or add a subnet", lists.join(" and "))),
+    if lists.is_empty() {
+        error
+    } else {
+        error.replace_hints(format!("see {}, or add a subnet", lists.join(" and ")))
     }
 }
 

@@ -28,9 +28,10 @@ pub fn attach_all(
         let picked = dequeue_jobs_for_one_transaction(ctx, requests, &mut queues, &mut outcomes);
         let (indices, jobs): (Vec<Vec<usize>>, Vec<TargetAttachJob<'_>>) =
             picked.into_iter().unzip();
-        let done = match can_share_transaction(&jobs) {
-            true => group::try_attach_targets(ctx, &jobs),
-            false => None,
+        let done = if can_share_transaction(&jobs) {
+            group::try_attach_targets(ctx, &jobs)
+        } else {
+            None
         };
         let mut done = done.map(Vec::into_iter);
         for (indices, job) in indices.into_iter().zip(&jobs) {

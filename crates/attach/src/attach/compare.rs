@@ -134,9 +134,10 @@ pub fn compute_desired_services(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<ServiceName> {
-    match request.services.is_empty() && !request.no_service && request.at_start.is_none() {
-        true => record.service_names(),
-        false => request.services.clone(),
+    if request.services.is_empty() && !request.no_service && request.at_start.is_none() {
+        record.service_names()
+    } else {
+        request.services.clone()
     }
 }
 

@@ -655,8 +655,9 @@ fn choose_default_mac(
         .registry()?
         .find_attachments(&[AttachmentFilter::Mac(mac)])?;
     let is_taken = having.iter().any(|one| one.owner != *owner);
-    Ok(match is_taken {
-        true => names::derive_mac_from_container_id(&called.network, &owner.ifname),
-        false => mac,
+    Ok(if is_taken {
+        names::derive_mac_from_container_id(&called.network, &owner.ifname)
+    } else {
+        mac
     })
 }

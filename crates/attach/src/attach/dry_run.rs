@@ -71,9 +71,10 @@ pub fn dry_run_with_given_networks(
         }
         Some((record, _)) => {
             // The request, with the shape of the existing attachment unless `anew` is set.
-            let wanted = match anew {
-                true => Cow::Borrowed(request),
-                false => Cow::Owned(build_replacement_request(request, record)),
+            let wanted = if anew {
+                Cow::Borrowed(request)
+            } else {
+                Cow::Owned(build_replacement_request(request, record))
             };
             plan_replacement(ctx, &mut site, &mut common, &wanted, record, &records)?
         }

@@ -69,9 +69,10 @@ pub fn plan_address_additions(
         None => None,
     };
     // A moved NIC can no longer be looked up on the host.
-    let on = match difference.adds_addresses() && record.kind != LinkKind::Phys {
-        true => nic::resolve_request_attach_point(ctx, &mut site.host, request, None)?,
-        false => AttachPoint::Nothing,
+    let on = if difference.adds_addresses() && record.kind != LinkKind::Phys {
+        nic::resolve_request_attach_point(ctx, &mut site.host, request, None)?
+    } else {
+        AttachPoint::Nothing
     };
     let mut named = request.clone();
     named.ifname = Some(record.owner.ifname.clone());

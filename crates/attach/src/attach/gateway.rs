@@ -28,9 +28,12 @@ pub fn find_for_default_route(
     if !record.default_route || !is_multi_access_link(record, on) {
         return Ok(Vec::new());
     }
-    let is_given = |ip: &&IpNetwork| match ip.is_ipv4() {
-        true => record.leasing.requests_ipv4(),
-        false => record.leasing.requests_ipv6(),
+    let is_given = |ip: &&IpNetwork| {
+        if ip.is_ipv4() {
+            record.leasing.requests_ipv4()
+        } else {
+            record.leasing.requests_ipv6()
+        }
     };
     let is_known = |ip: &&IpNetwork| {
         let mut known = record.gateways.iter();
@@ -49,9 +52,10 @@ pub fn find_for_default_route(
             found.push(own);
         }
     }
-    match found.is_empty() && record.gateways.is_empty() {
-        true => Err(no_gateway_error(host, record, on, *first)?),
-        false => Ok(found),
+    if found.is_empty() && record.gateways.is_empty() {
+        Err(no_gateway_error(host, record, on, *first)?)
+    } else {
+        Ok(found)
     }
 }
 
@@ -99,11 +103,12 @@ fn no_gateway_error(
     ip: IpNetwork,
 ) -> Result<Error> {
     let name = escape_and_truncate(record.link.as_str());
-    let refused = Error::usage(match on.host_link().is_some_and(Link::is_bridge) {
-        true => format!(
+    let refused = Error::usage(if on.host_link().is_some_and(Link::is_bridge) {
+        format!(
             "--default-route needs a gateway, and `{name}` has no address in the subnet of {ip}"
-        ),
-        false => format!("--default-route needs a gateway, and none is known for `{name}`"),
+        )
+    } else {
+        format!("--default-route needs a gateway, and none is known for `{name}`")
     });
     let routes =
         route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;

@@ -100,9 +100,10 @@ impl HostLinksAndNetworks {
             match record {
                 Ok(record) => {
                     let is_other = |bridge| ctx.records.link_names.is_altname(bridge);
-                    let spec = match record.spec.bridge.as_ref().is_some_and(is_other) {
-                        true => network::resolve_bridge_altname(ctx, record.spec)?,
-                        false => record.spec,
+                    let spec = if record.spec.bridge.as_ref().is_some_and(is_other) {
+                        network::resolve_bridge_altname(ctx, record.spec)?
+                    } else {
+                        record.spec
                     };
                     networks.push((name, spec));
                 }

@@ -255,9 +255,10 @@ fn with_locked_recovered_target<T>(
     wait: Option<Duration>,
     work: impl FnOnce(OpenTarget<'_>, &AttachRequest, &[AttachmentRecord]) -> Result<T>,
 ) -> Result<T> {
-    let target = match ctx.origin.leaves_link_on_host() {
-        true => "the container".to_owned(),
-        false => format!("`{}`", request.target),
+    let target = if ctx.origin.leaves_link_on_host() {
+        "the container".to_owned()
+    } else {
+        format!("`{}`", request.target)
     };
     with_error_context(
         &format!("cannot attach {target} to `{}`", request.format_link_arg()),
@@ -287,11 +288,12 @@ fn with_locked_recovered_target<T>(
 
 /// Tells of a repair that came before a failure. It stays, as `check --repair` would make it too.
 fn add_was_repaired_hint(error: Error, did: bool, what: &str) -> Error {
-    match did {
-        true => error.with_hint(format!(
+    if did {
+        error.with_hint(format!(
             "{what} differed from its record, and has been repaired"
-        )),
-        false => error,
+        ))
+    } else {
+        error
     }
 }
 
@@ -424,9 +426,12 @@ fn update_and_repair_in_place(
         if let Some(services) = &services {
             updated = service_labels::set_services_and_reply_routes(ctx, site, record, services)?;
         }
-        let current = |one: &AttachmentRecord| match one.owner == updated.owner {
-            true => updated.clone(),
-            false => one.clone(),
+        let current = |one: &AttachmentRecord| {
+            if one.owner == updated.owner {
+                updated.clone()
+            } else {
+                one.clone()
+            }
         };
         let records = Vec::from_iter(records.iter().map(current));
         repair_and_add_addresses(ctx, site, request, &updated, &records, &difference)
@@ -527,11 +532,12 @@ fn replace_attachment(
         &request.services,
         request.network.as_ref(),
     )
-    .map_err(|error| match request.services == record.service_names() {
-        true => {
+    .map_err(|error| {
+        if request.services == record.service_names() {
             error.with_hint("a replacement keeps the services; to leave them, pass --no-service")
+        } else {
+            error
         }
-        false => error,
     })?;
     let keeps_own_default = has_container_moved_default_route(ctx, &site, record)?;
     let place = site.place;

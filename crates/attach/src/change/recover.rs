@@ -56,9 +56,10 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
             Self::Detached => return f.write_str("detached, to finish an interrupted command"),
             Self::Shortened(record) => {
                 let kept: Vec<_> = record.addresses.iter().map(ToString::to_string).collect();
-                return match kept.is_empty() {
-                    true => f.write_str("rolled back to no address"),
-                    false => write!(f, "rolled back to {}", kept.join(",")),
+                return if kept.is_empty() {
+                    f.write_str("rolled back to no address")
+                } else {
+                    write!(f, "rolled back to {}", kept.join(","))
                 };
             }
             Self::Kept(record) => {

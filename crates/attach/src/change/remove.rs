@@ -83,11 +83,12 @@ pub fn tear_down_kernel_state(
     if failed.is_empty() {
         failed = delete_unused_host_links_and_rules(ctx, &mut host, record)?;
     }
-    match failed.is_empty() {
-        true => Ok(()),
-        false => Err(first_error_with_rest_as_hints(
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(first_error_with_rest_as_hints(
             failed.into_iter().map(|(_, error)| error).collect(),
-        )),
+        ))
     }
 }
 
@@ -381,10 +382,11 @@ pub fn remove_attachment(
 ) -> Result<()> {
     let registry = ctx.registry()?;
     let _ends = ctx.lock_target_and_peer(record)?;
-    let _lock = match record.detaching {
+    let _lock = if record.detaching {
         // The detach has begun, so a signal must not end the wait.
-        true => ctx.lock_bridge_uninterruptibly(&record.link)?,
-        false => ctx.lock_bridge(&record.link)?,
+        ctx.lock_bridge_uninterruptibly(&record.link)?
+    } else {
+        ctx.lock_bridge(&record.link)?
     };
     // Use the current record: an earlier detach may have passed it something to restore.
     let Some(record) = registry.mark_detaching(&[&record.owner])?.pop() else {
@@ -459,9 +461,10 @@ pub fn free_nic_if_gone_target_holds_it(
     request: &AttachRequest,
 ) -> Result<()> {
     let found = links::find(&mut site.host, &request.link.name)?;
-    match may_gone_target_hold_nic(request, Some(&found)) {
-        true => free_nic_held_by_gone_target(ctx, request, &site.place.target),
-        false => Ok(()),
+    if may_gone_target_hold_nic(request, Some(&found)) {
+        free_nic_held_by_gone_target(ctx, request, &site.place.target)
+    } else {
+        Ok(())
     }
 }
 

@@ -135,9 +135,10 @@ fn reserve_pending_records_and_ips(
         return registry.reserve_attachment(one.pending, one.known, &one.fresh);
     }
     let records: Vec<_> = all.iter().map(|one| one.pending).collect();
-    match registry.reserve_attachments(&records)? {
-        true => Ok(Ok(())),
-        false => Err(Error::conflict("another process was faster")),
+    if registry.reserve_attachments(&records)? {
+        Ok(Ok(()))
+    } else {
+        Err(Error::conflict("another process was faster"))
     }
 }
 

@@ -29,9 +29,10 @@ pub fn plan_detach_commands(
 ) -> Result<Vec<String>> {
     with_error_context(&format!("cannot detach `{target}`"), || {
         let (own, veths) = detach::select_own_links_and_incoming_veths(ctx, target, which)?;
-        let mut commands = match own {
-            true => plan_commands_for_target(ctx, target, which)?,
-            false => Vec::new(),
+        let mut commands = if own {
+            plan_commands_for_target(ctx, target, which)?
+        } else {
+            Vec::new()
         };
         for owner in veths {
             commands.extend(plan_commands_for_target(
@@ -97,9 +98,10 @@ fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()
         )
         .with_hint("repeat the command when the engine is up"));
     }
-    match records.iter().all(|record| record.host_end().is_ok()) {
-        true => Ok(()),
-        false => Err(remove::engine_unreachable_error()),
+    if records.iter().all(|record| record.host_end().is_ok()) {
+        Ok(())
+    } else {
+        Err(remove::engine_unreachable_error())
     }
 }
 
@@ -343,9 +345,10 @@ impl<'a> DetachSimulation<'a> {
                     .as_deref()
                     .is_some_and(linux_bridge::is_attachment_mark)
         };
-        match self.links.iter().any(needs_rules) {
-            true => Ok(Vec::new()),
-            false => firewall::list_own_bridge_accept_rules(Some(record.link.as_str())),
+        if self.links.iter().any(needs_rules) {
+            Ok(Vec::new())
+        } else {
+            firewall::list_own_bridge_accept_rules(Some(record.link.as_str()))
         }
     }
 }

@@ -357,9 +357,10 @@ fn remove_attachments(
             }
         }
     }
-    match errors.is_empty() {
-        true => Ok(removed),
-        false => Err(first_error_with_rest_as_hints(errors)),
+    if errors.is_empty() {
+        Ok(removed)
+    } else {
+        Err(first_error_with_rest_as_hints(errors))
     }
 }
 

@@ -88,9 +88,10 @@ impl LeaseUpdate {
             && !record.is_unfinished()
             && renews_same_unexpired_addresses(&old, &new)
             && !has_new_router(record, &old, &new, inside);
-        let mut steps = match is_lifetime_only {
-            true => change.extend_lifetime_steps(unix_now_secs()),
-            false => change.plan_steps(unix_now_secs())?,
+        let mut steps = if is_lifetime_only {
+            change.extend_lifetime_steps(unix_now_secs())
+        } else {
+            change.plan_steps(unix_now_secs())?
         };
         let mut after = record.clone();
         after.leasing.leases = kept;
@@ -339,13 +340,14 @@ pub fn find_leases_to_release(
 }
 
 fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
-    match record.leasing.asks.is_empty() {
-        false => Ok(record.leasing.asks.clone()),
-        true => Err(Error::usage(format!(
+    if record.leasing.asks.is_empty() {
+        Err(Error::usage(format!(
             "`{}` of `{}` has fixed addresses only",
             record.owner.ifname, record.owner.target
         ))
-        .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS")),
+        .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"))
+    } else {
+        Ok(record.leasing.asks.clone())
     }
 }
 

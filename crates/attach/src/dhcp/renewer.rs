@@ -119,14 +119,13 @@ impl LeaseRenewer {
         });
         let interrupt = &ctx.interrupt;
         let keeper = place.netns.run_inside(|| {
-            let v6 = match asks(LeaseKind::Dhcp6) {
-                true => {
-                    let end = Instant::now() + Duration::from_secs(10);
-                    let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
-                    let held = valid(LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
-                    Some((build_dhcp6_client_config(&client, link, source), held))
-                }
-                false => None,
+            let v6 = if asks(LeaseKind::Dhcp6) {
+                let end = Instant::now() + Duration::from_secs(10);
+                let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
+                let held = valid(LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
+                Some((build_dhcp6_client_config(&client, link, source), held))
+            } else {
+                None
             };
             DhcpRenewalClient::start(v4, v6)
         })??;
@@ -183,9 +182,10 @@ impl LeaseRenewer {
             "holding: {} {} with {}",
             owner.target,
             owner.ifname,
-            match each.is_empty() {
-                true => "nothing yet".to_owned(),
-                false => each.join(","),
+            if each.is_empty() {
+                "nothing yet".to_owned()
+            } else {
+                each.join(",")
             }
         )
     }

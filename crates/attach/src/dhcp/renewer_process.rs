@@ -128,17 +128,19 @@ pub fn restart_if_needed(ctx: &Context, owner: &AttachmentId, is_new: bool) -> R
     if !is_held || agent::running_pid(&ctx.state_dir).is_some() {
         return Ok(());
     }
-    let nobody = match is_new {
-        true => wait_for_exit(ctx, owner)?,
-        false => find_renewer_pid(ctx, owner).is_none(),
+    let nobody = if is_new {
+        wait_for_exit(ctx, owner)?
+    } else {
+        find_renewer_pid(ctx, owner).is_none()
     };
-    match nobody {
+    if nobody {
         // Two commands may both start one; either will do.
-        true => match spawn_renewer(ctx, owner) {
+        match spawn_renewer(ctx, owner) {
             Err(error) if find_renewer_pid(ctx, owner).is_none() => Err(error),
             _ => Ok(()),
-        },
-        false => Ok(()),
+        }
+    } else {
+        Ok(())
     }
 }
 
@@ -187,9 +189,10 @@ fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     child.wait().or_fail_with(cannot)?;
     let why = why.lines().next().unwrap_or_default();
     let why = why.trim_start_matches("error: ");
-    Err(Error::failed(match why.is_empty() {
-        true => cannot(),
-        false => why.to_owned(),
+    Err(Error::failed(if why.is_empty() {
+        cannot()
+    } else {
+        why.to_owned()
     }))
 }
 

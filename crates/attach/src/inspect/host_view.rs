@@ -57,9 +57,10 @@ impl<'a> HostLinkSnapshot<'a> {
         let (name, _) = record.host_end()?;
         let port = self.link_by_name(name).cloned();
         let bridge = self.link_by_name(&record.link).cloned();
-        let rules = match record.firewall {
-            true => self.missing_firewall_rules(&record.link, bridge.as_ref())?,
-            false => Vec::new(),
+        let rules = if record.firewall {
+            self.missing_firewall_rules(&record.link, bridge.as_ref())?
+        } else {
+            Vec::new()
         };
         let (names, links) = (&self.names, &self.links);
         let by_index = |_: &mut NetlinkSocket, index| {

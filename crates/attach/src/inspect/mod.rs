@@ -103,11 +103,12 @@ pub fn find_attachment_drift(
         return vec![Drift::NewNamespace];
     }
     let dev = &record.owner.ifname;
-    let link = match inside.is_self_managed {
-        true => find_attachment_link(record, inside),
-        false => inside
+    let link = if inside.is_self_managed {
+        find_attachment_link(record, inside)
+    } else {
+        inside
             .link(dev)
-            .filter(|link| is_attachment_link(record, link)),
+            .filter(|link| is_attachment_link(record, link))
     };
     let far = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
     let mut found = match host {
@@ -159,13 +160,13 @@ pub fn find_link_by_mac_or_alias<'i>(
     inside: &'i NetnsSnapshot,
 ) -> Option<&'i Link> {
     let mark = Some(record.owner_mark());
-    inside
-        .links
-        .iter()
-        .find(|link| match record.shares_parent_mac() {
-            true => link.alias == mark,
-            false => link.mac == Some(record.mac),
-        })
+    inside.links.iter().find(|link| {
+        if record.shares_parent_mac() {
+            link.alias == mark
+        } else {
+            link.mac == Some(record.mac)
+        }
+    })
 }
 
 /// Finds an attachment's link in a target that may have changed its name or its MAC.
@@ -287,9 +288,10 @@ fn find_bridge_port_and_rule_drift(
         return found;
     };
     for flag in &record.bridge_flags {
-        let (name, link) = match flag.is_port_flag() {
-            true => (port, &host.link),
-            false => (&record.link, &host.bridge),
+        let (name, link) = if flag.is_port_flag() {
+            (port, &host.link)
+        } else {
+            (&record.link, &host.bridge)
         };
         if !link.as_ref().is_some_and(|link| link.flags.contains(flag)) {
             found.push(Drift::NoFlag(name.clone(), *flag));
@@ -403,9 +405,10 @@ fn find_target_side_drift(
     let lost = find_missing_connected_routes(record, inside).into_iter();
     found
         .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
-    let defaults = match record.is_routed_by_docker() {
-        true => Vec::new(),
-        false => default_routes::list_not_displaced_by_other_attachment(record, others),
+    let defaults = if record.is_routed_by_docker() {
+        Vec::new()
+    } else {
+        default_routes::list_not_displaced_by_other_attachment(record, others)
     };
     for default in defaults {
         if !leases::is_default_route_satisfied(record, others, link, inside, default) {
@@ -560,8 +563,9 @@ pub fn find_missing_bridge_accept_rules(
     bridge: &str,
     nf_call: BridgeNfCallFlags,
 ) -> Result<Vec<BridgeAcceptRule>> {
-    match record.firewall {
-        true => firewall::missing_bridge_accept_rules(bridge, nf_call),
-        false => Ok(Vec::new()),
+    if record.firewall {
+        firewall::missing_bridge_accept_rules(bridge, nf_call)
+    } else {
+        Ok(Vec::new())
     }
 }

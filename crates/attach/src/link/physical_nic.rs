@@ -325,14 +325,15 @@ pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> 
     if record.kind != LinkKind::Phys || !may_come {
         return Ok(());
     }
-    match wait_for_nic_return(ctx, &mut ctx.open_host_netlink()?, record)? {
-        true => Ok(()),
-        false => Err(
+    if wait_for_nic_return(ctx, &mut ctx.open_host_netlink()?, record)? {
+        Ok(())
+    } else {
+        Err(
             Error::failed(missing_nic_message(record)).with_hint(format!(
                 "if it was removed permanently: netpipe detach {} {}",
                 record.owner.target, record.owner.ifname
             )),
-        ),
+        )
     }
 }
 

@@ -51,11 +51,12 @@ pub fn edit_record_and_sync_router(
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         edit(after)?;
         claimed = services::allocate::ensure_backend_services(ctx, after)?;
-        match before.published_ports_service() == after.published_ports_service()
+        if before.published_ports_service() == after.published_ports_service()
             && before.publish == after.publish
         {
-            true => Ok(None),
-            false => publish::lock_and_check_ports(ctx, after, Some(before)),
+            Ok(None)
+        } else {
+            publish::lock_and_check_ports(ctx, after, Some(before))
         }
     };
     let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {

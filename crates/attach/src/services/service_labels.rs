@@ -80,9 +80,10 @@ pub fn select_for_link(
     let publishes = network.has_outbound_nat() && (serves || offer.services.is_empty());
     ServicesAndPorts {
         services: Vec::from_iter(offer.services.iter().filter(|_| serves).cloned()),
-        ports: match publishes {
-            true => find_unassigned_services_and_ports(offer, others).ports,
-            false => Vec::new(),
+        ports: if publishes {
+            find_unassigned_services_and_ports(offer, others).ports
+        } else {
+            Vec::new()
         },
     }
 }

@@ -53,9 +53,10 @@ pub fn attach_starting_container(
                     access_lists::apply_to_attachments(ctx, &labelled, &requests, records)
                 })
                 .and_then(|records| {
-                    match requests.is_empty() && records.is_empty() {
-                        true => access_lists::check_enforceable(ctx, &place, &labelled)?,
-                        false => access_lists::warn_about_engine_networks(ctx, &place, &labelled),
+                    if requests.is_empty() && records.is_empty() {
+                        access_lists::check_enforceable(ctx, &place, &labelled)?
+                    } else {
+                        access_lists::warn_about_engine_networks(ctx, &place, &labelled)
                     }
                     attach_all_or_roll_back(ctx, &place, requests, &records)
                 });
@@ -91,9 +92,10 @@ fn reject_new_during_outage(
         words.any(|words| *words == request.at_start)
             || find_matching_attachment(request, &records).is_some()
     };
-    match requests.iter().all(is_recorded) {
-        true => Ok(()),
-        false => Err(silent),
+    if requests.iter().all(is_recorded) {
+        Ok(())
+    } else {
+        Err(silent)
     }
 }
 

@@ -298,17 +298,19 @@ fn find_oci_bundle_of_pid(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
 /// The container of that name or id as its engine describes it in that directory; none if there is
 /// none.
 pub fn find_container_on_disk(directory: &Path, name: &str) -> Result<Option<Container>> {
-    match podman::is_storage_dir(directory) {
-        true => podman::find_container_in_storage(directory, name),
-        false => docker::find_container_in_config_files(directory, name),
+    if podman::is_storage_dir(directory) {
+        podman::find_container_in_storage(directory, name)
+    } else {
+        docker::find_container_in_config_files(directory, name)
     }
 }
 
 /// The resolv.conf that an engine has made for the container with this id.
 pub fn find_resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
-    match podman::is_storage_dir(directory) {
-        true => podman::find_resolv_conf(id, &podman::read_oci_config(directory, id).ok()?),
-        false => Some(docker_resolv_conf_path(directory, id)),
+    if podman::is_storage_dir(directory) {
+        podman::find_resolv_conf(id, &podman::read_oci_config(directory, id).ok()?)
+    } else {
+        Some(docker_resolv_conf_path(directory, id))
     }
 }
 

@@ -22,9 +22,12 @@ pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
     if kind.is_empty() && all.contains(&namespace) {
         return Some(namespace);
     }
-    let own = all.iter().filter_map(|name| match kind.is_empty() {
-        true => (!name.contains([':', '/'])).then_some(name.as_str()),
-        false => name.strip_prefix(kind),
+    let own = all.iter().filter_map(|name| {
+        if kind.is_empty() {
+            (!name.contains([':', '/'])).then_some(name.as_str())
+        } else {
+            name.strip_prefix(kind)
+        }
     });
     // A much longer name is another container, not a typo: `shop-web-1` may outlive `web`.
     let alike = own.filter(|name| {

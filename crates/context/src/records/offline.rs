@@ -103,9 +103,10 @@ impl Kv for OfflineStore {
             // If the comparisons fail locally, the caller can name the holder on this host.
             let tried = Txn::when(txn.compares.clone());
             let answer = self.copy.txn(&tried)?;
-            return match answer.succeeded {
-                true => Err(self.unavailable_error()),
-                false => Ok(answer),
+            return if answer.succeeded {
+                Err(self.unavailable_error())
+            } else {
+                Ok(answer)
             };
         };
         let mut noted = txn.clone();

@@ -38,12 +38,13 @@ impl<'a> OpenTarget<'a> {
         place: &'a ResolvedTarget,
         settings: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
     ) -> Result<Self> {
-        let (mut inside, target) = match ctx.origin.leaves_link_on_host() {
-            true => (
+        let (mut inside, target) = if ctx.origin.leaves_link_on_host() {
+            (
                 build_placeholder_netns_snapshot(ctx, settings)?,
                 ctx.open_host_netlink()?,
-            ),
-            false => NetnsSnapshot::read(&place.netns, settings)?,
+            )
+        } else {
+            NetnsSnapshot::read(&place.netns, settings)?
         };
         if let Some(starting) = ctx.origin.starting_container() {
             inside.reserve_engine_ifnames(starting.container.networks);

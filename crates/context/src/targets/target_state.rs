@@ -48,11 +48,13 @@ impl TargetState {
     /// The place, or an error with a hint.
     pub fn into_resolved_or_error(self, target: &Target) -> Result<Box<ResolvedTarget>> {
         let is_gone = matches!(self, Self::Gone(_));
-        self.into_resolved_or_reason(target)
-            .map_err(|why| match is_gone {
-                true => Error::not_found(why).with_hint("`netpipe gc` removes what was recorded"),
-                false => Error::failed(why).with_hint("start it"),
-            })
+        self.into_resolved_or_reason(target).map_err(|why| {
+            if is_gone {
+                Error::not_found(why).with_hint("`netpipe gc` removes what was recorded")
+            } else {
+                Error::failed(why).with_hint("start it")
+            }
+        })
     }
 }
 
@@ -74,9 +76,10 @@ pub enum TargetPresence<'a> {
 pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     reject_other_host_netns(ctx, record)?;
     if record.awaits_engine_move() {
-        return Ok(match record.boot_id == ctx.boot_id()? {
-            true => TargetState::Stopped,
-            false => TargetState::Gone("its engine did not come to connect it".into()),
+        return Ok(if record.boot_id == ctx.boot_id()? {
+            TargetState::Stopped
+        } else {
+            TargetState::Gone("its engine did not come to connect it".into())
         });
     }
     if let Some(sandbox) = &record.sandbox {
@@ -175,12 +178,13 @@ fn query_by_sandbox_netns(
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
             let is_there = record.boot_id == ctx.boot_id()?
                 && ctx.find_netns_path(record.netns_cookie).is_some();
-            match is_there {
+            if is_there {
                 // A netpipe in a container may not see later mounts.
-                true => Err(Error::failed(format!(
+                Err(Error::failed(format!(
                     "its network namespace is there, but not at `{sandbox}`"
-                ))),
-                false => Ok(TargetState::Gone(error.to_string())),
+                )))
+            } else {
+                Ok(TargetState::Gone(error.to_string()))
             }
         }
         Err(error) => Err(error),
@@ -329,9 +333,10 @@ fn state_given_same_name_replacement(
     // A container that was found by its id or id prefix has another name.
     let same_name = matches!(&record.owner.target, Target::Container(name) if *name == heir.name);
     let is_update = same_name && record.at_start.is_none() && heir.compose_identity().is_some();
-    let place = match same_name {
-        true => ResolvedTarget::from_container(engine, heir, &ctx.interrupt),
-        false => Err(Error::not_found("it is not running")),
+    let place = if same_name {
+        ResolvedTarget::from_container(engine, heir, &ctx.interrupt)
+    } else {
+        Err(Error::not_found("it is not running"))
     };
     match place {
         // Had it asked for the link, its hook would have made the record its own.
@@ -458,9 +463,10 @@ fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<
             // A reused process id may belong to a host process. For any other target, this means
             // that netpipe is not running where the record was created.
             let sure = record.owner.target.is_pid_based() && record.host_cookie != 0;
-            match sure {
-                true => Ok(TargetState::Gone(error.to_string())),
-                false => Err(error),
+            if sure {
+                Ok(TargetState::Gone(error.to_string()))
+            } else {
+                Err(error)
             }
         }
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {

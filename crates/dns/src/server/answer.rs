@@ -122,17 +122,12 @@ impl DnsServer {
             .with_host_liveness(&known.liveness, &known.withheld)
             .with_name_owners(&known.owners);
         // The host may name netpipe as its server, which gives a tenant no names but its own.
-        let reply = match account == ClientQuotaKey::Host
+        let reply = if account == ClientQuotaKey::Host
             && self.others.is_looped_back_tenant_query(question)
         {
-            true => AnswerOrForwardDecision::Forward,
-            false => self.answer_locally_and_record_name(
-                &known,
-                &view,
-                container.as_ref(),
-                question,
-                asker,
-            ),
+            AnswerOrForwardDecision::Forward
+        } else {
+            self.answer_locally_and_record_name(&known, &view, container.as_ref(), question, asker)
         };
         let name = (!policy.exits.is_empty()).then(|| crate::lowercase_qname(question));
         if let Some(name) = name
@@ -294,9 +289,12 @@ fn find_client_quota_key_and_container(
     let is_proven = names
         .network_containing(address)
         .is_some_and(|it| it.vlan.is_none() && !it.layer2);
-    let container = container.map(|it| match is_proven {
-        true => it,
-        false => it.restricted_to_tenant(at.tenant()),
+    let container = container.map(|it| {
+        if is_proven {
+            it
+        } else {
+            it.restricted_to_tenant(at.tenant())
+        }
     });
     (names.quota_key_for(address), container)
 }

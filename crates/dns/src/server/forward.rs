@@ -343,11 +343,12 @@ fn choose_better_response(
     earlier: Option<UpstreamResponse>,
     later: Option<UpstreamResponse>,
 ) -> Option<UpstreamResponse> {
-    match is_definitive_response(earlier.as_ref())
+    if is_definitive_response(earlier.as_ref())
         || upstream_response_quality(earlier.as_ref()) >= upstream_response_quality(later.as_ref())
     {
-        true => earlier,
-        false => later,
+        earlier
+    } else {
+        later
     }
 }
 
@@ -400,13 +401,13 @@ impl ForwardingAttempt<'_> {
         Box::pin(async move {
             let (&first, others) = peers.split_first()?;
             let is_cut_off = self.is_by_exit || self.is_docker_cut_off && first.sandbox.is_some();
-            let (head_start, due) = match is_cut_off || self.forwarder.is_server_unresponsive(first)
-            {
-                true => (UNRESPONSIVE_SERVER_WAIT, Instant::now()),
-                false => (
+            let (head_start, due) = if is_cut_off || self.forwarder.is_server_unresponsive(first) {
+                (UNRESPONSIVE_SERVER_WAIT, Instant::now())
+            } else {
+                (
                     MAX_DELAY_BEFORE_NEXT_SERVER.min(self.options.timeout / 5),
                     self.due,
-                ),
+                )
             };
             let mut own = pin!(self.query_server(first));
             let mut later = self.query_servers_staggered(others);
@@ -429,9 +430,10 @@ impl ForwardingAttempt<'_> {
                     },
                 },
             };
-            match is_definitive_response(told.as_ref()) {
-                true => told,
-                false => choose_better_response(told, later.await),
+            if is_definitive_response(told.as_ref()) {
+                told
+            } else {
+                choose_better_response(told, later.await)
             }
         })
     }

@@ -242,9 +242,10 @@ impl DnsServer {
 
     /// Listens at the bridges' addresses. Returns whether something has failed that may work later.
     async fn listen_on_bridges(self: &Arc<Self>, listeners: &Mutex<HostListeners>) -> bool {
-        let purpose = match self.names.cache.has_initial_list() {
-            true => StoreAccessMode::Read,
-            false => StoreAccessMode::restore_with_timeout(Duration::ZERO),
+        let purpose = if self.names.cache.has_initial_list() {
+            StoreAccessMode::Read
+        } else {
+            StoreAccessMode::restore_with_timeout(Duration::ZERO)
         };
         let settings = self.settings.clone();
         let work = move || {

@@ -139,11 +139,12 @@ impl CachedNamesAndAttachments {
                 self.own_changed.notify_one();
                 // After an outage, the record that was known is that of the local copy, and not that of the cache.
                 let (before, now) = (before.as_deref(), record.now.bytes);
-                match before == record.before.bytes {
-                    true => self.apply_attachment_change(record),
-                    false => self.apply_attachment_change(&RecordBeforeAndAfter::for_attachment(
+                if before == record.before.bytes {
+                    self.apply_attachment_change(record)
+                } else {
+                    self.apply_attachment_change(&RecordBeforeAndAfter::for_attachment(
                         key, before, now,
-                    )),
+                    ))
                 }
             }
             RecordChange::OtherAttachment(record) if record.before.bytes != record.now.bytes => {

@@ -127,9 +127,12 @@ pub fn update_docker_dns_reject_table(
     if (&links, wanted) == (&before.links, before.is_intact) || dry_run::is_enabled() {
         return Ok(false);
     }
-    let done = netns.run_inside(|| match links.is_empty() {
-        true => NftTable::delete(DNS_GUARD_TABLE).map(drop),
-        false => build_docker_dns_reject_table(links).create_or_replace(),
+    let done = netns.run_inside(|| {
+        if links.is_empty() {
+            NftTable::delete(DNS_GUARD_TABLE).map(drop)
+        } else {
+            build_docker_dns_reject_table(links).create_or_replace()
+        }
     })?;
     done.or_fail_with(|| {
         format!("cannot write the nftables table `{DNS_GUARD_TABLE}` in the container")

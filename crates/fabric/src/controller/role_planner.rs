@@ -109,9 +109,12 @@ pub fn plan_next_manager_or_voter_change(
     }
     members?;
     // No other host can take the place of this manager, so it starts again with a new member.
-    let failing = kept.iter().find(|host| match votes(host) {
-        true => host.member_fails && can_dismiss(host),
-        false => host.is_overdue,
+    let failing = kept.iter().find(|host| {
+        if votes(host) {
+            host.member_fails && can_dismiss(host)
+        } else {
+            host.is_overdue
+        }
     });
     if let Some(id) = failing.and_then(|host| host.member) {
         return Some(RoleStep::RemoveMember(id));

@@ -180,12 +180,13 @@ fn host_link_ip_held_by_other_error(taken: AddressConflict) -> Error {
     else {
         return taken.into();
     };
-    let (place, gone) = match *host == taken.host {
-        true => (String::new(), None),
-        false => (
+    let (place, gone) = if *host == taken.host {
+        (String::new(), None)
+    } else {
+        (
             format!(" on host `{}`", escape_and_truncate(host)),
             Some(host_removal::host_del_hint(host)),
-        ),
+        )
     };
     let error = Error::conflict(format!(
         "`{ifname}` of `{target}` has the address {}{place}",

@@ -180,9 +180,10 @@ fn find_mac_conflict_on_link(
             &format!("`{own}` itself"),
         )));
     }
-    match found.is_bridge() && record.kind == LinkKind::Bridge {
-        true => find_mac_conflict_in_fdb(ctx, host, &found, record),
-        false => Ok(None),
+    if found.is_bridge() && record.kind == LinkKind::Bridge {
+        find_mac_conflict_in_fdb(ctx, host, &found, record)
+    } else {
+        Ok(None)
     }
 }
 

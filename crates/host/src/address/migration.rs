@@ -28,9 +28,10 @@ fn format_store_identity(ctx: &Context) -> String {
 /// [`backfill_host_addresses`], unless it has been done for this store.
 pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
     let noted = fs::read_link(ctx.state_dir.join(DONE_MARKER_FILE));
-    match noted.is_ok_and(|noted| noted == Path::new(&format_store_identity(ctx))) {
-        true => Ok(()),
-        false => backfill_host_addresses(ctx),
+    if noted.is_ok_and(|noted| noted == Path::new(&format_store_identity(ctx))) {
+        Ok(())
+    } else {
+        backfill_host_addresses(ctx)
     }
 }
 

@@ -90,9 +90,10 @@ pub(crate) fn write_record_then_apply<T>(
         return make();
     }
     let registry = ctx.registry()?;
-    match is_empty {
-        true => registry.delete_record(record)?,
-        false => registry.upsert_record(before, record)?,
+    if is_empty {
+        registry.delete_record(record)?
+    } else {
+        registry.upsert_record(before, record)?
     }
     let made = fault_injection::inject_if_due("the record").and_then(|()| make());
     if made.is_err() {
@@ -119,9 +120,10 @@ pub fn update_recorded_options(
     if let Some(made) = &mut after.made {
         change(made);
     }
-    match after == before {
-        true => Ok(()),
-        false => ctx.registry()?.update_record(&before, &after),
+    if after == before {
+        Ok(())
+    } else {
+        ctx.registry()?.update_record(&before, &after)
     }
 }
 

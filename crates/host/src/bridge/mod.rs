@@ -424,9 +424,10 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
                     .with_hint(format!("remove that first: netpipe network del {network}")),
             );
         }
-        match ovs {
-            true => ovs_bridge::delete(ctx, name),
-            false => delete_linux_bridge(ctx, name),
+        if ovs {
+            ovs_bridge::delete(ctx, name)
+        } else {
+            delete_linux_bridge(ctx, name)
         }
     })
 }

@@ -195,9 +195,10 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
             return Err(Error::conflict(format!(
                 "its port `{shown}`, of type {kind}, would go with it"
             ))
-            .with_hint(match port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-                true => format!("take it out first: netpipe tunnel del {shown}"),
-                false => format!("take it out first: ovs-vsctl del-port {shown}"),
+            .with_hint(if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
+                format!("take it out first: netpipe tunnel del {shown}")
+            } else {
+                format!("take it out first: ovs-vsctl del-port {shown}")
             }));
         }
     }

@@ -111,9 +111,10 @@ pub(crate) fn apply_port_vlans_and_probe_for_loop(
     if let Some(record) = bridge_record::find(ctx, bridge)? {
         executor.run_steps(&plan_port_vlans(ctx, &record, None)?)?;
     }
-    match probes {
-        true => loop_detection::send_probe_and_reject_loop(ctx, bridge),
-        false => Ok(()),
+    if probes {
+        loop_detection::send_probe_and_reject_loop(ctx, bridge)
+    } else {
+        Ok(())
     }
 }
 

@@ -207,9 +207,10 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
             starts.extend(is_down.then(|| Step::new_link_up(NetnsSide::Host, port)));
         }
     }
-    let mut steps = match made.ovs {
-        true => plan_ovs_repair(ctx, wanted)?,
-        false => plan_linux_repair(ctx, wanted)?,
+    let mut steps = if made.ovs {
+        plan_ovs_repair(ctx, wanted)?
+    } else {
+        plan_linux_repair(ctx, wanted)?
     };
     steps.extend(address_drift::plan_missing_subnet_routes(
         &mut ctx.open_host_netlink()?,

@@ -141,17 +141,15 @@ impl ForwardingPlanner<'_> {
             }
         };
         let with_others = !self.is_enabled_globally() && self.are_saved_values_current(saved);
-        let found = self
-            .links
-            .iter()
-            .filter(|link| match self.is_netpipe_link(link) {
-                true => self.can_be_gateway_link(link),
-                false => {
-                    with_others
-                        && may_route(link)
-                        && self.saved_link_sysctl(saved, &link.name).is_some()
-                }
-            });
+        let found = self.links.iter().filter(|link| {
+            if self.is_netpipe_link(link) {
+                self.can_be_gateway_link(link)
+            } else {
+                with_others
+                    && may_route(link)
+                    && self.saved_link_sysctl(saved, &link.name).is_some()
+            }
+        });
         let names = found.map(|link| link.name.as_str());
         names.chain([uplink]).collect()
     }
@@ -288,9 +286,10 @@ impl ForwardingPlanner<'_> {
     ) -> Vec<Step> {
         let saved = route.saved;
         if self.saved_global_value(saved) == Some("0") {
-            return match others.is_empty() && !self.is_needed_by_engine() {
-                true => self.plan_restore_sysctls(saved),
-                false => Vec::new(),
+            return if others.is_empty() && !self.is_needed_by_engine() {
+                self.plan_restore_sysctls(saved)
+            } else {
+                Vec::new()
             };
         }
         if !self.are_saved_values_current(saved) && self.is_enabled_globally() {

@@ -166,10 +166,11 @@ impl HostRoutingSnapshot {
 }
 
 fn require_link_up(link: &Link) -> Result<()> {
-    match link.up {
-        true => Ok(()),
-        false => Err(Error::conflict(format!("`{}` is down", link.name))
-            .with_hint(format!("set it up: ip link set {} up", link.name))),
+    if link.up {
+        Ok(())
+    } else {
+        Err(Error::conflict(format!("`{}` is down", link.name))
+            .with_hint(format!("set it up: ip link set {} up", link.name)))
     }
 }
 
@@ -179,14 +180,15 @@ fn reject_network_or_broadcast(subnet: IpNetwork, via: IpAddr) -> Result<()> {
         return Ok(());
     };
     let edges: [IpAddr; 2] = [v4.network().into(), v4.broadcast().into()];
-    match v4.prefix() < 31 && edges.contains(&via) {
-        true => Err(Error::usage(format!(
+    if v4.prefix() < 31 && edges.contains(&via) {
+        Err(Error::usage(format!(
             "`{via}` is not a host address in {}/{}",
             v4.network(),
             v4.prefix()
         ))
-        .with_hint("specify the address of the other host")),
-        false => Ok(()),
+        .with_hint("specify the address of the other host"))
+    } else {
+        Ok(())
     }
 }
 
@@ -197,9 +199,10 @@ pub fn build_route_record(
 ) -> Result<DirectRouteRecord> {
     let dev = facts.find_next_hop_dev(request.via, request.dev.as_ref())?;
     let subnet = RuleSubnet::new(request.subnet)?;
-    let rules = match request.firewall {
-        true => firewall::required_route_accept_rules(subnet)?,
-        false => Vec::new(),
+    let rules = if request.firewall {
+        firewall::required_route_accept_rules(subnet)?
+    } else {
+        Vec::new()
     };
     let saved = read_sysctls_to_save(ctx, request.subnet, &dev, facts)?;
     let mut record = DirectRouteRecord {

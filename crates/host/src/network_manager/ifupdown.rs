@@ -68,12 +68,13 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
         is_plain &= !said.has_more;
         paths.extend(said.gives_addresses.then_some(path));
     }
-    match is_started && !paths.is_empty() {
-        true => LinkManagementState::Addressed(LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
+    if is_started && !paths.is_empty() {
+        LinkManagementState::Addressed(LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
             paths,
             is_plain,
-        })),
-        false => LinkManagementState::Free,
+        }))
+    } else {
+        LinkManagementState::Free
     }
 }
 

@@ -70,9 +70,10 @@ impl SetupFileStep {
     }
 
     fn plan_remove(path: PathBuf) -> Self {
-        match path.exists() {
-            true => Self::new(path, SetupFileChangeKind::Removed),
-            false => Self::new(path, SetupFileChangeKind::Unchanged),
+        if path.exists() {
+            Self::new(path, SetupFileChangeKind::Removed)
+        } else {
+            Self::new(path, SetupFileChangeKind::Unchanged)
         }
     }
 

@@ -81,9 +81,10 @@ impl SetupPlan {
         let text = settings::render_settings_file(&file, &options, member)?;
         let written = SettingsFile::parse(file.path.clone(), text.clone())?;
         let mut steps = vec![
-            match file.text.as_ref() == Some(&text) {
-                true => SetupFileStep::new(file.path.clone(), SetupFileChangeKind::Unchanged),
-                false => SetupFileStep::plan_write(file.path.clone(), text)?,
+            if file.text.as_ref() == Some(&text) {
+                SetupFileStep::new(file.path.clone(), SetupFileChangeKind::Unchanged)
+            } else {
+                SetupFileStep::plan_write(file.path.clone(), text)?
             },
             SetupFileStep::plan_write(
                 places.cdi_spec_file(),
@@ -161,9 +162,10 @@ impl SetupPlan {
         let is_blank =
             |text: Option<String>| text.is_none_or(|text| settings::has_only_header(&text));
         let mut steps = vec![
-            match read_if_exists(&path).is_ok_and(is_blank) {
-                true => SetupFileStep::plan_remove(path),
-                false => SetupFileStep::new(path, SetupFileChangeKind::Kept),
+            if read_if_exists(&path).is_ok_and(is_blank) {
+                SetupFileStep::plan_remove(path)
+            } else {
+                SetupFileStep::new(path, SetupFileChangeKind::Kept)
             },
             SetupFileStep::plan_remove(places.cdi_spec_file()),
             SetupFileStep::plan_remove(places.oci_hook_file()),
@@ -187,9 +189,10 @@ impl SetupPlan {
         if let Some(text) = read_if_exists(&daemon)? {
             let without = docker_daemon_json::render_without_runtime(&text)
                 .map_err(|it| add_fix_file_hint(it, &daemon))?;
-            steps.push(match without == text {
-                true => SetupFileStep::new(daemon, SetupFileChangeKind::Unchanged),
-                false => SetupFileStep::plan_write(daemon, without)?,
+            steps.push(if without == text {
+                SetupFileStep::new(daemon, SetupFileChangeKind::Unchanged)
+            } else {
+                SetupFileStep::plan_write(daemon, without)?
             });
         }
         Ok(Self {
@@ -497,11 +500,12 @@ pub fn ensure_settings_file_and_cdi_symlink(
         return Ok(());
     }
     let _lock = cdi_devices::lock_spec_file(ctx)?;
-    match file.path.exists() {
-        true => Ok(()),
-        false => write_atomically(
+    if file.path.exists() {
+        Ok(())
+    } else {
+        write_atomically(
             &file.path,
             settings::render_settings_file(&file, &file.options, None)?,
-        ),
+        )
     }
 }

@@ -53,9 +53,10 @@ pub(super) fn render_settings_file(
         document.insert(MEMBER_TOML_TABLE, Item::Table(table));
     }
     let text = format!("{head}{document}");
-    Ok(match before.contains("\r\n") {
-        true => text.replace('\n', "\r\n"),
-        false => text,
+    Ok(if before.contains("\r\n") {
+        text.replace('\n', "\r\n")
+    } else {
+        text
     })
 }
 

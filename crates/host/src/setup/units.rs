@@ -83,9 +83,10 @@ pub(super) fn plan_unit_file_writes(
 pub(super) fn plan_unit_file_removal(places: &SetupPaths) -> Result<Vec<SetupFileStep>> {
     let steps = UNIT_TEMPLATES.map(|(name, template)| {
         let own = places.unit_file(name);
-        Ok(match is_customized_by_admin(&own, template)? {
-            true => SetupFileStep::new(own, SetupFileChangeKind::Kept),
-            false => SetupFileStep::plan_remove(own),
+        Ok(if is_customized_by_admin(&own, template)? {
+            SetupFileStep::new(own, SetupFileChangeKind::Kept)
+        } else {
+            SetupFileStep::plan_remove(own)
         })
     });
     let drop_ins = [
@@ -142,9 +143,10 @@ fn quote_unit_arg(word: &str) -> String {
             _ => text.push(c),
         }
     }
-    match word.is_empty() || word.contains(char::is_whitespace) {
-        true => format!("\"{text}\""),
-        false => text,
+    if word.is_empty() || word.contains(char::is_whitespace) {
+        format!("\"{text}\"")
+    } else {
+        text
     }
 }
 

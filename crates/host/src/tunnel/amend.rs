@@ -77,9 +77,12 @@ impl PeerAndVlanChange {
                 .per_link_records()
                 .into_iter()
                 .filter(|link| !after.has_link(link.name.as_str()));
-            let delete = |link| match after.ovs {
-                true => ovs_tunnel::plan_port_deletion(ctx, &link),
-                false => plan::delete_link_step(&link),
+            let delete = |link| {
+                if after.ovs {
+                    ovs_tunnel::plan_port_deletion(ctx, &link)
+                } else {
+                    plan::delete_link_step(&link)
+                }
             };
             return gone.map(delete).collect();
         }

@@ -43,10 +43,11 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
     }
     if let Some(other) = other {
         return Err(
-            match key_conflict::is_tunnel_mark_of_this_host(ctx, other.alias.as_deref())? {
-                true => Error::conflict("it exists, but has lost its record")
-                    .with_hint("`netpipe gc` removes it"),
-                false => underlay::foreign_link_error(&other),
+            if key_conflict::is_tunnel_mark_of_this_host(ctx, other.alias.as_deref())? {
+                Error::conflict("it exists, but has lost its record")
+                    .with_hint("`netpipe gc` removes it")
+            } else {
+                underlay::foreign_link_error(&other)
             },
         );
     }
@@ -111,13 +112,14 @@ pub fn reclaim_ips_and_plan_tunnel(
         accept_ra: linux_bridge::read_default_accept_ra(),
         ..TunnelKernelState::default()
     };
-    let steps = match ovs {
-        true => ovs_tunnel::plan_create_or_update_ports(ctx, &record, &record, anew)?,
-        false => plan::converge_all_links_steps(
+    let steps = if ovs {
+        ovs_tunnel::plan_create_or_update_ports(ctx, &record, &record, anew)?
+    } else {
+        plan::converge_all_links_steps(
             &record,
             &record,
             &vec![have; record.per_link_records().len()],
-        ),
+        )
     };
     Ok(TunnelDraft {
         record,

@@ -178,9 +178,10 @@ fn lock_and_add(
 pub fn dry_run_add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
     let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
     plan_to_shell_commands(&cannot_add_tunnel_error_prefix(spec), || {
-        let known = match ovs {
-            true => find(ctx, &spec.name)?,
-            false => ctx.registry()?.tunnel(&spec.name)?,
+        let known = if ovs {
+            find(ctx, &spec.name)?
+        } else {
+            ctx.registry()?.tunnel(&spec.name)?
         };
         if let Some(record) = known.filter(|_| !anew) {
             draft::check_matches_request(&record, spec)?;

@@ -215,9 +215,12 @@ pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result
 /// The port of one link, without its VLANs.
 fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
     let encap = &link.encap;
-    let inherited = |number: u8, inherit: u8| match number == inherit {
-        true => "inherit".to_owned(),
-        false => number.to_string(),
+    let inherited = |number: u8, inherit: u8| {
+        if number == inherit {
+            "inherit".to_owned()
+        } else {
+            number.to_string()
+        }
     };
     let values = [
         encap.remote.map(|ip| ip.to_string()),
@@ -264,9 +267,10 @@ fn port_name_in_use_error(bridge: &str, found: &OvsPortRow) -> Error {
         "`{name}` is a port of the Open vSwitch bridge `{}`, and not this tunnel",
         escape_and_truncate(bridge)
     ));
-    match found.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-        true => taken.with_hint(format!("remove it first: netpipe tunnel del {name}")),
-        false => taken.with_hint("specify another name"),
+    if found.owner_mark() == Some(TUNNEL_OWNER_MARK) {
+        taken.with_hint(format!("remove it first: netpipe tunnel del {name}"))
+    } else {
+        taken.with_hint("specify another name")
     }
 }
 

@@ -30,13 +30,14 @@ pub(super) fn plan_converge_to_record(
     earlier: &TunnelRecord,
     record: &TunnelRecord,
 ) -> Result<Vec<Step>> {
-    match record.ovs {
-        true => ovs_tunnel::plan_create_or_update_ports(ctx, earlier, record, false),
-        false => Ok(plan::converge_all_links_steps(
+    if record.ovs {
+        ovs_tunnel::plan_create_or_update_ports(ctx, earlier, record, false)
+    } else {
+        Ok(plan::converge_all_links_steps(
             earlier,
             record,
             &underlay::read_kernel_state_per_tunnel_link(netlink, record)?,
-        )),
+        ))
     }
 }
 

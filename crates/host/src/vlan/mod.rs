@@ -209,9 +209,10 @@ pub fn require_editable_port(
 ) -> Result<(LinuxBridge, Link)> {
     let found = linux_bridge::require_bridge(ctx, bridge)?;
     vlan_filtering::require_enabled_if_foreign(&found.link)?;
-    let link = match name == bridge {
-        true => found.link.clone(),
-        false => require_port_of_given_bridge(&mut ctx.open_host_netlink()?, &found, name)?.clone(),
+    let link = if name == bridge {
+        found.link.clone()
+    } else {
+        require_port_of_given_bridge(&mut ctx.open_host_netlink()?, &found, name)?.clone()
     };
     reject_attachment_port(ctx, name)?;
     reject_access_vlan_tunnel(ctx, name)?;

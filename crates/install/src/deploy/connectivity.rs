@@ -23,9 +23,12 @@ fn send_installer_request(
 /// The addresses from which the host at `own` gets the packets of the other hosts.
 fn predict_peer_source_ips_after_nat(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
     // A private address is translated on its way to a public one, and the result is not known here.
-    let seen = |&ip: &IpAddr| match is_public_ip(own) && !is_public_ip(ip) {
-        true => sample_external_address(own.is_ipv6()),
-        false => ip,
+    let seen = |&ip: &IpAddr| {
+        if is_public_ip(own) && !is_public_ip(ip) {
+            sample_external_address(own.is_ipv6())
+        } else {
+            ip
+        }
     };
     hosts.iter().filter(|ip| **ip != own).map(seen).collect()
 }

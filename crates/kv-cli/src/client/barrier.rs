@@ -67,19 +67,21 @@ impl BarrierSubcommand {
                 let key = os_string_into_bytes(name);
                 let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
                 let close = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, "")]);
-                match kv.txn(&close)?.succeeded {
-                    true => print_barrier_state("closed", printer),
-                    false => Err(Error::conflict("the barrier is already closed")),
+                if kv.txn(&close)?.succeeded {
+                    print_barrier_state("closed", printer)
+                } else {
+                    Err(Error::conflict("the barrier is already closed"))
                 }
             }
             Self::Open { name } => {
                 let key = os_string_into_bytes(name);
-                match ExactlyOnceWriteStore::from_store(store, &key)?
+                if ExactlyOnceWriteStore::from_store(store, &key)?
                     .kv
                     .delete(&key)?
                 {
-                    true => print_barrier_state("open", printer),
-                    false => Err(Error::not_found("the barrier is not closed")),
+                    print_barrier_state("open", printer)
+                } else {
+                    Err(Error::not_found("the barrier is not closed"))
                 }
             }
             Self::Wait { name } => {

@@ -122,16 +122,15 @@ impl CheckPerfArgs {
             prefix_range_end(self.prefix.as_bytes()),
         );
         let request = pb::RangeRequest::from(keys.with_limit(1));
-        match call_rpc!(remote.call_at_most_once(kv.range(request)))?
+        if call_rpc!(remote.call_at_most_once(kv.range(request)))?
             .kvs
             .is_empty()
         {
-            true => Ok(()),
-            false => {
-                let prefix = netpipe_spec::escape_and_truncate(&self.prefix);
-                Err(Error::conflict(format!("prefix `{prefix}` has keys"))
-                    .with_hint(format!("delete them: netpipe kv del --prefix {prefix}")))
-            }
+            Ok(())
+        } else {
+            let prefix = netpipe_spec::escape_and_truncate(&self.prefix);
+            Err(Error::conflict(format!("prefix `{prefix}` has keys"))
+                .with_hint(format!("delete them: netpipe kv del --prefix {prefix}")))
         }
     }
 
@@ -254,19 +253,22 @@ impl PutResults {
             each.for_each(|(text, count)| say(format!("FAIL: ERROR({text}) -> {count}")));
         }
         let fast = rate_found / f64::from(rate) > 0.9;
-        say(match fast {
-            true => format!("PASS: Throughput is {rate_found:.0} writes/s"),
-            false => format!("FAIL: Throughput too low: {rate_found:.0} writes/s"),
+        say(if fast {
+            format!("PASS: Throughput is {rate_found:.0} writes/s")
+        } else {
+            format!("FAIL: Throughput too low: {rate_found:.0} writes/s")
         });
         let quick = slowest <= MAX_PUT_LATENCY_SECS;
-        say(match quick {
-            true => format!("PASS: Slowest request took {slowest:.6}s"),
-            false => format!("Slowest request took too long: {slowest:.6}s"),
+        say(if quick {
+            format!("PASS: Slowest request took {slowest:.6}s")
+        } else {
+            format!("Slowest request took too long: {slowest:.6}s")
         });
         let even = deviation <= MAX_STDDEV_SECS;
-        say(match even {
-            true => format!("PASS: Stddev is {deviation:.6}s"),
-            false => format!("Stddev too high: {deviation:.6}s"),
+        say(if even {
+            format!("PASS: Stddev is {deviation:.6}s")
+        } else {
+            format!("Stddev too high: {deviation:.6}s")
         });
         let passed = errors.is_empty() && fast && quick && even;
         say(if passed { "PASS" } else { "FAIL" }.into());

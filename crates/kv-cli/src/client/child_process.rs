@@ -58,9 +58,10 @@ impl SpawnedCommand {
     pub async fn wait_for_success(self) -> Result<()> {
         let name = self.name.clone();
         let status = self.wait_for_exit().await?;
-        match status.success() {
-            true => Ok(()),
-            false => Err(Error::failed(format!("`{name}` failed: {status}"))),
+        if status.success() {
+            Ok(())
+        } else {
+            Err(Error::failed(format!("`{name}` failed: {status}")))
         }
     }
 }

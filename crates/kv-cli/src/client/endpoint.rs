@@ -145,12 +145,13 @@ async fn check_read_and_alarms(one: Result<KvServerConnection>) -> Result<()> {
             pb::AlarmType::None => "UNKNOWN",
         })
         .collect();
-    match names.is_empty() {
-        true => Ok(()),
-        false => Err(Error::failed(format!(
+    if names.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::failed(format!(
             "Active Alarm(s): {}",
             names.join(" ")
-        ))),
+        )))
     }
 }
 
@@ -167,9 +168,10 @@ fn print_health_report(found: &Vec<EndpointHealth>, printer: ResponsePrinter<'_>
     }
     let ill = found.iter().any(|one| one.error.is_some());
     printer.print(found)?;
-    match ill {
-        true => Err(Error::failed("the cluster is unhealthy")),
-        false => Ok(()),
+    if ill {
+        Err(Error::failed("the cluster is unhealthy"))
+    } else {
+        Ok(())
     }
 }
 

@@ -271,9 +271,10 @@ impl PrintableResponse for TimeToLiveOutput {
             .with_fields(json_object! { "granted_ttl": found.granted_ttl });
         let keys = found.keys.iter();
         let keys = keys.map(|key| OrderedJson::text_or_base64_field("key", "key_base64", key));
-        match self.keys {
-            true => lease.with_fields(json_object! { "keys": OrderedJson::from_items(keys) }),
-            false => lease,
+        if self.keys {
+            lease.with_fields(json_object! { "keys": OrderedJson::from_items(keys) })
+        } else {
+            lease
         }
     }
 }

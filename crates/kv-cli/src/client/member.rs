@@ -284,9 +284,10 @@ fn header_cluster_id(header: Option<pb::ResponseHeader>) -> u64 {
 
 fn format_member_rows(answer: &pb::MemberListResponse) -> Vec<Vec<String>> {
     let row = |member: &pb::Member| {
-        let status = match member.name.is_empty() {
-            true => "unstarted",
-            false => "started",
+        let status = if member.name.is_empty() {
+            "unstarted"
+        } else {
+            "started"
         };
         vec![
             format!("{:x}", member.id),

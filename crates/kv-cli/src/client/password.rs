@@ -15,9 +15,10 @@ pub fn read_from_stdin() -> Result<String> {
         .read_line(&mut line)
         .or_fail_with(|| "cannot read the password from stdin".into())?;
     let password = line.trim_end_matches(['\r', '\n']);
-    match password.is_empty() {
-        true => Err(Error::usage("empty password")),
-        false => Ok(password.to_owned()),
+    if password.is_empty() {
+        Err(Error::usage("empty password"))
+    } else {
+        Ok(password.to_owned())
     }
 }
 
@@ -42,9 +43,10 @@ pub fn prompt_and_confirm(account: &str) -> Result<String> {
     let second = prompt_without_echo(&format!(
         "Type password of {account} again for confirmation: "
     ))?;
-    match first == second {
-        true => Ok(first),
-        false => Err(Error::usage("given passwords are different")),
+    if first == second {
+        Ok(first)
+    } else {
+        Err(Error::usage("given passwords are different"))
     }
 }
 

@@ -77,9 +77,10 @@ impl OutputBuffer {
     }
 
     fn push_raw_or_hex_line(&mut self, bytes: &[u8]) {
-        match self.hex {
-            true => self.push_line(format_hex_escaped(bytes)),
-            false => self.push_line(bytes),
+        if self.hex {
+            self.push_line(format_hex_escaped(bytes))
+        } else {
+            self.push_line(bytes)
         }
     }
 
@@ -89,17 +90,19 @@ impl OutputBuffer {
 
     /// Adds a member's or a cluster's id.
     pub fn push_id_field(&mut self, name: &str, id: u64) {
-        match self.hex {
-            true => self.push_field(name, format_args!("{id:x}")),
-            false => self.push_field(name, id),
+        if self.hex {
+            self.push_field(name, format_args!("{id:x}"))
+        } else {
+            self.push_field(name, id)
         }
     }
 
     /// Adds a lease's id.
     pub fn push_lease_field(&mut self, name: &str, id: i64) {
-        match self.hex {
-            true => self.push_field(name, format_args!("{id:016x}")),
-            false => self.push_field(name, id),
+        if self.hex {
+            self.push_field(name, format_args!("{id:016x}"))
+        } else {
+            self.push_field(name, id)
         }
     }
 
@@ -136,20 +139,20 @@ pub struct ResponsePrinter<'a> {
 impl ResponsePrinter<'_> {
     /// Prints a single answer.
     pub fn print(&self, answer: &dyn PrintableResponse) -> Result<()> {
-        match self.out.is_json() {
-            true => {
-                self.out.print_json(&answer.to_json());
-                Ok(())
-            }
-            false => self.print_etcdctl_format(answer),
+        if self.out.is_json() {
+            self.out.print_json(&answer.to_json());
+            Ok(())
+        } else {
+            self.print_etcdctl_format(answer)
         }
     }
 
     /// Prints one answer of many: JSON is a line each.
     pub fn print_stream_item(&self, answer: &dyn PrintableResponse) -> Result<()> {
-        match self.out.is_json() {
-            true => self.print_json_line(&answer.to_json())?,
-            false => self.print_etcdctl_format(answer)?,
+        if self.out.is_json() {
+            self.print_json_line(&answer.to_json())?
+        } else {
+            self.print_etcdctl_format(answer)?
         }
         self.out.check_stdout_open()
     }

@@ -120,16 +120,14 @@ async fn connect_all_endpoints(
     patience: Option<Duration>,
     cluster: bool,
 ) -> Result<Vec<EndpointConnectResult>> {
-    let names: Vec<String> = match cluster {
-        false => access.endpoints.iter().map(ToString::to_string).collect(),
-        true => {
-            let remote = KvServerConnection::connect(access.clone(), patience).await?;
-            let request = MemberListRequest { linearizable: true };
-            let members =
-                call_rpc!(remote.call_with_failover(cluster.member_list(request)))?.members;
-            let urls = members.into_iter().flat_map(|one| one.client_ur_ls);
-            urls.collect()
-        }
+    let names: Vec<String> = if cluster {
+        let remote = KvServerConnection::connect(access.clone(), patience).await?;
+        let request = MemberListRequest { linearizable: true };
+        let members = call_rpc!(remote.call_with_failover(cluster.member_list(request)))?.members;
+        let urls = members.into_iter().flat_map(|one| one.client_ur_ls);
+        urls.collect()
+    } else {
+        access.endpoints.iter().map(ToString::to_string).collect()
     };
     Ok(connect_to_each_url(access, patience, names).await)
 }

@@ -149,17 +149,19 @@ const USAGE_KEY_PREFIX: &str = "service-uses/";
 const USAGE_LEASE_TTL_SECS: i64 = 30;
 
 fn validate_service_name_chars(text: &str) -> Result<String, String> {
-    match netpipe_spec::AnnouncedPort::is_valid_name(text) {
-        true => Ok(text.to_owned()),
-        false => Err("a service name may contain only letters, digits, '.', '-' and '_'".into()),
+    if netpipe_spec::AnnouncedPort::is_valid_name(text) {
+        Ok(text.to_owned())
+    } else {
+        Err("a service name may contain only letters, digits, '.', '-' and '_'".into())
     }
 }
 
 fn validate_address_chars(text: &str) -> Result<String, String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
-    match (1..=253).contains(&text.len()) && text.chars().all(fits) {
-        true => Ok(text.to_owned()),
-        false => Err("write an address as HOST:PORT, such as 10.0.0.5:8080".into()),
+    if (1..=253).contains(&text.len()) && text.chars().all(fits) {
+        Ok(text.to_owned())
+    } else {
+        Err("write an address as HOST:PORT, such as 10.0.0.5:8080".into())
     }
 }
 

@@ -87,9 +87,10 @@ pub struct PasswordSourceArgs {
 
 impl PasswordSourceArgs {
     fn read_password(&self, account: &str) -> Result<String> {
-        match self.interactive {
-            true => password::prompt_and_confirm(account),
-            false => password::read_from_stdin(),
+        if self.interactive {
+            password::prompt_and_confirm(account)
+        } else {
+            password::read_from_stdin()
         }
     }
 }

@@ -237,9 +237,10 @@ async fn watch_with_reconnect(
         };
         tried = true;
         tracing::info!("the watch continues on another endpoint: {broken}");
-        pause = match request.start_revision == seen {
-            true => (pause * 2).min(RECONNECT_DELAY_RANGE[1]),
-            false => RECONNECT_DELAY_RANGE[0],
+        pause = if request.start_revision == seen {
+            (pause * 2).min(RECONNECT_DELAY_RANGE[1])
+        } else {
+            RECONNECT_DELAY_RANGE[0]
         };
         tokio::time::sleep(pause).await;
         // A server that was started anew may not know the token; what is wrong, the watch says.
@@ -274,9 +275,10 @@ struct PrintedEventCount {
 impl PrintedEventCount {
     /// How many of the first events from a revision on were shown already.
     fn count_at_revision(&self, revision: i64) -> usize {
-        match self.revision == revision {
-            true => self.events,
-            false => 0,
+        if self.revision == revision {
+            self.events
+        } else {
+            0
         }
     }
 

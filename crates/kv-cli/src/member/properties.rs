@@ -182,9 +182,10 @@ fn restore_keeps_live_keys_or_fails_cleanly() {
         };
         let at = draw.gen_below(part.len() + 1);
         let end = part.len().min(at + draw.gen_below(10));
-        let new = match draw.gen_bool() {
-            true => i64::MAX.to_be_bytes().into(),
-            false => draw.gen_vec(10, ValueGenerator::gen_byte),
+        let new = if draw.gen_bool() {
+            i64::MAX.to_be_bytes().into()
+        } else {
+            draw.gen_vec(10, ValueGenerator::gen_byte)
         };
         part.splice(at..end, new);
         rows.insert(key, value);

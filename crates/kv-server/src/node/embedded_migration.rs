@@ -84,9 +84,10 @@ fn replace_store_with_marker(state_dir: &Path, new: &Path, alone: bool) -> Resul
     let taken = state_dir.join(MIGRATED_STORE_DIR);
     fs::create_dir_all(&taken).or_fail_with(failed)?;
     fs::write(new, PLACEHOLDER_FILE_TEXT).or_fail_with(failed)?;
-    let how = match there {
-        true => RenameFlags::RENAME_EXCHANGE,
-        false => RenameFlags::RENAME_NOREPLACE,
+    let how = if there {
+        RenameFlags::RENAME_EXCHANGE
+    } else {
+        RenameFlags::RENAME_NOREPLACE
     };
     renameat2(AT_FDCWD, new, AT_FDCWD, &here, how).or_fail_with(failed)?;
     sync_dir(&taken)

@@ -205,9 +205,12 @@ pub(super) fn own_id_and_initial_members(
 ) -> Result<(MemberId, BTreeMap<MemberId, RaftMember>)> {
     let members = build_initial_members(config);
     let urls = urls_to_sorted_strings(&config.advertise_peer);
-    let is_own = |member: &RaftMember| match config.by_srv {
-        true => member.peer_urls == urls,
-        false => member.name == config.name,
+    let is_own = |member: &RaftMember| {
+        if config.by_srv {
+            member.peer_urls == urls
+        } else {
+            member.name == config.name
+        }
     };
     let own = members.iter().find(|(_, member)| is_own(member));
     let (own, member) = own.ok_or_else(|| {

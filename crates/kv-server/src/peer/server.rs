@@ -300,9 +300,10 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         let request: VoteRequest<TypeConfig> = frame.decode_body()?;
         let raft = self.handler.raft().clone();
         self.spawn_and_respond(frame.id, async move {
-            match only_asks {
-                true => raft.pre_vote(request).await,
-                false => raft.vote(request).await,
+            if only_asks {
+                raft.pre_vote(request).await
+            } else {
+                raft.vote(request).await
             }
         })
         .await

@@ -128,14 +128,15 @@ impl RequestForwarder {
             }
             tried.push(member);
         }
-        last.map_err(|status| match was_not_sent(&status) {
-            true => {
+        last.map_err(|status| {
+            if was_not_sent(&status) {
                 let why = status.message();
                 Status::unavailable(format!(
                     "no member of the store behind this proxy answers: {why}"
                 ))
+            } else {
+                status
             }
-            false => status,
         })
     }
 

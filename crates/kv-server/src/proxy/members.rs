@@ -123,9 +123,10 @@ impl UpstreamMember {
         // Who refuses a question is there.
         let is_away = matches!(&answer, Err(status) if is_member_unavailable(status));
         if self.away.swap(is_away, Ordering::Relaxed) != is_away {
-            match is_away {
-                true => tracing::warn!("the store at {} does not answer", self.url),
-                false => tracing::warn!("the store at {} answers again", self.url),
+            if is_away {
+                tracing::warn!("the store at {} does not answer", self.url)
+            } else {
+                tracing::warn!("the store at {} answers again", self.url)
             }
         }
         let answer = answer.ok()?.into_inner();

@@ -66,16 +66,13 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
             move |mut message| prefix_request_keys(&namespace, &mut message).map(|()| message);
         // A request that cannot be read ends the call with that error.
         let (refuse, refused) = mpsc::channel(1);
-        let asked = match self.method.is_client_streaming() {
-            true => {
-                let tell = move |status| drop(refuse.try_send(status));
-                let next = move |next: Result<_, _>| next.and_then(&entered).map_err(&tell).ok();
-                tokio_stream::StreamExt::map_while(asked, next).boxed()
-            }
-            false => {
-                let only = asked.message().await?.map(entered).transpose()?;
-                futures_util::stream::iter(only).boxed()
-            }
+        let asked = if self.method.is_client_streaming() {
+            let tell = move |status| drop(refuse.try_send(status));
+            let next = move |next: Result<_, _>| next.and_then(&entered).map_err(&tell).ok();
+            tokio_stream::StreamExt::map_while(asked, next).boxed()
+        } else {
+            let only = asked.message().await?.map(entered).transpose()?;
+            futures_util::stream::iter(only).boxed()
         };
         let request = Request::from_parts(head, extensions, asked);
         let mut grpc = client::Grpc::new(self.whole).max_decoding_message_size(usize::MAX);

@@ -324,9 +324,10 @@ impl ClientWatchStream {
         let question = pb::RangeRequest {
             key: first(&wish.key),
             // Where all may read, one key tells as much as all of them.
-            range_end: match self.who.is_anonymous() {
-                true => Vec::new(),
-                false => wish.range_end.clone(),
+            range_end: if self.who.is_anonymous() {
+                Vec::new()
+            } else {
+                wish.range_end.clone()
             },
             limit: 1,
             keys_only: true,

@@ -299,9 +299,12 @@ pub fn probe_hosts_and_collect_status(
 /// The faults of the tunnels to the other hosts whose agents run. Empty without a fabric.
 pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
     let all = list_and_probe_hosts(ctx, true, |host| host.agent == Some(true))?;
-    let of_tunnel = |host: &FabricHostStatus| match host.probe?.all_passed() {
-        true => packet_loss_finding(host),
-        false => explain_fault_in_host_status(&ctx.fabric_overlay()?, host),
+    let of_tunnel = |host: &FabricHostStatus| {
+        if host.probe?.all_passed() {
+            packet_loss_finding(host)
+        } else {
+            explain_fault_in_host_status(&ctx.fabric_overlay()?, host)
+        }
     };
     Ok(all.iter().filter_map(of_tunnel).collect())
 }

@@ -195,9 +195,10 @@ impl<'a> GraphBuilder<'a> {
     }
 
     fn ensure_nic_node(&mut self, host: &str, name: &str) -> String {
-        let state = match host == self.here {
-            true => self.link_state(name),
-            false => GraphElementState::Recorded,
+        let state = if host == self.here {
+            self.link_state(name)
+        } else {
+            GraphElementState::Recorded
         };
         self.ensure_node_on_host(NodeKind::Nic, host, name, state)
             .id
@@ -230,9 +231,10 @@ impl<'a> GraphBuilder<'a> {
     fn ensure_container_node(&mut self, record: &AttachmentRecord) -> String {
         let host = &record.owner.host;
         let target = record.owner.target.to_string();
-        let state = match *host == *self.here {
-            true => GraphElementState::Up,
-            false => GraphElementState::Recorded,
+        let state = if *host == *self.here {
+            GraphElementState::Up
+        } else {
+            GraphElementState::Recorded
         };
         let node = self.ensure_node_on_host(NodeKind::Container, host, &target, state);
         node.id.clone()

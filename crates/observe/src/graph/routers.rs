@@ -91,9 +91,10 @@ impl GraphBuilder<'_> {
         let is_switched = !self.bridges.contains(name)
             && ctx.has_ovs()
             && completion::list_bridges(ctx).iter().any(|it| it == name);
-        let kind = match is_switched {
-            true => LinkKind::Ovs,
-            false => LinkKind::Bridge,
+        let kind = if is_switched {
+            LinkKind::Ovs
+        } else {
+            LinkKind::Bridge
         };
         self.ensure_bridge_node(self.here, name, kind)
     }

@@ -61,15 +61,18 @@ pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) 
         }
     };
     let (process, store) = (format!("process {}", status.pid), status.store);
-    let mut all = vec![match store.is_empty() || store == ctx.settings.describe_store() {
-        true => Finding::ok(name, process).always_shown(),
-        false => FindingCode::AgentOtherStore
+    let mut all = vec![
+        if store.is_empty() || store == ctx.settings.describe_store() {
+            Finding::ok(name, process).always_shown()
+        } else {
+            FindingCode::AgentOtherStore
             .finding("", format!("{process} uses another store: {store}"))
             .with_fix(
                 "options and variables override the settings: see this shell's, and the agent's in \
              `systemctl cat netpipe-agent`",
-            ),
-    }];
+            )
+        },
+    ];
     let own = state_dir.clone();
     let ask_dns = move || {
         agent::call_dns_server(&own, &DnsControlRequest::Identity).filter(|it| !it.is_empty())

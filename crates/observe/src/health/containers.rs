@@ -46,9 +46,10 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
         let closed = links
             .iter()
             .find_map(|it| probe_and_describe_closed_tcp_port(ctx, it));
-        let is_skipped = match links.is_empty() {
-            true => network.is_none() && !is_labelled && !is_hooked,
-            false => is_steady && closed.is_none(),
+        let is_skipped = if links.is_empty() {
+            network.is_none() && !is_labelled && !is_hooked
+        } else {
+            is_steady && closed.is_none()
         };
         if is_skipped {
             continue;

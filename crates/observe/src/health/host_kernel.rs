@@ -105,9 +105,10 @@ fn forward_policy_info_for_family(state: &IpFamilyFilterState) -> Finding {
         .iter()
         .filter_map(format_forward_policy)
         .collect();
-    let policies = match policies.is_empty() {
-        true => "no FORWARD chain".to_owned(),
-        false => policies.join(", "),
+    let policies = if policies.is_empty() {
+        "no FORWARD chain".to_owned()
+    } else {
+        policies.join(", ")
     };
     let own = state.bridges.join(", ");
     let bridged = match state.bridge_netfilter {

@@ -89,9 +89,10 @@ fn check_state_dir_writable(state_dir: &Path, existing: &Path) -> Finding {
     let name = "store writable";
     let file = state_dir.join(STORE_FILE_NAME);
     let directory = access(existing, AccessFlags::W_OK | AccessFlags::X_OK);
-    let file = match file.exists() {
-        true => access(&file, AccessFlags::R_OK | AccessFlags::W_OK),
-        false => Ok(()),
+    let file = if file.exists() {
+        access(&file, AccessFlags::R_OK | AccessFlags::W_OK)
+    } else {
+        Ok(())
     };
     match directory.and(file) {
         Ok(()) => Finding::ok(name, format!("{}", state_dir.display())),

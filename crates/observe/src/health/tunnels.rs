@@ -98,9 +98,12 @@ fn probe_for_loops_and_broken_tunnels(
     for (ours, (bridge, _)) in crossings.iter().filter_map(|it| Some((it.ours, it.port?))) {
         let mut vlans = seen.site.used_vlans(ours);
         vlans.insert(ours.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
-        let fault = vlans.into_iter().find_map(|vlan| match bridge.link.stp {
-            true => find_vlan_cut_off_by_stp(bridge, vlan),
-            false => predict_loop_from_records(ctx, seen, ours.host_bridge_vlan(vlan)),
+        let fault = vlans.into_iter().find_map(|vlan| {
+            if bridge.link.stp {
+                find_vlan_cut_off_by_stp(bridge, vlan)
+            } else {
+                predict_loop_from_records(ctx, seen, ours.host_bridge_vlan(vlan))
+            }
         });
         all.extend(fault.map(|it| it.with_subject(&bridge.link.name)));
     }

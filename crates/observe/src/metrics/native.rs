@@ -156,9 +156,12 @@ fn count_free_addresses(spec: &NetworkSpec, taken: &[IpAddr], is_v4: bool) -> f6
     let excluded = spec.exclude.iter();
     let excluded = excluded.filter(|range| range.first.is_ipv4() == is_v4);
     let excluded = merge_overlapping_ranges(excluded.map(address_range_to_numeric));
-    let size = |(first, last): NumericIpRange| match first <= last {
-        true => (last - first) as f64 + 1.0,
-        false => 0.0,
+    let size = |(first, last): NumericIpRange| {
+        if first <= last {
+            (last - first) as f64 + 1.0
+        } else {
+            0.0
+        }
     };
     let all: f64 = given.iter().copied().map(size).sum();
     let common = |one: &NumericIpRange, other: &NumericIpRange| {
@@ -188,9 +191,10 @@ fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
     merge_overlapping_ranges(subnets.flat_map(|subnet| {
         let (first, last) = (ip_to_u128(subnet.network()), ip_to_u128(subnet.broadcast()));
         // Exclude IPv4's network and broadcast addresses.
-        let whole = match is_v4 && subnet.prefix() < 31 {
-            true => (first + 1, last - 1),
-            false => (first, last),
+        let whole = if is_v4 && subnet.prefix() < 31 {
+            (first + 1, last - 1)
+        } else {
+            (first, last)
         };
         let ranges = spec.ranges.iter();
         let ranges = ranges.filter(|range| subnet.contains(range.first));

@@ -253,9 +253,10 @@ impl ServiceView {
                 .copied()
                 .unwrap_or(BackendState::Stopped),
             connections: None,
-            ports: match record.published_ports_service() == Some(&name) {
-                true => record.publish.clone(),
-                false => Vec::new(),
+            ports: if record.published_ports_service() == Some(&name) {
+                record.publish.clone()
+            } else {
+                Vec::new()
             },
             owner: record.owner,
         };
@@ -316,9 +317,10 @@ pub fn no_healthy_backend_message<'b>(
 ) -> String {
     let counts = count_backends_by_state(backends).into_iter();
     let counts = Vec::from_iter(counts.map(|(state, count)| format!("{count} {}", state.as_str())));
-    match counts.is_empty() {
-        true => "no backend".to_owned(),
-        false => format!("no healthy backend ({})", counts.join(", ")),
+    if counts.is_empty() {
+        "no backend".to_owned()
+    } else {
+        format!("no healthy backend ({})", counts.join(", "))
     }
 }
 

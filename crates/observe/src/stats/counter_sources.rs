@@ -272,19 +272,22 @@ impl CounterSnapshot {
             SamplingMode::Metrics => controllers.read_cpu_and_memory(files, group),
             _ => controllers.read_usage(files, group),
         };
-        let used = |spot: &ContainerCounterSource| match closely(&spot.key) {
-            true => ContainerCounterSample {
-                usage: spot.group.as_ref().map(read),
-                counters: spot.read_interface_counters(),
-                is_close: true,
-            },
-            false => ContainerCounterSample {
-                usage: spot.group.as_ref().map(|group| CgroupUsage {
-                    cpu: controllers.read_cpu_time(files, group),
-                    ..CgroupUsage::default()
-                }),
-                ..ContainerCounterSample::default()
-            },
+        let used = |spot: &ContainerCounterSource| {
+            if closely(&spot.key) {
+                ContainerCounterSample {
+                    usage: spot.group.as_ref().map(read),
+                    counters: spot.read_interface_counters(),
+                    is_close: true,
+                }
+            } else {
+                ContainerCounterSample {
+                    usage: spot.group.as_ref().map(|group| CgroupUsage {
+                        cpu: controllers.read_cpu_time(files, group),
+                        ..CgroupUsage::default()
+                    }),
+                    ..ContainerCounterSample::default()
+                }
+            }
         };
         let spots: Vec<_> = spots.values().collect();
         let host = || HostCounterSample::read(purpose);

@@ -95,11 +95,12 @@ impl HostCounterSample {
         };
         let passed = all.saturating_sub(all_before) as f64;
         let rested = idle.saturating_sub(idle_before) as f64;
-        match passed > 0.0 {
-            true => round_to_one_decimal(
+        if passed > 0.0 {
+            round_to_one_decimal(
                 (passed - rested).max(0.0) / passed * 100.0 * self.processors as f64,
-            ),
-            false => 0.0,
+            )
+        } else {
+            0.0
         }
     }
 }

@@ -136,12 +136,13 @@ impl PathWalker<'_> {
             bridge.name,
             stp_state_name(state)
         );
-        let hint = match bridge.stp {
-            true => "wait for the spanning tree: up to 30 seconds".to_owned(),
-            false => format!(
+        let hint = if bridge.stp {
+            "wait for the spanning tree: up to 30 seconds".to_owned()
+        } else {
+            format!(
                 "bridge link set dev {} state {BR_STATE_FORWARDING}",
                 end.name
-            ),
+            )
         };
         Some(Blockage::new(own, why, hint))
     }
@@ -187,13 +188,14 @@ impl PathWalker<'_> {
                 .as_ref()
                 .map_or("none".into(), ToString::to_string)
         };
-        let why = match *link == theirs.link {
-            true => format!(
+        let why = if *link == theirs.link {
+            format!(
                 "`{from}` and `{name}` are in different VLANs: {}, and {}",
                 vlans(ours),
                 vlans(theirs)
-            ),
-            false => format!("`{from}` is on `{link}` and `{name}` on `{}`", theirs.link),
+            )
+        } else {
+            format!("`{from}` is on `{link}` and `{name}` on `{}`", theirs.link)
         };
         let held = to
             .global_addresses()

@@ -73,9 +73,10 @@ impl TraceEndpointNetns {
 
     /// The command line that runs `command` in this namespace.
     pub fn format_command_in_netns(&self, command: &str) -> String {
-        match self.is_host {
-            true => command.to_owned(),
-            false => format!("{} {command}", self.enter),
+        if self.is_host {
+            command.to_owned()
+        } else {
+            format!("{} {command}", self.enter)
         }
     }
 
@@ -113,9 +114,10 @@ impl TraceEndpointNetns {
     }
 
     pub fn link_down_blockage(&self, link: &Link) -> Blockage {
-        let hint = match self.is_host {
-            true => format!("ip link set {} up", link.name),
-            false => format!("netpipe check {} --repair", self.name),
+        let hint = if self.is_host {
+            format!("ip link set {} up", link.name)
+        } else {
+            format!("netpipe check {} --repair", self.name)
         };
         Blockage::new(&self.name, format!("`{}` is down", link.name), hint)
     }

@@ -17,12 +17,13 @@ impl PathWalker<'_> {
         let mut survey = FirewallBlockerCollector::new(self.ctx)?;
         let there = survey.find_blocking_rules(&flow)?.into_iter().next();
         // The rule for a bridge allows both directions.
-        let back = match flow.is_bridged {
-            true => None,
-            false => survey
+        let back = if flow.is_bridged {
+            None
+        } else {
+            survey
                 .find_blocking_rules(&flow.reply_flow())?
                 .into_iter()
-                .next(),
+                .next()
         };
         self.flow = Some(flow);
         let found = match (there, back) {

@@ -75,9 +75,10 @@ impl PathWalker<'_> {
             return Ok(Some(stop));
         }
         self.exit = self.to.is_none().then_some(on);
-        match is_own {
-            true => self.check_host_firewall(build_ping_flow_to_host(&entry, source, self.address)),
-            false => self.check_host_firewall(self.build_forwarded_flow(&entry.name, source, exit)),
+        if is_own {
+            self.check_host_firewall(build_ping_flow_to_host(&entry, source, self.address))
+        } else {
+            self.check_host_firewall(self.build_forwarded_flow(&entry.name, source, exit))
         }
     }
 
@@ -206,12 +207,13 @@ impl PathWalker<'_> {
             .map(|mac| arp_probe::ProbeSourceInterface::new(link.index, mac));
         let ask = |by| arp_probe::probe_addresses_in_use(by, &[next], &self.ctx.interrupt);
         let answers = by.map(ask).transpose()?;
-        let why = match answers.is_some_and(|answers| answers.from.is_empty()) {
-            true => format!("nobody on `{}` answers for {next}", link.name),
-            false => format!(
+        let why = if answers.is_some_and(|answers| answers.from.is_empty()) {
+            format!("nobody on `{}` answers for {next}", link.name)
+        } else {
+            format!(
                 "packets leave by `{}`, and {to} does not answer this host either",
                 link.name
-            ),
+            )
         };
         Ok(Some(
             Blockage::new(own, why, format!("netpipe trace host {to}")).without_drift_repair_hint(),

@@ -124,9 +124,12 @@ impl<'a> HostTopology<'a> {
             boot.is_ok_and(|boot| record.is_in_netns(boot, cookie))
         };
         let all = self.records.iter();
-        all.filter(move |record| match end.is_host || record.is_host_target() {
-            true => end.is_host && record.is_host_target(),
-            false => record.owner.target.to_string() == end.name || is_in(record),
+        all.filter(move |record| {
+            if end.is_host || record.is_host_target() {
+                end.is_host && record.is_host_target()
+            } else {
+                record.owner.target.to_string() == end.name || is_in(record)
+            }
         })
     }
 

@@ -185,15 +185,15 @@ fn probe_mtu_and_port(
         .link
         .mtu
         .saturating_sub(reachability::ip_and_icmp_header_bytes(walk.address));
-    match ping_destination(walk, size as usize)? {
-        true => port.map_or(Ok(None), |port| {
+    if ping_destination(walk, size as usize)? {
+        port.map_or(Ok(None), |port| {
             probe_tcp_port_for_blockage(walk, Some(leaving), port)
-        }),
-        false => walk
-            .probe_fabric_tunnel()?
+        })
+    } else {
+        walk.probe_fabric_tunnel()?
             .or_else(|| walk.find_tunnel_mtu_fault())
             .map_or_else(|| diagnose_mtu_loss(walk, leaving), Ok)
-            .map(Some),
+            .map(Some)
     }
 }
 

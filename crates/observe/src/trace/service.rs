@@ -241,9 +241,10 @@ impl TracedFrontend<'_> {
             .remove(&Frontend::Address(self.address))
             .unwrap_or_default();
         let used = BTreeSet::from_iter(used.iter().map(SocketAddr::ip));
-        let text = match used.is_empty() {
-            true => "no backend".to_owned(),
-            false => join_with_commas(&used),
+        let text = if used.is_empty() {
+            "no backend".to_owned()
+        } else {
+            join_with_commas(&used)
         };
         let why = format!(
             "it sends connections to {text}, but the healthy backends are {}",
@@ -280,9 +281,10 @@ impl TracedFrontend<'_> {
 
     fn diagnose_no_healthy_backend(&self, lack: &str, port: Option<u16>) -> Result<Blockage> {
         let why = format!("service `{}` has {lack}", self.service.name);
-        let hint = match self.service.backends.is_empty() {
-            true => "start a container of the service".to_owned(),
-            false => self.service.show_command_hint(),
+        let hint = if self.service.backends.is_empty() {
+            "start a container of the service".to_owned()
+        } else {
+            self.service.show_command_hint()
         };
         let stop = Blockage::new(self.router_label(), why, hint).without_drift_repair_hint();
         Ok(match self.probe_reachability(port)? {

@@ -181,9 +181,10 @@ impl<'a> PathWalker<'a> {
         network: &'a TenantOrNatNetwork,
     ) -> OkOrBlockage {
         let (ip, wiring, name) = (self.address, self.wiring, &network.name);
-        let detail = match own.network.name == *name {
-            true => format!("routed within {name}"),
-            false => format!("routed from {} to {name}", own.network.name),
+        let detail = if own.network.name == *name {
+            format!("routed within {name}")
+        } else {
+            format!("routed from {} to {name}", own.network.name)
         };
         let holder = self.to.and_then(|to| {
             wiring

@@ -263,9 +263,10 @@ fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&Net
 /// Whether two attachments on different hosts look like members of one network.
 pub fn attachments_likely_share_network(one: &AttachmentRecord, two: &AttachmentRecord) -> bool {
     one.vlan == two.vlan
-        && match one.network.is_some() && two.network.is_some() {
-            true => one.network == two.network,
-            false => one.vlan.is_some() || one.link == two.link,
+        && if one.network.is_some() && two.network.is_some() {
+            one.network == two.network
+        } else {
+            one.vlan.is_some() || one.link == two.link
         }
 }
 
@@ -295,13 +296,12 @@ pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
         .local_address()
         .map_or("ADDRESS".into(), |ip| ip.to_string());
     let what = format!("tunnel {label} does not have host `{peer}`, {address}, as a peer");
-    let command = match from.kind_key_and_port() == to.kind_key_and_port()
+    let command = if from.kind_key_and_port() == to.kind_key_and_port()
         && record.encap.kind != TunnelKind::Gre
     {
-        true => format!("netpipe tunnel peer add {} {address}", record.name),
-        false => {
-            format_add_remote_end_command(to, record.bridge.as_ref()) + " # or with another name"
-        }
+        format!("netpipe tunnel peer add {} {address}", record.name)
+    } else {
+        format_add_remote_end_command(to, record.bridge.as_ref()) + " # or with another name"
     };
     TunnelFault::new(what, format!("on `{}`: {command}", record.host))
 }
@@ -340,10 +340,9 @@ fn readd_tunnel_with_option_hint(
 /// A tunnel of Open vSwitch has no MTU of its own.
 pub fn mtu_change_hint(record: &TunnelRecord, mtu: u32) -> String {
     let (host, option) = (&record.host, format!("--mtu {mtu}"));
-    match record.ovs {
-        true => {
-            format!("on `{host}`: repeat each `attach` command with {option} --exact")
-        }
-        false => readd_tunnel_with_option_hint(record, &option),
+    if record.ovs {
+        format!("on `{host}`: repeat each `attach` command with {option} --exact")
+    } else {
+        readd_tunnel_with_option_hint(record, &option)
     }
 }

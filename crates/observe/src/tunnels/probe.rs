@@ -158,9 +158,10 @@ impl TunnelProber<'_> {
     /// Detects a path that is too narrow for the tunnel's largest packets.
     pub fn probe_mtu(&self) -> Option<TunnelFault> {
         let (ours, record, remote) = (self.ours, &self.ours.record, self.remote);
-        let mtu = match record.ovs {
-            true => self.site.max_container_mtu(ours)?,
-            false => record.mtu,
+        let mtu = if record.ovs {
+            self.site.max_container_mtu(ours)?
+        } else {
+            record.mtu
         };
         let has_vlans = self
             .site

@@ -78,18 +78,21 @@ pub fn choose_tenant_number(
     let mut unused = (1..=MAX_TENANTS).filter(|number| !used.contains(number));
     let is_full = unused.clone().next().is_none();
     let free = unused.find(|number| !numbers.is_used(*number));
-    free.ok_or_else(|| match is_full {
-        true => Error::conflict(format!(
-            "there are {MAX_TENANTS} tenants, which is the most"
-        ))
-        .with_hint("see `netpipe tenant list`"),
-        false => Error::conflict(
+    free.ok_or_else(|| {
+        if is_full {
+            Error::conflict(format!(
+                "there are {MAX_TENANTS} tenants, which is the most"
+            ))
+            .with_hint("see `netpipe tenant list`")
+        } else {
+            Error::conflict(
             "no number is free for a new tenant, because hosts may still have the removed tenants",
         )
         .with_hint(format!(
             "try again in {} minutes, when `netpipe fabric status` shows an agent on each host",
             REUSE_DELAY_SECS / 60
-        )),
+        ))
+        }
     })
 }
 

@@ -41,9 +41,10 @@ impl PolicyRoutingStep {
 
     /// The equal command. `enter` is what runs a program in the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
-        let enter = match enter.is_empty() {
-            true => String::new(),
-            false => nsenter_prefix(NetnsSide::Target, enter),
+        let enter = if enter.is_empty() {
+            String::new()
+        } else {
+            nsenter_prefix(NetnsSide::Target, enter)
         };
         let (verb, dev, NonMainTableRoute { table, route }) = match self {
             Self::AddRoute { dev, route } => ("add", dev, route),

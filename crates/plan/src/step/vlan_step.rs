@@ -90,9 +90,10 @@ impl PortVlanDiff {
             // said anew without that trait, if it stays.
             let told = wanted.pvid.or(before.pvid);
             if let Some(id) = told.filter(|id| wanted.contains(*id)) {
-                match wanted.untagged.contains(id) {
-                    true => gets.untagged.insert(id),
-                    false => gets.tagged.insert(id),
+                if wanted.untagged.contains(id) {
+                    gets.untagged.insert(id)
+                } else {
+                    gets.tagged.insert(id)
                 };
             }
         }

@@ -178,9 +178,10 @@ impl AddOperation<'_> {
             network,
             true,
         )?;
-        let record = match self.is_connected {
-            true => engine_network::add_addresses_and_routes(ctx, &request)?,
-            false => engine_network::attach_for_plugin_call(ctx, &request)?.record,
+        let record = if self.is_connected {
+            engine_network::add_addresses_and_routes(ctx, &request)?
+        } else {
+            engine_network::attach_for_plugin_call(ctx, &request)?.record
         };
         self.is_connected = true;
         service_labels::deregister_other_links_as_backends(ctx, &record, &others);
@@ -294,27 +295,29 @@ impl AddOperation<'_> {
                 );
                 return Ok(served.map_err(|error| {
                     let error = error.with_prefix("`isGateway`");
-                    match error.kind() == ErrorKind::Conflict && !asked.replaces {
-                        true => error.with_hint(
+                    if error.kind() == ErrorKind::Conflict && !asked.replaces {
+error.with_hint(
                             "name another `gateway`, or replace a bridge's own address with `forceAddress`",
-                        ),
-                        false => error,
-                    }
+                        )
+} else {
+error
+}
                 })?);
             }
             None => "netpipe gives the gateway's address to a Linux bridge only: leave the key out",
         };
         let held = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
-        match gateways
+        if gateways
             .iter()
             .all(|ip| held.iter().any(|held| held.ip.ip() == ip.ip()))
         {
-            true => Ok(gateway::enable_forwarding_then(
+            Ok(gateway::enable_forwarding_then(
                 self.ctx,
                 &gateways,
                 || Ok(()),
-            )?),
-            false => Err(CniError::unsupported_field("isGateway", true, obstacle)),
+            )?)
+        } else {
+            Err(CniError::unsupported_field("isGateway", true, obstacle))
         }
     }
 

@@ -54,11 +54,12 @@ impl IpamRange {
             let why = format!("`rangeStart` to `rangeEnd`, {range}, is no part of {subnet}");
             return Err(Error::usage(why));
         }
-        match self.gateway().is_ipv4() == subnet.is_ipv4() {
-            true => Ok(()),
-            false => Err(Error::usage(format!(
+        if self.gateway().is_ipv4() == subnet.is_ipv4() {
+            Ok(())
+        } else {
+            Err(Error::usage(format!(
                 "`gateway` is not of the family of {subnet}"
-            ))),
+            )))
         }
     }
 }

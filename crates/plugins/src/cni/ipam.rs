@@ -135,12 +135,13 @@ pub fn run_ipam_command(
             given.take_flag("json")?;
             given.take_flag("verbose")?;
             given.reject_unknown()?;
-            match ranges.has_no_ranges() && named.is_none() {
-            true => Err(Error::usage("`ipam` names no network and no subnet").with_hint(
+            if ranges.has_no_ranges() && named.is_none() {
+                Err(Error::usage("`ipam` names no network and no subnet").with_hint(
                 "add `subnet` or `ranges`, or `network` as `netpipe network add` registers it",
-            )),
-            false => Ok(ranges),
-        }
+            ))
+            } else {
+                Ok(ranges)
+            }
         });
     // Without a name, the addresses are among those that `attach` gives out on the same link.
     let name = match (named, link_and_vlan_from_config(config)) {

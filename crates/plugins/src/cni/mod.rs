@@ -158,13 +158,14 @@ impl CniPlugin<'_> {
     fn disconnect(&self) -> Result<(), CniError> {
         let (target, ifname) = (self.call.container_target()?, self.call.parse_ifname()?);
         // The runtime may leave out the namespace; the record has it.
-        let sandbox = match self.call.netns.is_empty() {
-            true => engine_network::find_recorded_container_netns(
+        let sandbox = if self.call.netns.is_empty() {
+            engine_network::find_recorded_container_netns(
                 &self.build_context(StoreAccessMode::RESTORE, None)?,
                 &self.call.container,
                 &ifname,
-            )?,
-            false => Some(self.call.netns_target()?),
+            )?
+        } else {
+            Some(self.call.netns_target()?)
         };
         let is_known = sandbox.is_some();
         run_keeping_error_code(
@@ -226,13 +227,10 @@ impl CniPlugin<'_> {
                 let (bare, _, spec) = network.resolve_link_and_network(ctx, &args)?;
                 engine_host::check_link_exists_or_is_creatable(ctx, &bare)?;
                 if let Some(delegate) = IpamDelegate::from_config(self.config) {
-                    return match network.keys.masquerades {
-                        true => managed_network::check_link_supports_nat(
-                            &bare,
-                            &spec,
-                            delegate.is_dhcp(),
-                        ),
-                        false => Ok(()),
+                    return if network.keys.masquerades {
+                        managed_network::check_link_supports_nat(&bare, &spec, delegate.is_dhcp())
+                    } else {
+                        Ok(())
                     };
                 }
                 let pool = network.fill_address_args(ctx, &mut args)?.pool;

@@ -154,9 +154,10 @@ pub fn merge_ipam_routes_into_options(
             spec.metric = Some(metric);
         }
         taken.push((table, to, metric));
-        match is_default {
-            true => defaults.push(spec),
-            false => options.routes.push(spec),
+        if is_default {
+            defaults.push(spec)
+        } else {
+            options.routes.push(spec)
         }
     }
     Ok(defaults)

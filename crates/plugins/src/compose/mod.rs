@@ -27,9 +27,10 @@ pub enum ProviderMessage {
 impl ProviderMessage {
     /// An error with its hints on one line: Compose shows no more.
     pub fn error(message: &str, hints: &[String]) -> Self {
-        Self::Error(match hints.is_empty() {
-            true => message.to_owned(),
-            false => format!("{message} ({})", hints.join("; ")),
+        Self::Error(if hints.is_empty() {
+            message.to_owned()
+        } else {
+            format!("{message} ({})", hints.join("; "))
         })
     }
 

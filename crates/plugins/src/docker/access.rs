@@ -67,9 +67,10 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     };
     let labels = &found.container.labels;
     let parsed = labels.parse();
-    let lists = match found.is_new {
-        true => parsed.lists?.reject_misleading()?,
-        false => parsed.lists?,
+    let lists = if found.is_new {
+        parsed.lists?.reject_misleading()?
+    } else {
+        parsed.lists?
     };
     // A starting Docker reports no container until it has started all, and DNS needs their names meanwhile.
     let has_offer = labels.has_services_or_ports();

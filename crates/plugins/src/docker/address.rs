@@ -154,9 +154,10 @@ fn allocate_container_address(
             asker.ip,
         ) {
             (Some((own, holder)), _) if own.transfer_to_owner(ctx, &holder)? => {
-                match probe_retained_ip_and_free_if_taken(ctx, &spec, own, holder)? {
-                    true => own.ip,
-                    false => continue,
+                if probe_retained_ip_and_free_if_taken(ctx, &spec, own, holder)? {
+                    own.ip
+                } else {
+                    continue;
                 }
             }
             // A concurrently starting container was mistaken for the same one and won. The next

@@ -153,9 +153,10 @@ impl DockerDriver {
                 .settings
                 .build_context(StoreAccessMode::Read, Interrupt::default())
         {
-            let limit = match is_repeated || creates_network {
-                true => STORE_RESTART_TIMEOUT,
-                false => ELECTION_TIMEOUT,
+            let limit = if is_repeated || creates_network {
+                STORE_RESTART_TIMEOUT
+            } else {
+                ELECTION_TIMEOUT
             };
             ctx.records.wait_for_store(limit, &ctx.interrupt);
         }
@@ -199,9 +200,10 @@ impl DockerDriver {
             })?,
             (NETWORK_DRIVER_API, "CreateNetwork") => {
                 let request: network::CreateNetworkRequest = deserialize_request(body)?;
-                match request.has_tenant_option() {
-                    true => tenant::handle_create_network(self, &request)?,
-                    false => self.run_with_store(|ctx| network::create(self, ctx, &request))?,
+                if request.has_tenant_option() {
+                    tenant::handle_create_network(self, &request)?
+                } else {
+                    self.run_with_store(|ctx| network::create(self, ctx, &request))?
                 }
                 json!({})
             }

@@ -98,9 +98,10 @@ pub(super) fn parse_requested_ports(
 
 /// Limits ports to one family, so that another network can publish them in the other.
 pub(super) fn restrict_to_ip_family(ports: &mut Vec<RequestedPort>, ipv6: bool) {
-    let any: IpAddr = match ipv6 {
-        true => Ipv6Addr::UNSPECIFIED.into(),
-        false => Ipv4Addr::UNSPECIFIED.into(),
+    let any: IpAddr = if ipv6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
     };
     ports.retain_mut(|port| port.first.address.get_or_insert(any).is_ipv6() == ipv6);
 }

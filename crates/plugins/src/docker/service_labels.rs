@@ -111,9 +111,10 @@ pub(super) fn apply_at_join(
             return Ok(());
         }
         let links = list_other_attachments(ctx, record, &found.container.id, cookie)?;
-        let choose = match will_join_more_networks(found, &links) {
-            true => service_labels::select_for_link,
-            false => service_labels::select_remainder_for_last_link,
+        let choose = if will_join_more_networks(found, &links) {
+            service_labels::select_for_link
+        } else {
+            service_labels::select_remainder_for_last_link
         };
         let network = service_labels::read_network_with_internal_flag(ctx, record)?;
         let own = choose(
@@ -211,9 +212,10 @@ fn add_services_and_ports(
     if !own.services.is_empty() && own.services != now.service_names() {
         now = backend::set_services(ctx, &now, &own.services, health)?;
     }
-    match own.ports.is_empty() {
-        true => Ok(now),
-        false => publish_label_ports(ctx, &now, &own.ports),
+    if own.ports.is_empty() {
+        Ok(now)
+    } else {
+        publish_label_ports(ctx, &now, &own.ports)
     }
 }
 

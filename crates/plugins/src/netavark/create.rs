@@ -150,9 +150,10 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
             ));
         }
         builtin_driver_options::split_vlan_from_parent_option(ctx, &mut options)?;
-        match translated.all.contains_key("parent") {
-            true => LinkChoice::Lan,
-            false => LinkChoice::Named,
+        if translated.all.contains_key("parent") {
+            LinkChoice::Lan
+        } else {
+            LinkChoice::Named
         }
     } else {
         fill_default_bridge_or_parent(ctx, network, &translated, &mut options)?
@@ -284,12 +285,11 @@ const MAX_RANDOM_SUBNET_ATTEMPTS: u32 = 256;
 /// A /24 of 10.128.0.0/9, or a /64 of fd00::/8 (RFC 4193).
 fn private_subnet_from_bits(v4: bool, bits: u64) -> Option<IpNetwork> {
     let [a, b, ..] = bits.to_be_bytes();
-    match v4 {
-        true => IpNetwork::new(Ipv4Addr::new(10, 128 | a, b, 0).into(), 24).ok(),
-        false => {
-            let prefix = u128::from((0xfd_u64 << 56) | (bits >> 8)) << 64;
-            IpNetwork::new(Ipv6Addr::from_bits(prefix).into(), 64).ok()
-        }
+    if v4 {
+        IpNetwork::new(Ipv4Addr::new(10, 128 | a, b, 0).into(), 24).ok()
+    } else {
+        let prefix = u128::from((0xfd_u64 << 56) | (bits >> 8)) << 64;
+        IpNetwork::new(Ipv6Addr::from_bits(prefix).into(), 64).ok()
     }
 }
 

@@ -50,9 +50,10 @@ pub fn set_agent_as_first_nameserver(
         return;
     }
     let own = &starting.container.dns;
-    let is_noted = match is_alone {
-        true => starting.gets_dockers_server || !own.is_empty(),
-        false => starting.gets_dockers_server && !own.is_empty(),
+    let is_noted = if is_alone {
+        starting.gets_dockers_server || !own.is_empty()
+    } else {
+        starting.gets_dockers_server && !own.is_empty()
     };
     for record in records.iter().filter(|_| is_noted) {
         record_container_dns_servers(ctx, record, own, starting.container.pid);
@@ -132,9 +133,10 @@ fn without_loopback_nameservers(text: &str) -> String {
     };
     let far = text.lines().filter(is_far).flat_map(|line| [line, "\n"]);
     let far: String = far.collect();
-    match resolv_conf::parse_nameservers(&far).is_empty() {
-        true => far + FALLBACK_NAMESERVERS_IPV4,
-        false => far,
+    if resolv_conf::parse_nameservers(&far).is_empty() {
+        far + FALLBACK_NAMESERVERS_IPV4
+    } else {
+        far
     }
 }
 

@@ -114,9 +114,10 @@ impl<'l> OciHookLabels<'l> {
             let line = format!("net:{name} {}", texts.as_deref().unwrap_or("auto"));
             let args = AttachLinkArgs {
                 link: LinkArg::Network(name),
-                addresses: match own.is_empty() {
-                    true => vec![AddressSpec::Auto],
-                    false => own.into_iter().map(AddressSpec::Static).collect(),
+                addresses: if own.is_empty() {
+                    vec![AddressSpec::Auto]
+                } else {
+                    own.into_iter().map(AddressSpec::Static).collect()
                 },
                 options: AttachLinkOptions::default(),
             };

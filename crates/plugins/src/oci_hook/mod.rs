@@ -163,9 +163,10 @@ fn attach_requested_links(
     let all = &starting.container.labels;
     let needs_ports =
         all.has_services_or_ports() && (starting.is_docker() || all.is_annotation(PUBLISH_LABEL));
-    let mut outcomes = match needs_ports {
-        true => attach(&labels.offer)?,
-        false => connect_or_retry_without_ports(ctx, &target, &labels.offer, attach)?,
+    let mut outcomes = if needs_ports {
+        attach(&labels.offer)?
+    } else {
+        connect_or_retry_without_ports(ctx, &target, &labels.offer, attach)?
     };
     for outcome in &mut outcomes {
         save_labels_unreadable_flag(ctx, &mut outcome.record, starting.container.labels_unknown)?;

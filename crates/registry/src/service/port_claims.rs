@@ -127,9 +127,10 @@ impl Registry<'_> {
 
     /// Returns false if another process has changed them since they were read.
     pub fn replace_port_claims(&self, as_read: Compare, claims: &FabricPortClaims) -> Result<bool> {
-        let change = match claims.is_empty() {
-            true => Op::delete(keys::fabric_ports_key()),
-            false => Op::put(keys::fabric_ports_key(), encode(&claims.to_record())?),
+        let change = if claims.is_empty() {
+            Op::delete(keys::fabric_ports_key())
+        } else {
+            Op::put(keys::fabric_ports_key(), encode(&claims.to_record())?)
         };
         let txn = Txn::when([as_read]).then([change]);
         Ok(self.kv.txn(&txn)?.succeeded)

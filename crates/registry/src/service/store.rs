@@ -295,9 +295,10 @@ impl Registry<'_> {
             }
         }
         let is_superseded = |old: &StoredService| {
-            let differs = |(id, addresses): (&ServiceId, &Vec<IpAddr>)| match *id == old.id {
-                true => *addresses != old.record.addresses,
-                false => {
+            let differs = |(id, addresses): (&ServiceId, &Vec<IpAddr>)| {
+                if *id == old.id {
+                    *addresses != old.record.addresses
+                } else {
                     id.0 == old.id.0 && addresses.iter().any(|ip| old.record.addresses.contains(ip))
                 }
             };

@@ -102,9 +102,10 @@ impl AccessLists {
     /// holds.
     #[must_use]
     pub fn applicable_to_network(self, network: Option<&NetworkSpec>) -> Self {
-        match network.is_some_and(|it| it.router_bypass_reason().is_none()) {
-            true => self,
-            false => self.without_image_lists(),
+        if network.is_some_and(|it| it.router_bypass_reason().is_none()) {
+            self
+        } else {
+            self.without_image_lists()
         }
     }
 

@@ -70,9 +70,10 @@ impl<E: Display> Display for AccessList<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::from_iter(self.entries.iter().map(E::to_string));
         parts.extend(self.watch.then(|| "watch".to_owned()));
-        match parts.is_empty() {
-            true => f.write_str("none"),
-            false => f.write_str(&parts.join(", ")),
+        if parts.is_empty() {
+            f.write_str("none")
+        } else {
+            f.write_str(&parts.join(", "))
         }
     }
 }
@@ -193,9 +194,10 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
         .with_hint("each port counts once for each client; use a range of ports, a subnet or a shared alias"));
     }
     // A record holds the list as it is printed, and has to be read again.
-    match list.to_string().len() > MAX_LIST_BYTES {
-        true => Err(list_exceeds_byte_limit_error()),
-        false => Ok(list),
+    if list.to_string().len() > MAX_LIST_BYTES {
+        Err(list_exceeds_byte_limit_error())
+    } else {
+        Ok(list)
     }
 }
 
@@ -243,9 +245,10 @@ fn parse_subnet_lenient(word: &str) -> Option<IpNetwork> {
 
 /// A subnet as it is written in a list: one address has no prefix length.
 fn format_subnet(subnet: IpNetwork) -> String {
-    match subnet == IpNetwork::from(subnet.ip()) {
-        true => subnet.ip().to_string(),
-        false => subnet.to_string(),
+    if subnet == IpNetwork::from(subnet.ip()) {
+        subnet.ip().to_string()
+    } else {
+        subnet.to_string()
     }
 }
 

@@ -50,10 +50,7 @@ impl PipeworkAddress {
         if let (Some(family), Some(is_v4)) = (family, is_v4)
             && (family == PipeworkIpFamily::V4) != is_v4
         {
-            let (is, asked) = match is_v4 {
-                true => ("IPv4", "6"),
-                false => ("IPv6", "4"),
-            };
+            let (is, asked) = if is_v4 { ("IPv4", "6") } else { ("IPv6", "4") };
             return Err(Error::usage(format!(
                 "`{}` is {is}, and -a {asked} is given",
                 escape_and_truncate(word)

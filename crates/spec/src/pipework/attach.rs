@@ -256,9 +256,10 @@ impl PipeworkAttachArgs {
                 false
             }
             PipeworkAddress::Dhcp(words) => {
-                request.addresses = vec![match words.v6 {
-                    true => AddressSpec::Dhcp6,
-                    false => AddressSpec::Dhcp,
+                request.addresses = vec![if words.v6 {
+                    AddressSpec::Dhcp6
+                } else {
+                    AddressSpec::Dhcp
                 }];
                 request.dhcp_client_id.clone_from(&words.options.client_id);
                 request.dhcp_hostname.clone_from(&words.options.hostname);

@@ -243,9 +243,10 @@ fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) 
                 .take(CYCLE_REPORT_LIMIT)
                 .map(|one| one.as_str())
                 .collect();
-            let by = match others.is_empty() {
-                true => String::new(),
-                false => format!(", by way of {}", others.join(", ")),
+            let by = if others.is_empty() {
+                String::new()
+            } else {
+                format!(", by way of {}", others.join(", "))
             };
             let error = Error::usage(format!("`{top}` would be on top of itself{by}"))
                 .with_hint("change the parent or the bridge of one of them");

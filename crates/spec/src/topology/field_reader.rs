@@ -267,9 +267,10 @@ impl<'n> MappingFields<'n> {
 
 /// The path of a part.
 pub(super) fn join_key_path(path: &str, key: &str) -> String {
-    match path.is_empty() {
-        true => escape_and_truncate(key),
-        false => format!("{path}.{}", escape_and_truncate(key)),
+    if path.is_empty() {
+        escape_and_truncate(key)
+    } else {
+        format!("{path}.{}", escape_and_truncate(key))
     }
 }
 

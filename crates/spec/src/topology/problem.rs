@@ -33,9 +33,10 @@ impl FileProblem {
     /// The same as an error that names file and place.
     pub fn into_located_error(self, file: &str) -> Error {
         let Self { spot, path, error } = self;
-        match path.is_empty() {
-            true => error.with_prefix(&format!("{file}:{spot}")),
-            false => error.with_prefix(&format!("{file}:{spot}: {path}")),
+        if path.is_empty() {
+            error.with_prefix(&format!("{file}:{spot}"))
+        } else {
+            error.with_prefix(&format!("{file}:{spot}: {path}"))
         }
     }
 }

@@ -77,16 +77,22 @@ fn arbitrary_scalar(draw: &mut ValueGenerator<'_>) -> String {
 }
 
 fn arbitrary_mapping(draw: &mut ValueGenerator<'_>, depth: usize) -> YamlOutputNode {
-    let item = |draw: &mut ValueGenerator<'_>| match depth > 0 && draw.gen_bool() {
-        true => arbitrary_mapping(draw, depth - 1),
-        false => YamlOutputNode::Text(arbitrary_scalar(draw)),
+    let item = |draw: &mut ValueGenerator<'_>| {
+        if depth > 0 && draw.gen_bool() {
+            arbitrary_mapping(draw, depth - 1)
+        } else {
+            YamlOutputNode::Text(arbitrary_scalar(draw))
+        }
     };
-    let mut entries = draw.gen_vec(3, |draw| match draw.gen_bool() {
-        true => (
-            arbitrary_scalar(draw),
-            YamlOutputNode::List(draw.gen_vec(3, item)),
-        ),
-        false => (arbitrary_scalar(draw), item(draw)),
+    let mut entries = draw.gen_vec(3, |draw| {
+        if draw.gen_bool() {
+            (
+                arbitrary_scalar(draw),
+                YamlOutputNode::List(draw.gen_vec(3, item)),
+            )
+        } else {
+            (arbitrary_scalar(draw), item(draw))
+        }
     });
     entries.sort_by(|one, other| one.0.cmp(&other.0));
     entries.dedup_by(|one, other| one.0 == other.0);

@@ -45,9 +45,10 @@ pub(super) enum YamlValue {
 impl YamlValue {
     fn from_scalar(text: &str, style: ScalarStyle) -> Self {
         let nothing = ["", "~", "null", "Null", "NULL"].contains(&text);
-        match style == ScalarStyle::Plain && nothing {
-            true => Self::Empty,
-            false => Self::Text(text.to_owned()),
+        if style == ScalarStyle::Plain && nothing {
+            Self::Empty
+        } else {
+            Self::Text(text.to_owned())
         }
     }
 }

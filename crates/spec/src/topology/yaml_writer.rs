@@ -162,9 +162,10 @@ fn quote_if_needed(text: &str) -> String {
         && text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && !text.ends_with(':')
         && !["null", "Null", "NULL"].contains(&text);
-    match plain {
-        true => text.to_owned(),
-        false => serde_json::Value::String(text.to_owned()).to_string(),
+    if plain {
+        text.to_owned()
+    } else {
+        serde_json::Value::String(text.to_owned()).to_string()
     }
 }
 

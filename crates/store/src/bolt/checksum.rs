@@ -65,12 +65,13 @@ pub fn verify_snapshot_sha256_if_present(path: &Path) -> Result<bool> {
             Err(error) => return Err(error).or_fail_with(cannot),
         }
     }
-    match sum.matches_trailer() {
-        true => Ok(true),
-        false => Err(Error::failed(format!(
+    if sum.matches_trailer() {
+        Ok(true)
+    } else {
+        Err(Error::failed(format!(
             "`{}` is damaged: its checksum is wrong",
             path.display()
         ))
-        .with_hint("take another snapshot, or use an earlier one")),
+        .with_hint("take another snapshot, or use an earlier one"))
     }
 }

@@ -73,9 +73,12 @@ impl BoltReader {
 
     /// Hands on every key of one bucket, and its value; none if there is no such bucket.
     pub fn for_each_in_bucket(&self, wanted: &[u8], visit: KeyValueVisitor<'_>) -> Result<()> {
-        self.for_each_bucket(&mut |_, name, value, left| match name == wanted {
-            true => self.for_each_pair(value, left, visit),
-            false => Ok(()),
+        self.for_each_bucket(&mut |_, name, value, left| {
+            if name == wanted {
+                self.for_each_pair(value, left, visit)
+            } else {
+                Ok(())
+            }
         })
     }
 

@@ -41,9 +41,10 @@ impl KvCacheEntry {
     fn to_key_value(&self, key: &[u8], with_value: bool) -> KeyValue {
         KeyValue {
             key: key.to_vec(),
-            value: match with_value {
-                true => self.value.decompress().into_owned(),
-                false => Vec::new(),
+            value: if with_value {
+                self.value.decompress().into_owned()
+            } else {
+                Vec::new()
             },
             create_revision: self.create_revision,
             mod_revision: self.mod_revision,

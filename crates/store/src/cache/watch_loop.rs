@@ -33,9 +33,10 @@ pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
             _ if was_connected => {}
             error => cache.mark_disconnected(&error),
         }
-        pause = match was_connected && began.elapsed() > RECONNECT_BACKOFF_RANGE[1] {
-            true => RECONNECT_BACKOFF_RANGE[0],
-            false => (pause * 2).min(RECONNECT_BACKOFF_RANGE[1]),
+        pause = if was_connected && began.elapsed() > RECONNECT_BACKOFF_RANGE[1] {
+            RECONNECT_BACKOFF_RANGE[0]
+        } else {
+            (pause * 2).min(RECONNECT_BACKOFF_RANGE[1])
         };
         cache.waker.sleep_unless_woken(pause);
     }
@@ -48,15 +49,17 @@ impl CacheInner {
         let must_list = lock_ignoring_poison(&self.progress).must_list;
         // One watch over all ranges, so that the changes of a transaction arrive together. It
         // begins before the list, so that no compaction comes between them.
-        let from = match must_list {
-            true => 0,
-            false => self.contents().revision + 1,
+        let from = if must_list {
+            0
+        } else {
+            self.contents().revision + 1
         };
         let span = KeyRange::smallest_covering(&self.ranges);
         let mut watch = Arc::clone(&store).watch(&span, from, &self.waker)?;
-        match must_list {
-            true => self.reload_all_keys(&*store)?,
-            false => self.resume_if_history_matches(&*store)?,
+        if must_list {
+            self.reload_all_keys(&*store)?
+        } else {
+            self.resume_if_history_matches(&*store)?
         }
         *was_connected = true;
         loop {

@@ -136,9 +136,10 @@ impl KvClientConfig {
         }
         let secured = self.tls.is_configured();
         let encrypts = |url: &MemberEndpointUrl| url.format_url(secured).starts_with("https:");
-        let tls = match self.endpoints.iter().any(encrypts) {
-            true => Some(self.load_tls_config()?),
-            false => None,
+        let tls = if self.endpoints.iter().any(encrypts) {
+            Some(self.load_tls_config()?)
+        } else {
+            None
         };
         let endpoints = self.list_member_urls().into_iter().map(|url| {
             let text = url.format_url(secured);
@@ -222,13 +223,14 @@ pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
 fn read_ca_file(path: &Path) -> Result<Vec<u8>> {
     const PEM_CERTIFICATE_HEADER: &str = "-----BEGIN CERTIFICATE-----";
     let pem = read_pem_file(path)?;
-    match String::from_utf8_lossy(&pem).contains(PEM_CERTIFICATE_HEADER) {
-        true => Ok(pem),
-        false => Err(
+    if String::from_utf8_lossy(&pem).contains(PEM_CERTIFICATE_HEADER) {
+        Ok(pem)
+    } else {
+        Err(
             Error::usage(format!("there is no certificate in `{}`", path.display())).with_hint(format!(
                 "--kv-cacert takes the CA's own in PEM, which begins with {PEM_CERTIFICATE_HEADER}"
             )),
-        ),
+        )
     }
 }
 

@@ -78,9 +78,12 @@ pub(super) fn status_to_kv_error(transport: &FailoverTransport, status: &Status)
 /// A failed call as netpipe's error: etcd's own words, and what to do.
 pub fn status_to_user_error(transport: &FailoverTransport, status: &Status) -> Error {
     let text = status.message();
-    let why = || match text.is_empty() {
-        true => status.code().description().to_owned(),
-        false => text.to_owned(),
+    let why = || {
+        if text.is_empty() {
+            status.code().description().to_owned()
+        } else {
+            text.to_owned()
+        }
     };
     match text {
         EMPTY_USER_MESSAGE => {

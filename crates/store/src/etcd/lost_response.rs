@@ -100,9 +100,10 @@ impl<'a> TxnWithCommitMarker<'a> {
     }
 
     fn original_branch_ops(&self, succeeded: bool) -> &[Op] {
-        match succeeded {
-            true => &self.asked.success,
-            false => &self.asked.failure,
+        if succeeded {
+            &self.asked.success
+        } else {
+            &self.asked.failure
         }
     }
 }
@@ -217,9 +218,10 @@ impl EtcdKv {
         revision: Revision,
     ) -> KvResult<PutResponse> {
         let before = RangeRequest::for_key(put.key.clone()).at_revision(revision - 1);
-        let prev_kv = match put.prev_kv {
-            true => self.read_range(&before).await?.kvs.into_iter().next(),
-            false => None,
+        let prev_kv = if put.prev_kv {
+            self.read_range(&before).await?.kvs.into_iter().next()
+        } else {
+            None
         };
         Ok(PutResponse { revision, prev_kv })
     }

@@ -164,9 +164,10 @@ impl FailoverTransport {
             return error.with_hint(hint);
         }
         let error = error.with_hint("start it, or name members that run with --kv");
-        match urls.iter().any(|url| url.starts_with("http:")) {
-            true => error.with_hint("if it uses TLS, write https:// and see --kv-cacert"),
-            false => error,
+        if urls.iter().any(|url| url.starts_with("http:")) {
+            error.with_hint("if it uses TLS, write https:// and see --kv-cacert")
+        } else {
+            error
         }
     }
 }
@@ -288,9 +289,10 @@ impl TransportInner {
             std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
             channel.call(request).await
         };
-        let answer = match endless {
-            true => Ok(exchange.await),
-            false => timeout(self.request_timeout, exchange).await,
+        let answer = if endless {
+            Ok(exchange.await)
+        } else {
+            timeout(self.request_timeout, exchange).await
         };
         let failure = match answer {
             Ok(Ok(response)) => {

@@ -173,9 +173,10 @@ impl KvWatch for EtcdWatch {
                     let is_put = event.r#type() == EventType::Put;
                     let mut pair = KeyValue::from(event.kv.unwrap_or_default());
                     kv.namespace.strip_key_prefix(&mut pair);
-                    match is_put {
-                        true => KvEvent::new_put(pair, None),
-                        false => KvEvent::new_delete(pair.key, pair.mod_revision, None),
+                    if is_put {
+                        KvEvent::new_put(pair, None)
+                    } else {
+                        KvEvent::new_delete(pair.key, pair.mod_revision, None)
                     }
                 });
                 batch.events.extend(events);

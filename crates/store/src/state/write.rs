@@ -261,9 +261,10 @@ fn metadata_after_put(put: &PutRequest, old: Option<&KeyValue>, revision: Revisi
         create_revision: old.map_or(revision, |old| old.create_revision),
         mod_revision: revision,
         version: old.map_or(0, |old| old.version) + 1,
-        lease: match put.ignore_lease {
-            true => old.map_or(0, |old| old.lease),
-            false => put.lease,
+        lease: if put.ignore_lease {
+            old.map_or(0, |old| old.lease)
+        } else {
+            put.lease
         },
         ..KeyValue::default()
     }

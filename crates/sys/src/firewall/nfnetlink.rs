@@ -59,12 +59,11 @@ impl NfnetlinkSocket {
 
     /// The agent ignores the changes by a quiet socket, so they cause no comparison.
     pub(super) fn open_optionally_ignored_by_agent(is_quiet: bool) -> KernelResult<Self> {
-        match is_quiet {
-            true => {
-                NetlinkSocket::open_in_port_id_range(NETLINK_NETFILTER, IGNORED_NETLINK_PORT_IDS)
-                    .map(Self)
-            }
-            false => NetlinkSocket::open_protocol(NETLINK_NETFILTER).map(Self),
+        if is_quiet {
+            NetlinkSocket::open_in_port_id_range(NETLINK_NETFILTER, IGNORED_NETLINK_PORT_IDS)
+                .map(Self)
+        } else {
+            NetlinkSocket::open_protocol(NETLINK_NETFILTER).map(Self)
         }
     }
 

@@ -297,9 +297,10 @@ pub fn set_mtu(netlink: &mut NetlinkSocket, name: &IfName, mtu: u32) -> KernelRe
 /// As any change of what only bridges have: RTM_SETLINK would not read it (`do_setlink` in
 /// net/core/rtnetlink.c).
 pub fn set_stp(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
-    let state = match on {
-        true => BridgeStpState::KernelStp,
-        false => BridgeStpState::Disabled,
+    let state = if on {
+        BridgeStpState::KernelStp
+    } else {
+        BridgeStpState::Disabled
     };
     let message = LinkBridge::new(bridge.as_str()).stp_state(state).build();
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)

@@ -165,9 +165,10 @@ pub fn set_or_clear_owner_mark(
     mark: &str,
     on: bool,
 ) -> KernelResult<()> {
-    let (alias, group) = match on {
-        true => (mark, 0),
-        false => ("", link_creation_group_for_owner_mark(mark)),
+    let (alias, group) = if on {
+        (mark, 0)
+    } else {
+        ("", link_creation_group_for_owner_mark(mark))
     };
     let message: LinkMessage = LinkUnspec::new_with_name(name.as_str())
         .alias(alias)

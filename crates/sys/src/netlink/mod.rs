@@ -256,9 +256,10 @@ impl NetlinkSocket {
                 _ => Ok(false),
             }
         })?;
-        match interrupted {
-            true => Err(Errno::EINTR.into()),
-            false => Ok(()),
+        if interrupted {
+            Err(Errno::EINTR.into())
+        } else {
+            Ok(())
         }
     }
 

@@ -191,17 +191,18 @@ fn gen_and_round_trip_qdisc(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
         limit: draw.gen_u32(),
     };
     let mut wanted = ShapingQdiscs::default();
-    let (kind, handle, options) = match draw.gen_bool() {
-        true => (
+    let (kind, handle, options) = if draw.gen_bool() {
+        (
             "tbf",
             qdisc::TBF_HANDLE,
             qdisc::encode_tbf_options(wanted.tbf.insert(tbf)),
-        ),
-        false => (
+        )
+    } else {
+        (
             "netem",
             qdisc::NETEM_HANDLE,
             qdisc::encode_netem_options(wanted.netem.insert(netem)),
-        ),
+        )
     };
     let mut body = AttributeWriter([0, 7, handle, u32::MAX, 0].map(u32::to_ne_bytes).concat());
     body.put_str(libc::TCA_KIND, kind);

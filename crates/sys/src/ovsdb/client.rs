@@ -50,14 +50,15 @@ pub struct OvsdbTransactionError {
 
 impl fmt::Display for OvsdbTransactionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.details.is_empty() {
-            true => write!(f, "{}", escape_and_truncate(&self.name)),
-            false => write!(
+        if self.details.is_empty() {
+            write!(f, "{}", escape_and_truncate(&self.name))
+        } else {
+            write!(
                 f,
                 "{}: {}",
                 escape_and_truncate(&self.name),
                 escape_and_truncate(&self.details)
-            ),
+            )
         }
     }
 }
@@ -111,9 +112,10 @@ impl OvsdbClient {
         if let Some(refusal) = find_transaction_error(results) {
             return Ok(Err(refusal));
         }
-        match results.len() == operations.len() {
-            true => Ok(Ok(results.clone())),
-            false => Err(self.transport.protocol_error()),
+        if results.len() == operations.len() {
+            Ok(Ok(results.clone()))
+        } else {
+            Err(self.transport.protocol_error())
         }
     }
 

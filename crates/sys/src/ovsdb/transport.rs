@@ -183,9 +183,10 @@ impl JsonMessageSplitter {
             self.bytes.clear();
             self.seen = 0;
         }
-        match self.bytes.len() > MAX_MESSAGE_BYTES {
-            true => Err(JsonFramingError::TooLong),
-            false => Ok(None),
+        if self.bytes.len() > MAX_MESSAGE_BYTES {
+            Err(JsonFramingError::TooLong)
+        } else {
+            Ok(None)
         }
     }
 
@@ -209,9 +210,10 @@ impl JsonMessageSplitter {
             _ if self.depth > 0 || b" \t\n\r".contains(&byte) => {}
             _ => return Err(JsonFramingError::NotJson),
         }
-        match self.depth > MAX_JSON_DEPTH {
-            true => Err(JsonFramingError::NotJson),
-            false => Ok(false),
+        if self.depth > MAX_JSON_DEPTH {
+            Err(JsonFramingError::NotJson)
+        } else {
+            Ok(false)
         }
     }
 }

@@ -205,9 +205,10 @@ pub(super) fn build_address_message(link: u32, address: &RawAddress) -> AddressM
     let own = address.ip.ip();
     // Detection of duplicates would take the address out of use for a second or two, and
     // the one who has it is this host itself (RFC 4862 section 5.4).
-    let flags = match own.is_ipv4() {
-        true => address.flags & SETTABLE_IPV4_FLAGS,
-        false => address.flags & SETTABLE_IPV6_FLAGS | IFA_F_NODAD,
+    let flags = if own.is_ipv4() {
+        address.flags & SETTABLE_IPV4_FLAGS
+    } else {
+        address.flags & SETTABLE_IPV6_FLAGS | IFA_F_NODAD
     };
     let mut put = |kind, value: Vec<u8>| {
         let attribute = AddressAttribute::Other(DefaultNla::new(kind, value));

@@ -178,9 +178,10 @@ fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
 impl fmt::Display for RawRoute {
     /// As `ip route add` takes it, less the interface.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.is_default() {
-            true => f.write_str("default")?,
-            false => write!(f, "{}", self.destination)?,
+        if self.is_default() {
+            f.write_str("default")?
+        } else {
+            write!(f, "{}", self.destination)?
         }
         if let Some(gateway) = self.gateway {
             write!(f, " via {gateway}")?;

@@ -99,9 +99,10 @@ impl Route {
     ) -> Self {
         // A route without a next hop reaches only the link itself (ip-route(8), scope).
         let on_link = gateway.is_none() && destination.is_ipv4();
-        let scope = match on_link {
-            true => RouteScope::Link,
-            false => RouteScope::Universe,
+        let scope = if on_link {
+            RouteScope::Link
+        } else {
+            RouteScope::Universe
         };
         Self {
             destination,
@@ -206,9 +207,10 @@ pub fn missing_connected_routes(
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.is_default() {
-            true => f.write_str("default")?,
-            false => write!(f, "{}", self.destination)?,
+        if self.is_default() {
+            f.write_str("default")?
+        } else {
+            write!(f, "{}", self.destination)?
         }
         if let Some(gateway) = self.gateway {
             write!(f, " via {gateway}")?;
@@ -242,9 +244,10 @@ pub fn list_destinations_in_all_tables(
 pub fn list_by_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Route>> {
     let mut message = RouteMessage::default();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
-    message.header.address_family = match ipv6 {
-        true => AddressFamily::Inet6,
-        false => AddressFamily::Inet,
+    message.header.address_family = if ipv6 {
+        AddressFamily::Inet6
+    } else {
+        AddressFamily::Inet
     };
     netlink.set_strict_check(true);
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
@@ -334,9 +337,10 @@ fn build_route_header(route: &Route) -> RouteHeader {
         protocol: route.protocol.into(),
         scope: route.scope.into(),
         tos: route.tos,
-        flags: match route.onlink {
-            true => RouteFlags::Onlink,
-            false => RouteFlags::empty(),
+        flags: if route.onlink {
+            RouteFlags::Onlink
+        } else {
+            RouteFlags::empty()
         },
     }
 }

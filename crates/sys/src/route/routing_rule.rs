@@ -55,9 +55,10 @@ impl RoutingRule {
 
     fn encode(&self) -> RuleMessage {
         let mut message = RuleMessage::default();
-        message.header.family = match self.ipv6 {
-            true => AddressFamily::Inet6,
-            false => AddressFamily::Inet,
+        message.header.family = if self.ipv6 {
+            AddressFamily::Inet6
+        } else {
+            AddressFamily::Inet
         };
         message.header.action = RuleAction::ToTable;
         message.header.src_len = self.from.map_or(0, |from| from.prefix());

@@ -44,9 +44,10 @@ pub fn read_host_lan_addresses_by_netlink() -> Result<HostLanAddresses> {
 
 /// DHCPv6 gives an address without its subnet, which is a /64 (RFC 4291 section 2.5.1).
 fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
-    match address.temporary && address.ip.prefix() == 128 {
-        true => names::build_ip_network(address.ip.ip(), 64),
-        false => address.ip,
+    if address.temporary && address.ip.prefix() == 128 {
+        names::build_ip_network(address.ip.ip(), 64)
+    } else {
+        address.ip
     }
 }
 

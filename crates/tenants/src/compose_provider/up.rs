@@ -225,9 +225,10 @@ impl<'a> UpOperation<'a> {
         self.ctx.interrupt.fail_if_interrupted()?;
         self.commit_record_and_addresses(wanted)?;
         // A service that was already up has no rollback after the commit.
-        match was_up {
-            true => Ok(()),
-            false => fault_injection::inject_if_due("the commit"),
+        if was_up {
+            Ok(())
+        } else {
+            fault_injection::inject_if_due("the commit")
         }
     }
 

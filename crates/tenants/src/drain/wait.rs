@@ -85,11 +85,11 @@ impl HostDrainImpactOnServices {
         for (record, listing) in own.into_iter().filter(|(_, it)| !it.asks) {
             self.awaited.insert(record.owner.clone());
             let mut near = others.iter().filter(|(it, _)| it.network == record.network);
-            match near.any(|(_, it)| it.container.is_replica_of(&listing.container)) {
-                true => self.replaced.insert(record.owner.clone()),
-                false => self
-                    .unlisted
-                    .insert(escape_and_truncate(&listing.container.name)),
+            if near.any(|(_, it)| it.container.is_replica_of(&listing.container)) {
+                self.replaced.insert(record.owner.clone())
+            } else {
+                self.unlisted
+                    .insert(escape_and_truncate(&listing.container.name))
             };
         }
     }

@@ -63,15 +63,16 @@ pub fn get_or_reserve_addresses(
         wanted => wanted,
     };
     let request = ContainerAddressRequest::new(ctx, name, spec, &note)?;
-    match wanted.is_empty() {
-        true => request.reserve_free_addresses(&[], &[]).inspect(|_| {
+    if wanted.is_empty() {
+        request.reserve_free_addresses(&[], &[]).inspect(|_| {
             if let Some(segment) =
                 Segment::from_network(name, Some(spec)).filter(|it| it.vlan.is_some())
             {
                 ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
             }
-        }),
-        false => request.reserve_addresses(wanted),
+        })
+    } else {
+        request.reserve_addresses(wanted)
     }
 }
 

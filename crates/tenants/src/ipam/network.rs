@@ -344,9 +344,10 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
     let (kind, link) = match &spec.bridge {
         Some(bridge) => {
             let bridge = ctx.canonical_link_name(bridge)?;
-            match ovs_bridge::name_refers_to_ovs(ctx, &bridge)? {
-                true => (LinkKind::Ovs, bridge),
-                false => (LinkKind::Bridge, bridge),
+            if ovs_bridge::name_refers_to_ovs(ctx, &bridge)? {
+                (LinkKind::Ovs, bridge)
+            } else {
+                (LinkKind::Bridge, bridge)
             }
         }
         None if spec.is_routed() => (

@@ -163,9 +163,10 @@ pub(super) fn delete_if_unchanged(ctx: &Context, network: NamedNetworkRecord) ->
     idle_reservations::with_reservation_rollback(ctx, |freed| {
         freed.remove_affected_services(&[name], |_| true)?;
         write_used_tenant_numbers_to_store(ctx, &all)?;
-        match ctx.registry()?.delete_network_if_unchanged(name, record)? {
-            true => Ok(()),
-            false => Err(Error::conflict(format!("network `{name}` is in use again"))),
+        if ctx.registry()?.delete_network_if_unchanged(name, record)? {
+            Ok(())
+        } else {
+            Err(Error::conflict(format!("network `{name}` is in use again")))
         }
     })?;
     converge_network_change(ctx, &all, &[])
@@ -257,13 +258,11 @@ fn converge_or_roll_back(
     };
     let ctx = ctx.to_uninterruptible();
     let undone = ctx.registry().and_then(|registry| {
-        match old.is_empty() {
-            true => {
-                registry.delete_networks(&new.iter().map(|(name, _)| name).collect::<Vec<_>>())?;
-            }
-            false => old
-                .iter()
-                .try_for_each(|one| restore_network_record(&ctx, one))?,
+        if old.is_empty() {
+            registry.delete_networks(&new.iter().map(|(name, _)| name).collect::<Vec<_>>())?;
+        } else {
+            old.iter()
+                .try_for_each(|one| restore_network_record(&ctx, one))?
         }
         siblings
             .iter()

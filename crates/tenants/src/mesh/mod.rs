@@ -200,9 +200,10 @@ fn read_from_store_or_cache(
 /// The hosts of the store alone, or during an outage those that the agent last knew.
 pub fn read_fabric_hosts(ctx: &Context) -> Result<FabricHosts> {
     let kv = ctx.records.kv()?;
-    match ctx.records.is_offline() {
-        true => Ok(read_hosts_and_container_locations(ctx, &[])?.mesh.hosts),
-        false => FabricHosts::read(kv),
+    if ctx.records.is_offline() {
+        Ok(read_hosts_and_container_locations(ctx, &[])?.mesh.hosts)
+    } else {
+        FabricHosts::read(kv)
     }
 }
 

@@ -55,9 +55,10 @@ pub fn write_port_claims_file(ctx: &Context, claims: &FabricPortClaims) -> Resul
     {
         return Ok(());
     }
-    match claims.is_empty() {
-        true => FabricFileName::Ports.remove(&ctx.state_dir),
-        false => FabricFileName::Ports.write(&ctx.state_dir, encode(&claims.to_record())?),
+    if claims.is_empty() {
+        FabricFileName::Ports.remove(&ctx.state_dir)
+    } else {
+        FabricFileName::Ports.write(&ctx.state_dir, encode(&claims.to_record())?)
     }
 }
 

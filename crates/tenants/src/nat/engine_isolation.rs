@@ -126,9 +126,10 @@ impl EngineBridgeFilter {
 
     pub(super) fn build_drop_chain(&self) -> NftChain {
         let (set, key) = (BRIDGES_SET.into(), vec![SetKeyField::Link(Destination)]);
-        let (name, is_closed) = match self.has_unguarded_docker {
-            true => (BRIDGE_ALLOWLIST_CHAIN, NftExpr::NotIn(set, key)),
-            false => ("no_listed_bridges", NftExpr::In(set, key)),
+        let (name, is_closed) = if self.has_unguarded_docker {
+            (BRIDGE_ALLOWLIST_CHAIN, NftExpr::NotIn(set, key))
+        } else {
+            ("no_listed_bridges", NftExpr::In(set, key))
         };
         let rule =
             rule!("an engine's network" => match_link_kind_bridge(Destination), is_closed, Drop);

@@ -45,15 +45,16 @@ impl fmt::Display for FabricPortConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (port, protocol, holder) = (self.port, self.protocol, &self.holder);
         let service = format!("service `{}` in tenant `{}`", self.service, self.tenant);
-        match self.is_open {
-            true => write!(
+        if self.is_open {
+            write!(
                 f,
                 "port {port}/{protocol} leads to {service}, and not to {holder}"
-            ),
-            false => write!(
+            )
+        } else {
+            write!(
                 f,
                 "port {port}/{protocol} of {service} is taken by {holder}"
-            ),
+            )
         }
     }
 }

@@ -97,9 +97,10 @@ fn desired_frontends(
     known: &MeshSnapshot,
     seen: &NftTableSnapshot,
 ) -> Result<BackendsByFrontend> {
-    let kept = match known.is_current {
-        true => BackendsByFrontend::default(),
-        false => BackendsByFrontend::from_set_elements(&seen.elements),
+    let kept = if known.is_current {
+        BackendsByFrontend::default()
+    } else {
+        BackendsByFrontend::from_set_elements(&seen.elements)
     };
     let (offers, unreachable) = (
         &known.mesh.services,

@@ -75,8 +75,9 @@ pub(super) fn read_port_publishing_attachments(
     all: &[AttachmentRecord],
 ) -> Result<Vec<AttachmentRecord>> {
     let shares = |it: &AttachmentRecord| it.backend.is_some() && !it.publish.is_empty();
-    match all.iter().any(shares) {
-        true => ctx.registry()?.attachments_publishing_ports(),
-        false => Ok(Vec::new()),
+    if all.iter().any(shares) {
+        ctx.registry()?.attachments_publishing_ports()
+    } else {
+        Ok(Vec::new())
     }
 }

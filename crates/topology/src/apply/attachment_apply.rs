@@ -47,13 +47,12 @@ pub(super) fn apply_plans(
     // Plans that were deferred keep their relative order from the file.
     for plan in together.into_iter().chain(alone) {
         let items = plan.items.len();
-        match note_pending_signal_in_report(ctx, report) {
-            true => {
-                let items = plan.items.into_iter();
-                let noted = items.map(|item| (item.change, ChangeResult::NotBegun));
-                report.changes.extend(noted);
-            }
-            false => apply_target_plan(ctx, plan, options, report),
+        if note_pending_signal_in_report(ctx, report) {
+            let items = plan.items.into_iter();
+            let noted = items.map(|item| (item.change, ChangeResult::NotBegun));
+            report.changes.extend(noted);
+        } else {
+            apply_target_plan(ctx, plan, options, report)
         }
         done += items;
         progress(done, total);
@@ -361,9 +360,10 @@ fn rerun_attach_and_update_services(
 fn repair_attachment(ctx: &Context, seen: &AttachmentRecord) -> Result<AttachOutcome> {
     let kind = netpipe_reconcile::ObjectKind::Attachment;
     let key = keys::attachment_key(&seen.owner);
-    let change = match repairs::reconcile_object_with_record(ctx, &ObjectId { kind, key })? {
-        true => AttachChangeKind::Repaired,
-        false => AttachChangeKind::Unchanged,
+    let change = if repairs::reconcile_object_with_record(ctx, &ObjectId { kind, key })? {
+        AttachChangeKind::Repaired
+    } else {
+        AttachChangeKind::Unchanged
     };
     // The link has another name now if the restarted target uses the recorded one.
     let mut all = ctx
@@ -569,9 +569,10 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
             continue;
         };
         // The ports of one service are not those of another.
-        let own = match record.published_ports_service() == item.request.services.first() {
-            true => item.request.publish.as_slice(),
-            false => &[],
+        let own = if record.published_ports_service() == item.request.services.first() {
+            item.request.publish.as_slice()
+        } else {
+            &[]
         };
         let mut kept = record.publish.clone();
         kept.retain(|port| {

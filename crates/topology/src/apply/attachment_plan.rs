@@ -160,13 +160,14 @@ fn desired_access_lists(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AccessLists {
-    match survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref())) {
-        true => request
+    if survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref())) {
+        request
             .access_lists()
-            .with_host_default_deny(&request.target),
-        false => request
+            .with_host_default_deny(&request.target)
+    } else {
+        request
             .access_lists()
-            .with_defaults(record.own_access_lists()),
+            .with_defaults(record.own_access_lists())
     }
 }
 
@@ -176,11 +177,12 @@ pub(super) fn desired_services(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<ServiceName> {
-    match survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref()))
+    if survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref()))
         && record.at_start.is_none()
     {
-        true => request.services.clone(),
-        false => compare::compute_desired_services(request, record),
+        request.services.clone()
+    } else {
+        compare::compute_desired_services(request, record)
     }
 }
 

@@ -43,9 +43,10 @@ pub(super) fn plan_creation_or_change(
     survey: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
 ) -> Option<(ResourceChange, Result<BridgeTask>)> {
-    let action = match survey.is_bridge_to_be_created(&item.name) {
-        true => ChangeAction::Add,
-        false => ChangeAction::Change,
+    let action = if survey.is_bridge_to_be_created(&item.name) {
+        ChangeAction::Add
+    } else {
+        ChangeAction::Change
     };
     let mut what = Vec::from_iter(item.ovs.then(|| "of Open vSwitch".to_owned()));
     if !item.addresses.is_empty() {

@@ -13,9 +13,10 @@ use netpipe_tenants::ipam::network;
 fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> {
     let mut bridges = topology.bridges.iter();
     let found = bridges.find(|bridge| bridge.name == *name)?;
-    Some(match found.ovs {
-        true => LinkKind::Ovs,
-        false => LinkKind::Bridge,
+    Some(if found.ovs {
+        LinkKind::Ovs
+    } else {
+        LinkKind::Bridge
     })
 }
 

@@ -429,9 +429,10 @@ fn dry_run_bridge_deletion(ctx: &Context, name: &IfName) -> Result<Vec<String>> 
     for record in port::list_nic_port_records_of_bridge(ctx, name)? {
         commands.extend(port::dry_run_delete(ctx, name, &record.nic)?);
     }
-    commands.push(match ovs_bridge::exists(ctx, name)? {
-        true => format!("ovs-vsctl --if-exists del-br {name}"),
-        false => format!("ip link del {name}"),
+    commands.push(if ovs_bridge::exists(ctx, name)? {
+        format!("ovs-vsctl --if-exists del-br {name}")
+    } else {
+        format!("ip link del {name}")
     });
     Ok(commands)
 }

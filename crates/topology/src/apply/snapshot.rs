@@ -81,9 +81,10 @@ impl<'a> HostRecordsSnapshot<'a> {
                 None => UsedOrRetiredTenantNumbers::default(),
             },
             // Open vSwitch may hang, so it is asked only if its tunnels matter.
-            tunnels: match topology.tunnels.is_empty() && !options.prune.removes_objects() {
-                true => registry.tunnels()?,
-                false => netpipe_host::tunnel::list_recorded_and_unrecorded_ovs(ctx)?,
+            tunnels: if topology.tunnels.is_empty() && !options.prune.removes_objects() {
+                registry.tunnels()?
+            } else {
+                netpipe_host::tunnel::list_recorded_and_unrecorded_ovs(ctx)?
             },
             bridges: bridges.into_iter().flatten().collect(),
             leaving: Vec::new(),

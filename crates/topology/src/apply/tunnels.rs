@@ -112,12 +112,13 @@ fn plan_existing_tunnel_change(
         return Some((change, Err(error)));
     }
     change.reasons.extend(repairs.reasons.iter().cloned());
-    match record.is_unfinished() {
+    if record.is_unfinished() {
         // A repair might roll it back; adding it recovers the record, and then makes it.
-        true => change
+        change
             .reasons
-            .push(format!("it is {}", record.state_label())),
-        false => wanted.repairs = Some(repairs),
+            .push(format!("it is {}", record.state_label()))
+    } else {
+        wanted.repairs = Some(repairs)
     }
     (!change.reasons.is_empty()).then_some((change, Ok(wanted)))
 }
@@ -217,12 +218,13 @@ pub(super) fn dry_run_commands(
         }
         (None, None) => commands.extend(tunnels::dry_run_add(ctx, spec, wanted.is_exact)?),
         (None, Some(bridge)) => {
-            commands.extend(match bridge.ovs {
-                true => vec![format!(
+            commands.extend(if bridge.ovs {
+                vec![format!(
                     "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
                     bridge.name, spec.kind
-                )],
-                false => dry_run_with_future_bridge(ctx, wanted)?,
+                )]
+            } else {
+                dry_run_with_future_bridge(ctx, wanted)?
             });
             commands.extend(super::vlans::dry_run_for_new_port(name, false, &spec.vlans));
             commands.extend(

@@ -395,9 +395,10 @@ impl Draw {
             }
             self.networks.retain(|it| !goes(it));
         }
-        let action = match is_all {
-            true => ModelAction::DelTenant(host, network.tenant),
-            false => ModelAction::DelNetwork(host, network),
+        let action = if is_all {
+            ModelAction::DelTenant(host, network.tenant)
+        } else {
+            ModelAction::DelNetwork(host, network)
         };
         self.push(action, kill);
     }

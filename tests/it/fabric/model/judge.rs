@@ -62,9 +62,10 @@ pub fn require_no_violations(
     offences: impl IntoIterator<Item = String>,
 ) -> Verdict {
     let detail = Vec::from_iter(offences.into_iter().take(8)).join("\n");
-    match detail.is_empty() {
-        true => Ok(()),
-        false => Err(RuleViolation { rule, detail }),
+    if detail.is_empty() {
+        Ok(())
+    } else {
+        Err(RuleViolation { rule, detail })
     }
 }
 

@@ -43,9 +43,10 @@ pub fn published_port(tenant: char) -> u16 {
 /// The options of `attach`.
 pub fn format_attach_options(name: ContainerNumber, network: ModelNetwork) -> String {
     let publish = format!("fabric:{}:{OPEN_PORT}/udp", published_port(network.tenant));
-    match is_backend(name, network) {
-        true => format!(" --service {NAME} --publish {publish}"),
-        false => String::new(),
+    if is_backend(name, network) {
+        format!(" --service {NAME} --publish {publish}")
+    } else {
+        String::new()
     }
 }
 

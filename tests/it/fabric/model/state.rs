@@ -179,9 +179,12 @@ impl ModelState {
     pub fn drain_actions_to_repeat(&self) -> Vec<ModelAction> {
         let all = self.members().into_iter();
         let all = all.filter(|host| self.hosts[host].is_drain_in_doubt);
-        let verb = |host| match self.hosts[&host].is_drained {
-            true => HostAction::Drain,
-            false => HostAction::UndoDrain,
+        let verb = |host| {
+            if self.hosts[&host].is_drained {
+                HostAction::Drain
+            } else {
+                HostAction::UndoDrain
+            }
         };
         all.map(|host| ModelAction::On(verb(host), host)).collect()
     }

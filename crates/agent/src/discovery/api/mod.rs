@@ -88,9 +88,10 @@ impl DiscoveryClientHandler {
                 .max_buf_size(2 * MAX_URI_BYTES)
                 .keep_alive(has_room)
                 .serve_connection(TokioIo::new(stream), service);
-            match has_room {
-                true => served.spawn(connection),
-                false => refused.spawn(timeout(REJECTED_CONNECTION_TIMEOUT, connection)),
+            if has_room {
+                served.spawn(connection)
+            } else {
+                refused.spawn(timeout(REJECTED_CONNECTION_TIMEOUT, connection))
             };
             if refused.len() > MAX_REJECTED_CONNECTIONS {
                 refused.join_next().await;

@@ -38,9 +38,10 @@ fn drift_to_repair_steps(
         Drift::Down(name) if name != dev => vec![Step::new_link_up(NetnsSide::Host, name)],
         Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host)),
         Drift::Mtu(name, is, should) => vec![Step::SetMtu {
-            side: match name == dev {
-                true => NetnsSide::Target,
-                false => NetnsSide::Host,
+            side: if name == dev {
+                NetnsSide::Target
+            } else {
+                NetnsSide::Host
             },
             name: name.clone(),
             mtu: *should,

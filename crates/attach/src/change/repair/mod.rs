@@ -245,9 +245,12 @@ fn apply_repair_steps(
     }
     let mut executor = site.executor(ctx);
     let outcome = executor.run_steps(steps);
-    keep_or_roll_back_steps(executor, outcome, || match mended == *record {
-        true => Ok(()),
-        false => ctx.registry()?.update_attachment(&mended, record),
+    keep_or_roll_back_steps(executor, outcome, || {
+        if mended == *record {
+            Ok(())
+        } else {
+            ctx.registry()?.update_attachment(&mended, record)
+        }
     })?;
     Ok(mended)
 }
@@ -440,9 +443,10 @@ fn add_displaced_config_to_record(
     }
     if let (Some(peer), Some(before)) = (&mut pending.peer, &record.peer) {
         let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
-        peer.saved = match peer.netns_cookie == before.netns_cookie {
-            true => before.saved.clone(),
-            false => Vec::new(),
+        peer.saved = if peer.netns_cookie == before.netns_cookie {
+            before.saved.clone()
+        } else {
+            Vec::new()
         };
         displaced_config::merge_sysctls_keeping_oldest(&mut peer.saved, displaced);
     }

@@ -42,9 +42,10 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
     let Ok(Some((obstacle, open))) = find_flow_blocked_on_one_link_only(links, addresses) else {
         return Ok(());
     };
-    let effect = match open == bridge.as_str() {
-        true => "more open",
-        false => "cut off",
+    let effect = if open == bridge.as_str() {
+        "more open"
+    } else {
+        "cut off"
     };
     Err(Error::conflict(format!(
         "the host would be {effect}: {}, but not on `{open}`",

@@ -213,12 +213,13 @@ fn check_existing_port_matches_request(
             "take it out first: netpipe bridge port del {bridge} {nic}"
         )));
     }
-    match add_nic_to_bridge_steps(record, facts, None).is_empty() {
-        true => Ok(()),
-        false => Err(
+    if add_nic_to_bridge_steps(record, facts, None).is_empty() {
+        Ok(())
+    } else {
+        Err(
             Error::conflict("it is one already, but it differs from the record")
                 .with_hint("see `netpipe check`; `netpipe check --repair` restores it"),
-        ),
+        )
     }
 }
 

@@ -33,9 +33,10 @@ pub(super) fn require_manager_done_with_nic(
         }
         _ => return Ok(()),
     };
-    match facts.is_nic_in_bridge() && has_none {
-        true => Ok(()),
-        false => Err(waiting_for_manager_error(record, name)),
+    if facts.is_nic_in_bridge() && has_none {
+        Ok(())
+    } else {
+        Err(waiting_for_manager_error(record, name))
     }
 }
 
@@ -113,9 +114,10 @@ pub(super) fn build_manager_reconfig_advice(
         is_leased,
     };
     let commands = manager.format_bridge_commands(facts.nic.as_ref()?, &wanted);
-    let when = match is_leased {
-        true => "when its lease ends or the manager restarts",
-        false => "when the manager restarts",
+    let when = if is_leased {
+        "when its lease ends or the manager restarts"
+    } else {
+        "when the manager restarts"
     };
     let problem = format!(
         "{} still configures `{nic}` and not `{bridge}`: {when}, the host may be off the LAN until \

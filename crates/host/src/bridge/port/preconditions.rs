@@ -81,14 +81,13 @@ pub fn build_port_record(
         );
     }
     reject_port_of_other_bridge(ctx, request)?;
-    let moved = match request.take {
-        true => Some(collect_nic_ip_config_to_move(
+    let moved = if request.take {
+        Some(collect_nic_ip_config_to_move(
             ctx, request, facts, bridge, nic, is_repair,
-        )?),
-        false => {
-            reject_nic_with_addresses(facts, nic, was_port)?;
-            None
-        }
+        )?)
+    } else {
+        reject_nic_with_addresses(facts, nic, was_port)?;
+        None
     };
     Ok(NicPortRecord {
         version: RECORD_VERSION,

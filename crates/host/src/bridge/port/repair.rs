@@ -32,9 +32,10 @@ fn reenslave_nic_and_move_addresses(
         ctx.registry()?.update_record(record, next)?;
     }
     let record = next.as_ref().unwrap_or(record);
-    match add_nic_to_bridge_steps(record, facts, None).is_empty() {
-        true => Ok(()),
-        false => run_steps_or_roll_back(ctx, netlink, &plan_enslave_nic(record, facts, None)),
+    if add_nic_to_bridge_steps(record, facts, None).is_empty() {
+        Ok(())
+    } else {
+        run_steps_or_roll_back(ctx, netlink, &plan_enslave_nic(record, facts, None))
     }
 }
 
@@ -72,12 +73,13 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let facts = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
         if network_managers::has_lost_dhcp_lease(self, &facts) {
-            return match facts.is_nic_in_bridge() {
-                true => Ok(plan_nic_restore(self, &facts, true)),
-                false => Err(network_managers::waiting_for_manager_error(
+            return if facts.is_nic_in_bridge() {
+                Ok(plan_nic_restore(self, &facts, true))
+            } else {
+                Err(network_managers::waiting_for_manager_error(
                     self,
                     "the network manager",
-                )),
+                ))
             };
         }
         let next =
@@ -114,12 +116,13 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
         }
         let facts = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
         if network_managers::has_lost_dhcp_lease(self, &facts) {
-            return match facts.is_nic_in_bridge() {
-                true => run_steps_or_roll_back(ctx, netlink, &plan_nic_restore(self, &facts, true)),
-                false => Err(network_managers::waiting_for_manager_error(
+            return if facts.is_nic_in_bridge() {
+                run_steps_or_roll_back(ctx, netlink, &plan_nic_restore(self, &facts, true))
+            } else {
+                Err(network_managers::waiting_for_manager_error(
                     self,
                     "the network manager",
-                )),
+                ))
             };
         }
         reenslave_nic_and_move_addresses(ctx, netlink, self, &facts)

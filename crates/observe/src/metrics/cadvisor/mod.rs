@@ -105,9 +105,10 @@ type CgroupMetricDef = (
 
 /// The type of a metric. The names of counters end in `_total`, with one exception.
 fn metric_kind_from_name(name: &str) -> MetricKind {
-    match name.ends_with("_total") || name == "container_memory_failcnt" {
-        true => MetricKind::Counter,
-        false => MetricKind::Gauge,
+    if name.ends_with("_total") || name == "container_memory_failcnt" {
+        MetricKind::Counter
+    } else {
+        MetricKind::Gauge
     }
 }
 

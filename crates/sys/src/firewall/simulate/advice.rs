@@ -180,9 +180,10 @@ impl FirewallBlockerAdvice {
 /// A word for the shell.
 fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
-    match text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    if text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 
@@ -195,9 +196,10 @@ fn format_iptables_ifname(name: &str) -> String {
 }
 
 fn format_ip_or_subnet(subnet: IpNetwork) -> String {
-    match subnet == IpNetwork::from(subnet.ip()) {
-        true => subnet.ip().to_string(),
-        false => format!("{}/{}", subnet.network(), subnet.prefix()),
+    if subnet == IpNetwork::from(subnet.ip()) {
+        subnet.ip().to_string()
+    } else {
+        format!("{}/{}", subnet.network(), subnet.prefix())
     }
 }
 
@@ -249,11 +251,12 @@ fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
         FlowProtocol::Gre => format!("{to} proto gre"),
     };
     let rule = format!("allow{out}{scope}{service}");
-    match is_denied {
+    if is_denied {
         // ufw prepends no rule if it has one for the same traffic, wherever that stands and whatever it does. Only
         // a plain `allow` replaces such a rule.
-        true => format!("ufw{route} {rule}; ufw{route} delete {rule}; ufw{route} prepend {rule}"),
-        false => format!("ufw{route} {rule}"),
+        format!("ufw{route} {rule}; ufw{route} delete {rule}; ufw{route} prepend {rule}")
+    } else {
+        format!("ufw{route} {rule}")
     }
 }
 

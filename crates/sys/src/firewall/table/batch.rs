@@ -80,9 +80,10 @@ impl<'a> TableBatch<'a> {
         elements: &[SetElement],
         timeout: Option<Duration>,
     ) {
-        let (kind, flags) = match adds {
-            true => (NFT_MSG_NEWSETELEM, NLM_F_CREATE),
-            false => (NFT_MSG_DELSETELEM, 0),
+        let (kind, flags) = if adds {
+            (NFT_MSG_NEWSETELEM, NLM_F_CREATE)
+        } else {
+            (NFT_MSG_DELSETELEM, 0)
         };
         let sets = elements.chunk_by(|left, right| left.set == right.set);
         for part in sets.flat_map(|set| set.chunks(MAX_ELEMENTS_PER_MESSAGE)) {

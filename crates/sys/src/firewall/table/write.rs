@@ -116,13 +116,14 @@ impl NftTablePatch {
                 .iter()
                 .zip(table.rule_comments_with_digest(name, rules))
             {
-                let terms = match is_idle(rule) {
-                    true => vec![NftExpr::Count],
-                    false => Vec::from_iter(
+                let terms = if is_idle(rule) {
+                    vec![NftExpr::Count]
+                } else {
+                    Vec::from_iter(
                         rule.terms
                             .iter()
                             .map(|it| self.expr_with_generation_mark(it)),
-                    ),
+                    )
                 };
                 batch.add_rule(name, &terms, Some(&comment));
             }

@@ -103,12 +103,12 @@ impl HostRoutingState {
             .usable_addresses(ipv6)
             .filter(|it| it.link == link.index);
         let is_private = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unique_local());
-        let source = match ipv6 {
+        let source = if ipv6 {
             // The kernel lists the newest address first, and the oldest one changes least often.
-            true => own
-                .rev()
-                .min_by_key(|it| (it.left.1 == 0, is_private(it.ip.ip()))),
-            false => own.next(),
+            own.rev()
+                .min_by_key(|it| (it.left.1 == 0, is_private(it.ip.ip())))
+        } else {
+            own.next()
         };
         let source = source.ok_or_else(|| ExitUnavailable::NoAddressOn(name.clone()))?;
         let bound = self.compute_egress_link_routes(link, ipv6);
@@ -178,9 +178,10 @@ impl HostRoutingState {
                 }
             }
         }
-        let everywhere: IpAddr = match ipv6 {
-            true => Ipv6Addr::UNSPECIFIED.into(),
-            false => Ipv4Addr::UNSPECIFIED.into(),
+        let everywhere: IpAddr = if ipv6 {
+            Ipv6Addr::UNSPECIFIED.into()
+        } else {
+            Ipv4Addr::UNSPECIFIED.into()
         };
         routes.push(copy(names::build_ip_network(everywhere, 0), widest));
         Some(EgressLink {

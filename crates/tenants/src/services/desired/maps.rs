@@ -66,12 +66,13 @@ impl FrontendNftMaps {
 
     /// The fields that tell a packet's front.
     pub fn key_fields(self) -> Vec<SetKeyField> {
-        match self.is_keyed_by_port() {
-            true => vec![
+        if self.is_keyed_by_port() {
+            vec![
                 SetKeyField::Protocol,
                 SetKeyField::Port(PacketSide::Destination),
-            ],
-            false => vec![SetKeyField::Address(self.family, PacketSide::Destination)],
+            ]
+        } else {
+            vec![SetKeyField::Address(self.family, PacketSide::Destination)]
         }
     }
 
@@ -156,17 +157,19 @@ impl Frontend {
         let (front, rest) = match &element.key[..] {
             [NftValue::Address(ip), rest @ ..] => (Self::Address(*ip), rest),
             [NftValue::Protocol(number), NftValue::Port(port), rest @ ..] => {
-                let family = match element.set.ends_with('4') {
-                    true => IpFamily::V4,
-                    false => IpFamily::V6,
+                let family = if element.set.ends_with('4') {
+                    IpFamily::V4
+                } else {
+                    IpFamily::V6
                 };
                 let transport = L4Protocol::from_number(*number)?;
-                match element
+                if element
                     .set
                     .starts_with(FrontendKind::FabricPort.map_name_prefix())
                 {
-                    true => (Self::FabricPort(family, transport, *port), rest),
-                    false => (Self::Port(family, transport, *port), rest),
+                    (Self::FabricPort(family, transport, *port), rest)
+                } else {
+                    (Self::Port(family, transport, *port), rest)
                 }
             }
             _ => return None,

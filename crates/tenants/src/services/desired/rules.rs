@@ -69,9 +69,10 @@ fn backend_count_verdict_map() -> NftSet {
 
 /// Only ports are reached from outside: the router lets in whatever is translated.
 fn match_iifname_for_frontend_kind(maps: FrontendNftMaps) -> NftExpr {
-    match maps.is_keyed_by_port() {
-        true => match_ifname(Source, ROUTER_UPLINK_IFNAME),
-        false => match_not_ifname(Source, ROUTER_UPLINK_IFNAME),
+    if maps.is_keyed_by_port() {
+        match_ifname(Source, ROUTER_UPLINK_IFNAME)
+    } else {
+        match_not_ifname(Source, ROUTER_UPLINK_IFNAME)
     }
 }
 
@@ -79,9 +80,10 @@ fn match_iifname_for_frontend_kind(maps: FrontendNftMaps) -> NftExpr {
 fn build_random_dnat_rules(why: &'static str, count: u32) -> impl Iterator<Item = NftRule> {
     FrontendNftMaps::all_kinds_and_families().map(move |maps| {
         let key = [maps.key_fields(), vec![SetKeyField::Random(count)]].concat();
-        let dnat = match maps.is_keyed_by_port() {
-            true => NftExpr::DnatMap(maps.family, maps.backend_address_map().name, key),
-            false => NftExpr::DnatAddressMap(maps.family, maps.backend_address_map().name, key),
+        let dnat = if maps.is_keyed_by_port() {
+            NftExpr::DnatMap(maps.family, maps.backend_address_map().name, key)
+        } else {
+            NftExpr::DnatAddressMap(maps.family, maps.backend_address_map().name, key)
         };
         rule!(why => match_iifname_for_frontend_kind(maps), dnat)
     })

@@ -63,9 +63,10 @@ pub fn resolve_and_validate(
     let _ = ctx.take_warnings();
     warnings.into_iter().for_each(|warning| ctx.warn(warning));
     ctx.interrupt.fail_if_interrupted()?;
-    Ok(match problems.is_empty() {
-        true => Ok(ResolvedTopology(topology)),
-        false => Err(problems),
+    Ok(if problems.is_empty() {
+        Ok(ResolvedTopology(topology))
+    } else {
+        Err(problems)
     })
 }
 

@@ -216,9 +216,10 @@ impl ModelAccessList {
     fn text(&self, entry: fn(&ModelListEntry) -> String) -> String {
         let mut parts = Vec::from_iter(self.entries.iter().map(entry));
         parts.extend(self.watch.then(|| "watch".into()));
-        match parts.is_empty() {
-            true => "none".into(),
-            false => parts.join(", "),
+        if parts.is_empty() {
+            "none".into()
+        } else {
+            parts.join(", ")
         }
     }
 }
@@ -226,9 +227,12 @@ impl ModelAccessList {
 impl ModelAccessLists {
     /// The lists as words of a shell. `option` makes the start of each from `in` or `out`.
     pub fn format_options(&self, option: fn(&str) -> String) -> String {
-        let inbound = |ModelListEntry { ports, peers }: &ModelListEntry| match ports.is_empty() {
-            true => peers.join(" "),
-            false => format!("{} from {}", ports.join(" "), peers.join(" ")),
+        let inbound = |ModelListEntry { ports, peers }: &ModelListEntry| {
+            if ports.is_empty() {
+                peers.join(" ")
+            } else {
+                format!("{} from {}", ports.join(" "), peers.join(" "))
+            }
         };
         let outbound = |ModelListEntry { ports, peers }: &ModelListEntry| match ports.first() {
             Some(ports) if peers[0].contains(':') => format!("[{}]:{ports}", peers[0]),

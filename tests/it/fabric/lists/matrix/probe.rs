@@ -89,9 +89,10 @@ pub fn dial(connection: &MatrixConnection) -> TcpStream {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,
     };
-    let kind = match connection.is_udp {
-        true => SockType::Datagram,
-        false => SockType::Stream,
+    let kind = if connection.is_udp {
+        SockType::Datagram
+    } else {
+        SockType::Stream
     };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(family, kind, flags, None).unwrap();
