@@ -110,7 +110,8 @@ impl AgentCommand {
                     .inspect_err(server::send_startup_error_to_queued_calls)?;
                 let interrupt = Interrupt::install_handlers()?;
                 let state_dir = settings.state_dir.clone();
-                let (is_json, plugin) = (out.is_json(), self.docker_plugin.as_deref());
+                let is_json = out.is_json();
+                let plugin = self.docker_plugin.as_deref();
                 let log =
                     move |event: &AgentEvent| print_event(event, "", &ConsolePrinter::new(is_json));
                 let mode = if self.no_dns {

@@ -326,11 +326,9 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
         AttachChangeKind::Updated => "updated",
         AttachChangeKind::Unchanged => "unchanged",
     };
-    let (target, ifname, link) = (
-        &record.owner.target,
-        &record.owner.ifname,
-        record.link_label(),
-    );
+    let target = &record.owner.target;
+    let ifname = &record.owner.ifname;
+    let link = record.link_label();
     let freed = if outcome.freed.is_empty() {
         String::new()
     } else {

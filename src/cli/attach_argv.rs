@@ -23,7 +23,8 @@ pub fn scan_positional_args(words: &[OsString]) -> Option<OriginalAttachArgv> {
     }
     let options = AttachCommand::augment_args(GlobalOptions::augment_args(Command::new("netpipe")));
     let mut places = Vec::new();
-    let (mut is_value, mut are_all_places) = (false, false);
+    let mut is_value = false;
+    let mut are_all_places = false;
     for (at, word) in words.iter().enumerate().skip(1) {
         if std::mem::take(&mut is_value) {
             continue;

@@ -37,7 +37,8 @@ impl RunCommand for BatchAttachCommand {
         let bar = out.progress_bar(requests.len(), "attaching");
         let outcomes = batch::attach_all(ctx, &requests, |done| bar.set_position(done as u64));
         bar.finish_and_clear();
-        let (mut errors, mut done) = (Vec::new(), Vec::new());
+        let mut errors = Vec::new();
+        let mut done = Vec::new();
         for ((number, _), outcome) in lines.iter().zip(outcomes) {
             match outcome {
                 Ok(outcome) => done.push(outcome),

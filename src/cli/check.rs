@@ -255,11 +255,9 @@ impl CheckDriftCommand {
             !one.diff.lines.is_empty() && !matches!(one.repair, Some(Ok(())))
         };
         let wrong = || found.iter().filter(is_wrong);
-        let (count, total, what) = (
-            wrong().count(),
-            found.len(),
-            format_checked_object_kinds(found),
-        );
+        let count = wrong().count();
+        let total = found.len();
+        let what = format_checked_object_kinds(found);
         if count == 0 {
             return Ok(());
         }

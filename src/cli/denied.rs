@@ -56,10 +56,8 @@ impl RunCommand for DeniedTrafficCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let target = self.target.map(TargetArg::into_target_as_container);
-        let (survey, target) = (
-            CollectedDenyLogs::collect_from_all_hosts(ctx)?,
-            target.as_ref(),
-        );
+        let survey = CollectedDenyLogs::collect_from_all_hosts(ctx)?;
+        let target = target.as_ref();
         let rows = survey.build_denied_rows(target);
         // Without the store, the containers of other hosts are not known.
         if let Some(target) = target.filter(|_| rows.is_empty() && !ctx.records.is_offline()) {
@@ -91,7 +89,8 @@ impl RunCommand for DeniedTrafficCommand {
 
 fn format_nothing_denied(survey: &CollectedDenyLogs, target: Option<&Target>) -> String {
     let of = target.map(|target| format!(" from or to {target}"));
-    let (of, hours) = (of.unwrap_or_default(), DENY_LOG_TIMEOUT.as_secs() / 3600);
+    let of = of.unwrap_or_default();
+    let hours = DENY_LOG_TIMEOUT.as_secs() / 3600;
     if !survey.gaps.is_empty() {
         format!("nothing{of} was denied on the hosts that have answered")
     } else if survey.has_access_lists(target) {

@@ -156,11 +156,10 @@ impl DetachCommand {
         let views: Vec<AttachmentView<'_>> = outcome.removed.iter().map(Into::into).collect();
         out.print_json(&serde_json::json!({ "removed": views }));
         for record in &outcome.removed {
-            let (target, ifname) = (&record.owner.target, &record.owner.ifname);
-            let (link, freed) = (
-                record.link_label(),
-                comma_list_or_dash(record.all_addresses()),
-            );
+            let target = &record.owner.target;
+            let ifname = &record.owner.ifname;
+            let link = record.link_label();
+            let freed = comma_list_or_dash(record.all_addresses());
             let line = format!("detached: {target} {ifname} from {link}, freed {freed}");
             out.print_line(&line);
         }

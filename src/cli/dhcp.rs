@@ -131,7 +131,8 @@ fn print_renew_or_release_result(
     out: &ConsolePrinter,
 ) -> Result<()> {
     let record = record?;
-    let (target, ifname) = (&record.owner.target, &record.owner.ifname);
+    let target = &record.owner.target;
+    let ifname = &record.owner.ifname;
     let addresses = comma_list_or_dash(record.leasing.addresses());
     let line = format!("{verb}: {target} {ifname} with {addresses}");
     out.print_json_or_line(&AttachmentView::from(&record), &line);
@@ -144,7 +145,8 @@ pub fn run_or_spawn_lease_renewer(
     owner: &AttachmentId,
     manner: RenewerProcessMode,
 ) -> Result<()> {
-    let (target, ifname) = (&owner.target, &owner.ifname);
+    let target = &owner.target;
+    let ifname = &owner.ifname;
     if manner == RenewerProcessMode::Background {
         let pid = renewer_process::start_in_background(ctx, owner)?;
         let shown = json!({ "target": target.to_string(), "ifname": ifname, "holder": pid });
@@ -176,10 +178,12 @@ fn format_time_left(seconds: u32, out: &ConsolePrinter) -> String {
 fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) -> Result<()> {
     let records = dhcp::list_leased_attachments(ctx, target)?;
     let at = unix_now_secs();
-    let (mut rows, mut lines) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut lines = Vec::new();
     for record in &records {
         let holder = renewer_process::find_renewer_or_agent_pid(ctx, record);
-        let (target, ifname) = (record.owner.target.to_string(), &record.owner.ifname);
+        let target = record.owner.target.to_string();
+        let ifname = &record.owner.ifname;
         let line = |kind: LeaseKind, lease: Option<&AddressLease>| {
             let left = lease.map(|lease| format_time_left(lease.remaining_secs(at), out));
             vec![

@@ -194,7 +194,9 @@ impl DirectRouteAddArgs {
         }
         let (made, record) = direct_route::add_route_to_host_subnet(ctx, &request)?;
         sync_nat_with_host_routing(ctx);
-        let (subnet, via, dev) = (record.subnet, record.via, &record.dev);
+        let subnet = record.subnet;
+        let via = record.via;
+        let dev = &record.dev;
         let what = format!("direct route {subnet} via {via} dev {dev}");
         out.print_change("made", made, json!(DirectRouteView::from(&record)), &what);
         Ok(())

@@ -46,10 +46,8 @@ pub struct DrainArgs {
 impl DrainArgs {
     pub fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let host = self.name.as_deref().unwrap_or(&ctx.host);
-        let (name, undo) = (
-            escape_and_truncate(host),
-            format!("netpipe host drain {} --undo", escape_and_truncate(host)),
-        );
+        let name = escape_and_truncate(host);
+        let undo = format!("netpipe host drain {} --undo", escape_and_truncate(host));
         let timeout = self
             .timeout
             .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
@@ -92,7 +90,8 @@ impl DrainArgs {
             "the host stays drained; repeat the command to wait again, or end the drain: {undo}"
         );
         let left = wait.wait_until_drained(ctx, host, &impact.awaited);
-        let (mut left, mut closed) = (left.map_err(|error| error.with_hint(&stays))?, 0);
+        let mut left = left.map_err(|error| error.with_hint(&stays))?;
+        let mut closed = 0;
         require_still_drained(ctx, host)?;
         if self.close && left.count() != Some(0) {
             let done = close_connections_on_drained_host(ctx, host, &impact.awaited);
@@ -104,7 +103,8 @@ impl DrainArgs {
         view["closed"] = closed.into();
         out.print_json(&view);
         if left.count() != Some(0) {
-            let (seconds, open) = (wait.timeout.as_secs(), left.describe());
+            let seconds = wait.timeout.as_secs();
+            let open = left.describe();
             let text =
                 format!("cannot finish the drain of host `{name}` within {seconds} s: {open}");
             let remedy = if self.close {

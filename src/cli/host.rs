@@ -116,7 +116,8 @@ fn remove_host_and_its_records(
     force: bool,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    let (mut node, mut removed) = (None, RemovedHosts::default());
+    let mut node = None;
+    let mut removed = RemovedHosts::default();
     if ctx.membership.is_some() {
         node = FabricHosts::read(ctx.records.kv()?)?.0.remove(host);
         removed = RemovedHosts::read(ctx.records.kv()?)?;
@@ -229,7 +230,8 @@ fn print_removal_report(
     } else {
         ("removed", "freed")
     };
-    let (mut records, mut addresses) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut addresses = Vec::new();
     for (kind, name) in &estate.records {
         out.print_line(&format!(
             "{removed} from {kind}: {}",
@@ -269,10 +271,8 @@ fn print_tunnel_peer_del_commands(
 
 fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     let all = host_list::list_with_agents(ctx)?;
-    let (drained, unreachable) = (
-        drain::list_drained_hosts(ctx)?,
-        unreachable_hosts::read_from_state_file(&ctx.state_dir),
-    );
+    let drained = drain::list_drained_hosts(ctx)?;
+    let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
     let view = all.iter().map(|(host, agent)| {
         let agent = agent.as_ref();
         json!({

@@ -162,10 +162,8 @@ pub(super) fn print_address_table(all: &[RegisteredAddressView<'_>], out: &Conso
         )
     };
     let spare = all.iter().filter_map(|view| view.note).all(is_spare);
-    let (head, spare) = (
-        split_column_names("NETWORK ADDRESS OWNER NOTE"),
-        spare.then_some("NOTE"),
-    );
+    let head = split_column_names("NETWORK ADDRESS OWNER NOTE");
+    let spare = spare.then_some("NOTE");
     out.print_table_to_fit(&head, spare.as_slice(), all.iter().map(format_table_row));
 }
 
@@ -201,7 +199,8 @@ fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
 }
 
 fn format_table_row(view: &RegisteredAddressView<'_>) -> Vec<String> {
-    let (network, ip) = (view.network.to_string(), view.address.to_string());
+    let network = view.network.to_string();
+    let ip = view.address.to_string();
     let note = match view.note.map(ReservationNote::from) {
         Some(ReservationNote::Docker(_, holder)) if holder.name.is_empty() => {
             "a container of Docker".to_owned()

@@ -179,7 +179,8 @@ fn render_clap_section(command: &Command, part: RenderSectionFn) -> Result<Strin
 
 /// The usage, description, options and examples of a command.
 fn render_page_body(command: &Command) -> Result<String> {
-    let (usage, mut page) = (command.clone().render_usage().to_string(), String::new());
+    let usage = command.clone().render_usage().to_string();
+    let mut page = String::new();
     append_section_heading(&mut page, "SYNOPSIS");
     let usage = usage.trim_start_matches("Usage: ");
     let _ = writeln!(page, ".B {}", escape_roff(usage));

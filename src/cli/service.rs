@@ -98,7 +98,8 @@ const TABLE_HEADER: &str = "SERVICE ADDRESS TENANT BACKEND HOST STATE CONNECTION
 fn format_table_rows(all: &[ServiceView], out: &ConsolePrinter) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for service in all {
-        let (name, tenant) = (service.name.to_string(), service.tenant.to_string());
+        let name = service.name.to_string();
+        let tenant = service.tenant.to_string();
         let start = [name, comma_list_or_dash(&service.addresses), tenant];
         let mut ends = Vec::from_iter(
             service
@@ -146,7 +147,9 @@ fn print_backends_and_port_conflicts(all: &[ServiceView], out: &ConsolePrinter) 
 
 fn format_port_conflicts(service: &ServiceView) -> impl Iterator<Item = String> {
     service.conflicts.iter().map(|one| {
-        let (port, protocol, host) = (one.port, one.protocol, escape_and_truncate(&one.host));
+        let port = one.port;
+        let protocol = one.protocol;
+        let host = escape_and_truncate(&one.host);
         format!(
             "port {port}/{protocol} is taken on host `{host}` by {}",
             one.holder

@@ -97,10 +97,8 @@ impl SetupCommand {
         if self.all {
             return self.uninstall(global, out);
         }
-        let (places, interrupt) = (
-            SetupPaths::under_root(&self.root),
-            Interrupt::install_handlers()?,
-        );
+        let places = SetupPaths::under_root(&self.root);
+        let interrupt = Interrupt::install_handlers()?;
         let manages = places.is_host && !self.no_start && !self.dry_run;
         let mut _suspended = None;
         let plan = if self.undo {
@@ -216,9 +214,10 @@ impl SetupCommand {
 
     /// `--undo --all`
     fn uninstall(&self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        let (places, warn) = (SetupPaths::under_root(&self.root), |text: &str| {
+        let places = SetupPaths::under_root(&self.root);
+        let warn = |text: &str| {
             out.print_warning(text);
-        });
+        };
         let uninstall = Uninstaller::new(global, places.clone())?;
         let mut all = uninstall.describe_removals(&warn)?;
         if !sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &places, true, out)

@@ -190,7 +190,8 @@ fn print_host_link_fields(record: &AttachmentRecord, field: &dyn Fn(&str, String
     if let Some(home) = &record.home {
         let was = if home.up { "up" } else { "down" };
         let held = comma_list_or_dash(home.addresses.iter().map(|held| held.ip));
-        let (link, mac) = (&record.link, &home.mac);
+        let link = &record.link;
+        let mac = &home.mac;
         field("at home", format!("{link} {mac} {was} {held}"));
     }
     field("vlan", comma_list_or_dash(&record.vlan));

@@ -156,10 +156,8 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
         ),
     );
     for disk in &host.disks {
-        let (free, all) = (
-            format_bytes(disk.available_bytes),
-            format_bytes(disk.total_bytes),
-        );
+        let free = format_bytes(disk.available_bytes);
+        let all = format_bytes(disk.total_bytes);
         out.print_field("disk", format!("{} {free} of {all} free", disk.mount));
     }
     let rows = host.interfaces.iter().map(|interface| {

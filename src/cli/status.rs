@@ -164,7 +164,9 @@ fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static st
     let mut services = Vec::from_iter(&summary.services);
     services.sort_by_key(|it| it.healthy == it.backends);
     let services = services.iter().map(|it| {
-        let (name, tenant, healthy) = (&it.name, &it.tenant, it.healthy);
+        let name = &it.name;
+        let tenant = &it.tenant;
+        let healthy = it.healthy;
         format!("{name} in {tenant} ({healthy} of {} healthy)", it.backends)
     });
     all.push(("services", format_truncated_list(services)));

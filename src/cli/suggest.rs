@@ -102,7 +102,8 @@ fn diagnose_attach_args(typed: &OriginalAttachArgv) -> Option<(String, String)> 
 fn diagnose_missing_equals(typed: &OriginalAttachArgv) -> Option<(String, String)> {
     let mut places = typed.places.iter().filter(|at| **at > 0);
     places.find_map(|at| {
-        let (option, value) = (typed.words[at - 1].as_str(), typed.words[*at].as_str());
+        let option = typed.words[at - 1].as_str();
+        let value = typed.words[*at].as_str();
         let is_value = match option {
             "--hold" => ["background", "foreground"].contains(&value),
             "--wait" => netpipe_spec::parse_duration_as_seconds(value).is_some(),

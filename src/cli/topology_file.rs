@@ -78,7 +78,8 @@ impl TopologyApplyArgs {
     }
 
     fn report_problems(&self, problems: FileProblems, out: &ConsolePrinter) -> Error {
-        let (shown, count) = (self.file_display_name(), problems.count());
+        let shown = self.file_display_name();
+        let count = problems.count();
         let mut errors = problems
             .into_sorted()
             .into_iter()

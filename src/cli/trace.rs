@@ -138,7 +138,8 @@ impl RunCommand for TracePathCommand {
             ));
         }
         if all.len() > 1 {
-            let (reached, total) = (all.iter().filter(|one| one.reached).count(), all.len());
+            let reached = all.iter().filter(|one| one.reached).count();
+            let total = all.len();
             out.print_line(&format!("reached: {reached} of {total} addresses"));
         }
         if !found.reached {

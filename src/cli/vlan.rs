@@ -159,7 +159,9 @@ fn change_port_vlans(
         return out.print_dry_run_commands(vlan::change_port_vlans(ctx, way, wanted, true));
     }
     let changed = !vlan::change_port_vlans(ctx, way, wanted, false)?.is_empty();
-    let (bridge, port, vlans) = (&wanted.bridge, &wanted.port, &wanted.vlans);
+    let bridge = &wanted.bridge;
+    let port = &wanted.port;
+    let vlans = &wanted.vlans;
     let verb = match (way, changed) {
         (_, false) => "unchanged",
         (VlanOp::Add, true) => "added",

@@ -49,7 +49,8 @@ impl DnsLaunchConfig {
                 .map(|it| it.as_str().map_or_else(|| it.to_string(), Into::into));
             Some(format!("--{key}={}", all.collect::<Vec<_>>().join(",")))
         };
-        let (engine, ovs_db) = (None, None);
+        let engine = None;
+        let ovs_db = None;
         let words = Vec::from_iter(options.name_value_pairs().into_iter().filter_map(word));
         let has_unit = SetupPaths::under_root("/".as_ref())
             .effective_unit_file(units::DNS_UNIT)
@@ -89,7 +90,9 @@ pub(crate) fn start_or_stop_server(
     settings: &ResolvedHostOptions,
     interrupt: Interrupt,
 ) -> mpsc::Receiver<()> {
-    let (options, settings, (done, is_done)) = (options.clone(), settings.clone(), mpsc::channel());
+    let options = options.clone();
+    let settings = settings.clone();
+    let (done, is_done) = mpsc::channel();
     thread::spawn(move || {
         let _done = done;
         let DnsServerMode::On(json_log) = mode else {

@@ -28,7 +28,8 @@ pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent)
 
 /// Does the same for the stopped containers, whose names the server keeps only while they are claimed again.
 pub fn claim_stopped_compose_services(state_dir: &Path, socket: &Path) {
-    let (state_dir, engine) = (state_dir.to_owned(), socket.display().to_string());
+    let state_dir = state_dir.to_owned();
+    let engine = socket.display().to_string();
     std::thread::spawn(move || {
         let only = [("label", &[COMPOSE_SERVICE_LABEL][..])];
         let all = EngineClient::from_url(Some(&engine))

@@ -55,11 +55,10 @@ pub fn run_agent(
         .build_context(StoreAccessMode::Read, Interrupt::default())?
         .require_supported_kernel()?;
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
-    let (inbox, reporter) = (
-        Arc::new(WorkInbox::new(queue)),
-        Arc::new(AgentReporter::new(log)),
-    );
-    let (retries, warnings) = (inbox.clone(), reporter.clone());
+    let inbox = Arc::new(WorkInbox::new(queue));
+    let reporter = Arc::new(AgentReporter::new(log));
+    let retries = inbox.clone();
+    let warnings = reporter.clone();
     let _ports =
         netpipe_tenants::ports::reservation_sockets::PortReservationGuard::enable_for_process();
     let plugin = server::start_plugin_server_thread(
@@ -99,7 +98,8 @@ pub fn run_agent(
     let engines = engine_socket::sockets_to_watch(engine)?;
     let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
     let _socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
-    let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
+    let to_inbox = inbox.clone();
+    let to_reporter = reporter.clone();
     event_sources::store::start_queueing_work_on_changes(
         &cache,
         ctx.host,
@@ -147,8 +147,10 @@ pub fn run_agent(
 fn start_engine_watchers(work: &Arc<AgentSharedResources>) -> Result<()> {
     let follower = container_health::start_tracker(work.clone())?;
     for socket in &work.engines {
-        let (docker, follower) = (work.docker.clone(), follower.clone());
-        let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());
+        let docker = work.docker.clone();
+        let follower = follower.clone();
+        let inbox = work.inbox.clone();
+        let reporter = work.reporter.clone();
         let state_dir = work.settings.state_dir.clone();
         event_sources::engine::spawn_watcher(
             socket.clone(),

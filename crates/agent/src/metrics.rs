@@ -85,9 +85,12 @@ async fn serve_http_connections(
             continue;
         };
         let place = connections.acquire(from.ip()).await;
-        let (settings, files, turns) = (settings.clone(), Arc::clone(&files), Arc::clone(&turns));
+        let settings = settings.clone();
+        let files = Arc::clone(&files);
+        let turns = Arc::clone(&turns);
         let service = service_fn(move |request| {
-            let (files, turns) = (Arc::clone(&files), Arc::clone(&turns));
+            let files = Arc::clone(&files);
+            let turns = Arc::clone(&turns);
             handle_http_request(request, settings.clone(), files, turns, cadvisor)
         });
         tokio::spawn(async move {

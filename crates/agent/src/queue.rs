@@ -196,10 +196,8 @@ impl QueueEntry {
         self.repairs
             .take_if(|one| now >= one.last + REPAIR_HISTORY_EXPIRY);
         let repairs = self.repairs.as_ref().filter(|one| one.contested > 0)?;
-        let (end, differences) = (
-            repairs.last + REPAIR_HISTORY_EXPIRY,
-            repairs.differences.clone(),
-        );
+        let end = repairs.last + REPAIR_HISTORY_EXPIRY;
+        let differences = repairs.differences.clone();
         self.schedule(end, WorkPriority::Background);
         Some(WorkHealthChange::Contested(differences))
     }
@@ -220,7 +218,8 @@ pub enum NextWork<K> {
 
 impl<K: RankedWorkKey> WorkQueue<K> {
     pub fn new() -> Self {
-        let (entries, slow_end) = (BTreeMap::new(), None);
+        let entries = BTreeMap::new();
+        let slow_end = None;
         Self { entries, slow_end }
     }
 
@@ -260,7 +259,8 @@ impl<K: RankedWorkKey> WorkQueue<K> {
             .clone()
             .filter(|at| now < *at + SLOW_RUN_THRESHOLD)
             .count();
-        let (running, in_turn) = (starts.count(), self.lowest_active_rank(now));
+        let running = starts.count();
+        let in_turn = self.lowest_active_rank(now);
         let idle = self.entries.iter().filter(|(_, one)| one.started.is_none());
         let waiting = idle.filter_map(|(key, entry)| Some((key, entry.due?)));
         let crowded = self

@@ -70,7 +70,8 @@ pub struct AgentReporter {
 
 impl AgentReporter {
     pub fn new(log: impl Fn(&AgentEvent) + Send + Sync + 'static) -> Self {
-        let (log, state) = (Box::new(log), Mutex::default());
+        let log = Box::new(log);
+        let state = Mutex::default();
         Self { log, state }
     }
 
@@ -142,7 +143,8 @@ impl AgentReporter {
         let listener = UnixListener::bind(&path).or_file_error("listen at", &path)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
             .or_file_error("listen at", &path)?;
-        let (this, state_dir) = (Arc::clone(self), state_dir.to_owned());
+        let this = Arc::clone(self);
+        let state_dir = state_dir.to_owned();
         let mut status = AgentStatus {
             pid: std::process::id(),
             since: unix_now_secs(),

@@ -421,7 +421,8 @@ pub fn detach_containers_gone_from_engine(
         let (Some(own), Some(sandbox)) = (&record.engine_network, &record.sandbox) else {
             continue;
         };
-        let (target, ifname) = (&record.owner.target, &record.owner.ifname);
+        let target = &record.owner.target;
+        let ifname = &record.owner.ifname;
         if own.name != *network || is_valid(own, ifname) {
             continue;
         }

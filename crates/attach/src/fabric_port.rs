@@ -211,7 +211,8 @@ mod tests {
             ("80:80 a/api", "80:80 a/web", false),
             ("80:80 -", "80:80 -", false),
         ] {
-            let (left, right) = (side(one), side(other));
+            let left = side(one);
+            let right = side(other);
             let found = may_share_host_port(&left.0, left.1.as_ref(), &right.0, right.1.as_ref());
             assert_eq!(found, shares, "{one} and {other}");
         }

@@ -319,7 +319,8 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
     if ports.is_empty() {
         return Ok(());
     }
-    let (target, registry) = (ctx.recorded_target_name(&request.target)?, ctx.registry()?);
+    let target = ctx.recorded_target_name(&request.target)?;
+    let registry = ctx.registry()?;
     let network = request.network.as_ref().map(|name| registry.network(name));
     let tenant = network.transpose()?.flatten().and_then(|spec| spec.tenant);
     let own = registry.attachments_of_target(&target)?;
@@ -400,7 +401,8 @@ impl HostPortAllocator {
                 return Ok(mapping);
             }
         }
-        let (first, last) = (AUTO_PORT_RANGE.start(), AUTO_PORT_RANGE.end());
+        let first = AUTO_PORT_RANGE.start();
+        let last = AUTO_PORT_RANGE.end();
         Err(Error::conflict(format!(
             "the host has no port left for port {}: netpipe chooses at most the ports {first} to {last}",
             wanted.port

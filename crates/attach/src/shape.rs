@@ -100,7 +100,8 @@ pub fn set_or_clear_shaping(
         // Keep the same end, even if the record has changed by the time it is locked.
         let locked = target_state::query_and_lock_attachment(ctx, &seen.record)?;
         let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
-        let (record, _locks) = (locked.record, locked.locks);
+        let record = locked.record;
+        let _locks = locked.locks;
         let place = locked
             .target_state
             .into_resolved_or_error(&record.owner.target)?;
@@ -220,10 +221,8 @@ fn write_record_and_set_qdiscs(
 
 /// The interface of a target that has one attachment.
 pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<IfName> {
-    let (found, name) = (
-        check::load_attachments_to_check(ctx, Some(target))?,
-        ctx.recorded_target_name(target)?,
-    );
+    let found = check::load_attachments_to_check(ctx, Some(target))?;
+    let name = ctx.recorded_target_name(target)?;
     let ends = found.records.into_iter();
     let ends = ends
         .flat_map(|record| [record.peer_view(), Some(record)])

@@ -151,7 +151,9 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
 fn keep_links_without_record(ctx: &Context, mut all: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
     let found = ctx.registry()?.attachments()?;
     let unreadable: HashSet<_> = found.broken.into_iter().filter_map(|it| it.owner).collect();
-    let (mut marks, mut names, mut macs) = (HashSet::new(), HashSet::new(), HashSet::new());
+    let mut marks = HashSet::new();
+    let mut names = HashSet::new();
+    let mut macs = HashSet::new();
     for record in found.records {
         let others = [record.peer_view(), record.replaces.as_deref().cloned()];
         for one in others.into_iter().flatten().chain([record]) {
@@ -210,7 +212,9 @@ pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<boo
     let Some(link) = links::find(&mut host, &name)?.filter(|_| is_endpoint) else {
         return Ok(false);
     };
-    let (side, mac, mark) = (NetnsSide::Host, link.mac, link.alias);
+    let side = NetnsSide::Host;
+    let mac = link.mac;
+    let mark = link.alias;
     let step = Step::DelLink {
         side,
         name,
@@ -492,10 +496,8 @@ fn infer_network(
     plug: &DetectedAttachPoint,
     all: &[IpNetwork],
 ) -> Result<NetworkName> {
-    let (registry, mut found) = (
-        ctx.registry()?,
-        NetworkName::default_for_link(&plug.link, plug.vlan),
-    );
+    let registry = ctx.registry()?;
+    let mut found = NetworkName::default_for_link(&plug.link, plug.vlan);
     let Some(ip) = all.first().map(IpNetwork::ip) else {
         return Ok(found);
     };

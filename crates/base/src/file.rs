@@ -65,7 +65,8 @@ impl AtomicFile {
         if path.metadata().is_ok_and(|it| !it.is_file()) {
             return Err(io::Error::other("it is no regular file"));
         }
-        let (name, mut options) = (path.file_name().unwrap_or_default(), private_open_options());
+        let name = path.file_name().unwrap_or_default();
+        let mut options = private_open_options();
         if mode == FileMode::Public {
             options.mode(0o644);
         }

@@ -118,10 +118,8 @@ where
         mut line: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let (level, target) = (
-            *event.metadata().level(),
-            module_to_log_target(event.metadata().target()),
-        );
+        let level = *event.metadata().level();
+        let target = module_to_log_target(event.metadata().target());
         let colour = match level {
             Level::ERROR => AnsiColor::Red,
             Level::WARN => AnsiColor::Yellow,

@@ -105,10 +105,8 @@ pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: Stri
 /// The length of the toned word that a text starts with.
 fn leading_coloured_word_len(text: &str) -> Option<usize> {
     StatusColour::ALL.into_iter().find_map(|tone| {
-        let (on, off) = (
-            tone.ansi_style().to_string(),
-            format!("{:#}", tone.ansi_style()),
-        );
+        let on = tone.ansi_style().to_string();
+        let off = format!("{:#}", tone.ansi_style());
         let word = text.strip_prefix(&on)?;
         let end = word.find(char::is_control)?;
         let closed = word.get(end..)?.starts_with(&off);
@@ -362,7 +360,8 @@ impl ConsolePrinter {
     /// Like [`Self::print_table_to_fit`], but a pipe gets 80 columns too: without the `spare` columns, and without the
     /// ends of the longest cells. The first column stays whole, for `grep`.
     pub fn print_truncated_table(&self, head: &str, spare: &str, rows: Vec<Vec<String>>) {
-        let (head, spare) = (split_column_names(head), split_column_names(spare));
+        let head = split_column_names(head);
+        let spare = split_column_names(spare);
         if terminal_width().is_some() {
             return self.print_table_to_fit(&head, &spare, rows);
         }

@@ -96,14 +96,10 @@ impl Container {
 
 impl From<ContainerInspectResponse> for Container {
     fn from(found: ContainerInspectResponse) -> Self {
-        let (ports, check) = (
-            ports::list_port_bindings(&found),
-            healthcheck_status(&found),
-        );
-        let (id, state) = (
-            found.id.unwrap_or_default(),
-            found.state.unwrap_or_default(),
-        );
+        let ports = ports::list_port_bindings(&found);
+        let check = healthcheck_status(&found);
+        let id = found.id.unwrap_or_default();
+        let state = found.state.unwrap_or_default();
         let runs = state.running == Some(true) && state.restarting != Some(true);
         let pid = state.pid.filter(|_| runs).unwrap_or_default();
         let config = found.config.unwrap_or_default();

@@ -18,7 +18,8 @@ use netpipe_sys::signal::Interrupt;
 pub(super) fn inspect_to_discovery_description(
     found: &ContainerInspectResponse,
 ) -> ContainerDescription {
-    let (config, state) = (found.config.as_ref(), found.state.as_ref());
+    let config = found.config.as_ref();
+    let state = found.state.as_ref();
     let seconds = |text: Option<&String>| {
         let time = text.and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
         time.map_or(0, |time| time.unix_timestamp().max(0))

@@ -192,10 +192,8 @@ impl EngineClient {
         match &mut self.client {
             Some(client) => Ok(client),
             none => {
-                let (runtime, api) = (
-                    watch::new_current_thread_runtime()?,
-                    EngineApiClient::new(&self.socket),
-                );
+                let runtime = watch::new_current_thread_runtime()?;
+                let api = EngineApiClient::new(&self.socket);
                 Ok(none.insert(BlockingApiClient { runtime, api }))
             }
         }

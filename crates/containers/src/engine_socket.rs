@@ -40,7 +40,8 @@ pub(super) fn socket_path_on_host(socket: &Path) -> PathBuf {
 
 /// Whether two paths, each of this process or of a record, lead to one engine.
 pub fn is_same_socket(one: impl AsRef<Path>, other: impl AsRef<Path>) -> bool {
-    let (one, other) = (one.as_ref(), other.as_ref());
+    let one = one.as_ref();
+    let other = other.as_ref();
     if one == other {
         return true;
     }

@@ -221,7 +221,8 @@ fn may_concern_container(message: EventMessage, name: &str) -> bool {
 
 impl EngineEvent {
     fn from_message(message: EventMessage) -> Option<Self> {
-        let (action, actor) = (message.action?, message.actor?);
+        let action = message.action?;
+        let actor = message.actor?;
         let mut attributes = actor.attributes.unwrap_or_default();
         if message.typ == Some(EventMessageTypeEnum::NETWORK) {
             if action == "destroy" {

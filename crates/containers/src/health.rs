@@ -170,7 +170,8 @@ async fn query_signals_since_start(
         until: UNIX_EPOCH.elapsed().ok().map(format_unix_timestamp),
         filters: build_query_filter_map(&[("container", &[id]), ("event", &events)]),
     };
-    let (mut messages, mut signals) = (api.stream_events(options).await?, SentSignals::default());
+    let mut messages = api.stream_events(options).await?;
+    let mut signals = SentSignals::default();
     while let Some(message) = messages.next().await.transpose()? {
         let actor = message.actor.unwrap_or_default();
         let number = || actor.attributes.as_ref()?.get("signal")?.parse().ok();
@@ -191,7 +192,8 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Result<ContainerHealthAndSignals> {
         let (found, signals, is_podmans) = self.run_request(id, interrupt, async |api| {
-            let (found, is_podmans) = (api.inspect_container(id).await?, api.is_podman().await?);
+            let found = api.inspect_container(id).await?;
+            let is_podmans = api.is_podman().await?;
             let signals = if is_podmans {
                 SentSignals::empty_since_start()
             } else {

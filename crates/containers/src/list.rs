@@ -207,7 +207,8 @@ mod tests {
             {"PrivatePort":443,"Type":"tcp"},
             {"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},
             {"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]}"#;
-        let (summary, state) = (serde_json::from_str(text).unwrap(), "running".into());
+        let summary = serde_json::from_str(text).unwrap();
+        let state = "running".into();
         let shown =
             ListedContainer::from_list_entry(super::ContainerListEntry { summary, state }).unwrap();
         assert_eq!(shown.name, "web");

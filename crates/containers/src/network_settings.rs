@@ -87,7 +87,8 @@ pub(super) fn parse_dns_server_addresses(all: Option<Vec<String>>) -> Vec<IpAddr
 pub(super) fn parse_endpoints_and_addresses(
     networks: Option<HashMap<String, EndpointSettings>>,
 ) -> (Vec<ContainerEndpoint>, Vec<IpAddr>) {
-    let (mut endpoints, mut addresses) = (Vec::new(), Vec::new());
+    let mut endpoints = Vec::new();
+    let mut addresses = Vec::new();
     for (network, link) in BTreeMap::from_iter(networks.unwrap_or_default()) {
         let aliases = link.aliases.unwrap_or_default();
         endpoints.extend(

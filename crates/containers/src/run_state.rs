@@ -62,8 +62,10 @@ fn classify_run_state(
     is_stopped: Option<bool>,
     now: OffsetDateTime,
 ) -> ContainerRunState {
-    let (own, state) = (Container::from(found.clone()), found.state.clone());
-    let (state, options) = (state.unwrap_or_default(), found.host_config.as_ref());
+    let own = Container::from(found.clone());
+    let state = found.state.clone();
+    let state = state.unwrap_or_default();
+    let options = found.host_config.as_ref();
     let policy = options.and_then(|it| it.restart_policy.as_ref()?.name);
     let started = OffsetDateTime::parse(&state.started_at.unwrap_or_default(), &Rfc3339);
     let started = started.ok().filter(|it| it.year() > 1);

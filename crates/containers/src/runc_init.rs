@@ -56,7 +56,8 @@ pub fn list_starting_container_ids() -> Vec<String> {
 /// before it queues for an address (`Sandbox.SetKey` in moby's libnetwork).
 fn connect_timestamp_from_hosts_mtime(root: &Path) -> Option<SystemTime> {
     let written = |name| fs::symlink_metadata(root.join(name)).ok()?.modified().ok();
-    let (hosts, made) = (written("etc/hosts")?, written("dev")?);
+    let hosts = written("etc/hosts")?;
+    let made = written("dev")?;
     (hosts >= made).then_some(hosts)
 }
 

@@ -79,7 +79,8 @@ pub fn replace_active_warnings(
     work: &str,
     found: impl IntoIterator<Item = UnrepairedProblemReport>,
 ) -> Option<String> {
-    let (mut all, mut new) = (lock_ignoring_poison(&ACTIVE_WARNINGS), Vec::new());
+    let mut all = lock_ignoring_poison(&ACTIVE_WARNINGS);
+    let mut new = Vec::new();
     let before = all.remove(work).unwrap_or_default();
     for mut one in found {
         match before.iter().find(|it| it.name == one.name) {

@@ -180,7 +180,8 @@ impl Context {
         &self,
         mut work: impl FnMut(&Self) -> Result<T>,
     ) -> Result<T> {
-        let (mut outcome, mut again) = (work(self), self.clone());
+        let mut outcome = work(self);
+        let mut again = self.clone();
         let waits = self.records.purpose() == StoreAccessMode::RESTORE;
         let is_back = || {
             waits

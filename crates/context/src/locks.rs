@@ -118,7 +118,8 @@ impl Context {
             let locks: Vec<FileLock> = wanted.values().map(take).collect::<Result<_>>()?;
             // Verify the guess: a VLAN may have any name, and may have come or gone during the
             // wait.
-            let (mut now, mut links) = (BTreeMap::new(), HostLinksByName::new());
+            let mut now = BTreeMap::new();
+            let mut links = HostLinksByName::new();
             for &name in names {
                 let (root, link) = find_vlan_base_link(netlink, name)?;
                 now.insert(lock::hash_name_to_lock_bucket(&root), root);

@@ -97,7 +97,8 @@ impl RequestOrigin {
         else {
             return Ok(());
         };
-        let (target, ifname) = (&record.owner.target, &record.owner.ifname);
+        let target = &record.owner.target;
+        let ifname = &record.owner.ifname;
         Err(Error::conflict(format!(
             "`{ifname}` of `{target}` is in the {}, whose engine manages it",
             escape_and_truncate(&network.name.to_string())

@@ -78,7 +78,8 @@ impl HostGlobalOptions {
         let mut its =
             membership.shared_store_config(&settings.state_dir, FabricFileName::Certificate)?;
         if membership.etcd.is_none() {
-            let (state_dir, first) = (settings.state_dir.clone(), membership.clone());
+            let state_dir = settings.state_dir.clone();
+            let first = membership.clone();
             its.access.directory =
                 Some(Arc::new(ManagerUrlsFromMembershipFile { state_dir, first }));
         }
@@ -135,7 +136,8 @@ impl ResolvedHostOptions {
         let ctx = self.build_context(StoreAccessMode::Read, Interrupt::default())?;
         ctx.records.check_embedded_store_allowed()?;
         let host = ctx.host;
-        let (state_dir, mark) = (self.state_dir.clone(), keys::host_last_write_key(&host));
+        let state_dir = self.state_dir.clone();
+        let mark = keys::host_last_write_key(&host);
         let location = match &self.remote {
             Some(remote) => remote.to_store_location(mark),
             None => StoreLocation::Host { state_dir, mark },

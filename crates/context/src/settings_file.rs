@@ -91,7 +91,8 @@ impl SettingsFile {
             .map(|(_, words)| words)
             .unwrap_or_default();
         for pair in words.chunks_exact(2) {
-            let (key, value) = (pair[0].trim_start_matches('-'), pair[1].as_str());
+            let key = pair[0].trim_start_matches('-');
+            let value = pair[1].as_str();
             let is_default = key == "engine" && engine_socket::is_default_socket_url(value);
             // A container may have the host's state directory at the default path.
             let is_elsewhere = key == "state-dir" && !Path::new(value).exists();

@@ -78,7 +78,8 @@ enum ForwardingTarget {
 
 impl DnsAttachment {
     pub(super) fn from_record(record: &AttachmentRecord) -> Self {
-        let (engines, dns) = (record.engine_network.as_ref(), record.dns.as_ref());
+        let engines = record.engine_network.as_ref();
+        let dns = record.dns.as_ref();
         let name = engines.and_then(|it| it.engine_and_name());
         let listed = || EngineDnsServerLocator::from_record(record).map(ForwardingTarget::Listed);
         let forward = ServersQueriedInsideNetns::from_record(record)

@@ -23,7 +23,8 @@ pub struct NameTablesByTenant {
 impl NameTablesByTenant {
     /// Reads all networks, services and attachments of the store.
     pub fn read(ctx: &Context) -> Result<Self> {
-        let (mut all, registry) = (Self::default(), ctx.registry()?);
+        let mut all = Self::default();
+        let registry = ctx.registry()?;
         all.withheld = ExcludedBackendHosts::new(ctx);
         all.withheld
             .drained

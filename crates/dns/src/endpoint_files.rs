@@ -28,10 +28,8 @@ pub struct DockerEndpointFiles {
 
 impl DockerEndpointFiles {
     pub fn new(state_dir: &Path) -> Self {
-        let (directory, state_dir) = (
-            agent::per_boot_state_dir_path(state_dir, "endpoints"),
-            state_dir.into(),
-        );
+        let directory = agent::per_boot_state_dir_path(state_dir, "endpoints");
+        let state_dir = state_dir.into();
         Self {
             directory,
             state_dir,
@@ -64,7 +62,8 @@ impl DockerEndpointFiles {
     pub fn write_netns_path(&self, endpoint: &str, path: &str) {
         self.remove(endpoint);
         if let Ok(cookie) = Netns::open(path.as_ref()).and_then(|netns| netns.cookie()) {
-            let (path, link) = (path.into(), None);
+            let path = path.into();
+            let link = None;
             self.write(endpoint, &EndpointStateFile { path, cookie, link });
         }
     }

@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn a_host_is_dead_once_its_key_has_been_missing_for_a_while() {
-        let (mut hosts, start) = (HostLiveness::new("h1"), Instant::now());
+        let mut hosts = HostLiveness::new("h1");
+        let start = Instant::now();
         let at = |graces: u32| start + AGENT_ABSENCE_GRACE_PERIOD * graces;
         assert!(!hosts.is_dead("h2", at(9)), "no key at all");
         hosts.set_present_agents(&["h1".into(), "h2".into()].into(), at(0));
@@ -84,7 +85,8 @@ mod tests {
 
     #[test]
     fn leases_that_expire_together_remove_nothing() {
-        let (mut hosts, start) = (HostLiveness::new("h1"), Instant::now());
+        let mut hosts = HostLiveness::new("h1");
+        let start = Instant::now();
         let at = |graces: u32| start + AGENT_ABSENCE_GRACE_PERIOD * graces;
         hosts.set_present_agents(&["h1".into(), "h2".into()].into(), at(0));
         hosts.set_present_agents(&[].into(), at(2));

@@ -64,10 +64,8 @@ impl JoinedDockerEndpoints {
             state.notify_container_changed(cookie, None);
         }
         let EndpointStateFile { path, cookie, link } = note?;
-        let ((record, dns), sandbox) = (
-            link?,
-            ServersQueriedInsideNetns::with_docker_dns(path, cookie),
-        );
+        let (record, dns) = link?;
+        let sandbox = ServersQueriedInsideNetns::with_docker_dns(path, cookie);
         let link = Arc::new(DnsAttachment::from_joined_endpoint(
             &record,
             sandbox,
@@ -113,7 +111,8 @@ impl JoinedDockerEndpoints {
 
     /// Gives the DNS server its notices, beginning with the containers that Docker has joined so far.
     pub fn subscribe(&self) -> UnboundedReceiver<ContainerChangeNotice> {
-        let ((server, notices), mut state) = (unbounded_channel(), lock_ignoring_poison(&self.0));
+        let (server, notices) = unbounded_channel();
+        let mut state = lock_ignoring_poison(&self.0);
         state.server = Some(server);
         for cookie in state.containers.netns_cookies() {
             state.notify_container_changed(cookie, None);

@@ -115,7 +115,8 @@ fn find_name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
 
 /// The name at `start` in wire format and in lower case, with its pointers followed (RFC 1035 section 4.1.4).
 fn decompress_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
-    let (mut name, mut at) = (Vec::new(), start);
+    let mut name = Vec::new();
+    let mut at = start;
     // Pointers may form a circle.
     for _ in 0..MAX_NAME_BYTES {
         match usize::from(*bytes.get(at)?) {
@@ -264,8 +265,10 @@ impl<'m> DnsMessage<'m> {
                     .filter_map(read),
             )
         };
-        let (all, more) = (section(Section::Answer), section(Section::Additional));
-        let (mut name, mut names) = (self.qname_bytes().to_ascii_lowercase(), Vec::new());
+        let all = section(Section::Answer);
+        let more = section(Section::Additional);
+        let mut name = self.qname_bytes().to_ascii_lowercase();
+        let mut names = Vec::new();
         for _ in 0..MAX_CNAME_CHAIN {
             let alias = all.iter().find(|it| it.1 == TYPE_CNAME && it.0 == name);
             let Some(next) = alias.and_then(|(.., data)| decompress_name(self.bytes, data.start))
@@ -360,11 +363,10 @@ impl<'m> DnsMessage<'m> {
         authority: &[Vec<u8>],
     ) -> Vec<u8> {
         let opt = self.opt_record_without_options().map(|asked| {
-            let ([_, kind], [high, low]) = (
-                TYPE_OPT.to_be_bytes(),
-                (MAX_EDNS_UDP_BYTES as u16).to_be_bytes(),
-            );
-            let (extended, dnssec_ok) = ((code >> 4) as u8, asked[7] & 0x80);
+            let [_, kind] = TYPE_OPT.to_be_bytes();
+            let [high, low] = (MAX_EDNS_UDP_BYTES as u16).to_be_bytes();
+            let extended = (code >> 4) as u8;
+            let dnssec_ok = asked[7] & 0x80;
             [0, 0, kind, high, low, extended, 0, dnssec_ok, 0, 0, 0]
         });
         let counts = [1, answers.len(), authority.len(), opt.iter().len()];
@@ -383,7 +385,8 @@ impl<'m> DnsMessage<'m> {
     pub fn validate_response(&self, received: &[u8]) -> Option<(UpstreamResponseQuality, Vec<u8>)> {
         let flags = read_header_flags(received).filter(|flags| flags & flag::RESPONSE != 0)?;
         read_u16(received, 0).filter(|id| *id == self.id() && flags & flag::OPCODE_MASK == 0)?;
-        let (code, truncated) = (flags & flag::RCODE_MASK, flags & flag::TRUNCATED);
+        let code = flags & flag::RCODE_MASK;
+        let truncated = flags & flag::TRUNCATED;
         // Servers leave the question out when they say nothing about the name.
         let says_nothing = truncated != 0 || !matches!(code, rcode::NOERROR | rcode::NXDOMAIN);
         let bytes = match read_u16(received, 4)? {

@@ -69,10 +69,8 @@ impl NameOwnerHistory {
         let Some(network) = record.network.as_ref().filter(|_| !record.is_compose_job()) else {
             return;
         };
-        let (tenant, owner) = (
-            record.tenant.as_ref().map_or("", TenantName::as_str),
-            project_or_container_name(record),
-        );
+        let tenant = record.tenant.as_ref().map_or("", TenantName::as_str);
+        let owner = project_or_container_name(record);
         let skipped = [
             record.short_container_id(),
             record
@@ -116,7 +114,8 @@ impl NameOwnerHistory {
         network: &str,
         project: Option<&str>,
     ) -> Vec<String> {
-        let (known, mut found) = (lock_ignoring_poison(&self.0), Vec::new());
+        let known = lock_ignoring_poison(&self.0);
+        let mut found = Vec::new();
         for tenant in [tenant.map_or("", TenantName::as_str), ANY_TENANT_OR_NETWORK] {
             let start = format!("{tenant}/{name} ");
             let rests = known

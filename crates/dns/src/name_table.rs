@@ -167,7 +167,8 @@ impl NameTable {
         end: &AttachmentRecord,
         host: &str,
     ) {
-        let (mut written, mut names) = (end.target_dns_name(), end.dns_names());
+        let mut written = end.target_dns_name();
+        let mut names = end.dns_names();
         if end.is_host_target() && end.owner.host == host {
             written = Some(DOCKER_HOST_DNS_NAME);
             names.extend([DOCKER_HOST_DNS_NAME, PODMAN_HOST_DNS_NAME].map(String::from));
@@ -361,7 +362,8 @@ impl NameTable {
             return Some(all.iter().map(Arc::as_ref).collect());
         };
         let containers: BTreeSet<_> = all.iter().map(|one| one.interface.container).collect();
-        let (own, each) = (self.network_containing(near.ip()), containers.into_iter());
+        let own = self.network_containing(near.ip());
+        let each = containers.into_iter();
         Some(
             each.flat_map(|one| self.reachable_container_addresses(one, own))
                 .collect(),
@@ -443,7 +445,8 @@ mod tests {
             MapEditKind::Add,
             sample_record("my.app", "br0.10", "10.1.0.7"),
         );
-        let (engines, own) = ("lan".into(), "br0.10".into());
+        let engines = "lan".into();
+        let own = "br0.10".into();
         names
             .of_engines
             .add_or_remove(MapEditKind::Add, &engines, own);

@@ -117,7 +117,8 @@ pub struct ServersQueriedInsideNetns {
 impl ServersQueriedInsideNetns {
     /// The sandbox that a record names. Docker's server knows the container's own servers, and asks them itself.
     pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
-        let (dns, cookie) = (record.dns.as_deref(), record.netns_cookie);
+        let dns = record.dns.as_deref();
+        let cookie = record.netns_cookie;
         if let Some(pid) = dns.and_then(|dns| dns.process) {
             return Some(Self::with_docker_dns(netns_path_of_pid(pid), cookie));
         }

@@ -250,10 +250,8 @@ mod tests {
     #[test]
     fn an_address_is_learnt_for_each_entry_that_covers_the_name() {
         let exit = &policy_from_lists(&["api.test:443, *.test:80, other.test"]).exits[0];
-        let (told, domains) = (
-            ResolvedIpOrCnameTarget::Address([192, 0, 2, 7].into()),
-            exit.list.domains(),
-        );
+        let told = ResolvedIpOrCnameTarget::Address([192, 0, 2, 7].into());
+        let domains = exit.list.domains();
         let all = build_allowed_answer_set_elements(
             domains.filter(|it| domain_matches_query(it, "api.test")),
             &exit.clients,

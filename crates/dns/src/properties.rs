@@ -40,7 +40,8 @@ fn answer_for_sample_client(
 
 fn generate_query<'n>(name: &'n str, kind: TYPE, draw: &mut ValueGenerator<'_>) -> Packet<'n> {
     let mut packet = Packet::new_query(draw.gen_u32() as u16);
-    let (name, kind) = (Name::new_unchecked(name), QTYPE::TYPE(kind));
+    let name = Name::new_unchecked(name);
+    let kind = QTYPE::TYPE(kind);
     packet.questions = vec![Question::new(name, kind, CLASS::IN.into(), false)];
     *packet.opt_mut() = draw.gen_option(|draw| OPT {
         opt_codes: Vec::new(),
@@ -75,10 +76,8 @@ fn known_name_gets_all_addresses_or_is_truncated() {
             }
         };
         let name: String = name.chars().map(spelled).collect();
-        let (kind, by_tcp) = (
-            draw.pick_one(&[TYPE::A, TYPE::A, TYPE::MX]),
-            draw.gen_bool(),
-        );
+        let kind = draw.pick_one(&[TYPE::A, TYPE::A, TYPE::MX]);
+        let by_tcp = draw.gen_bool();
         let query = generate_query(&name, kind, draw);
         let AnswerOrForwardDecision::Answer(bytes) =
             answer_for_sample_client(&names, &query.build_bytes_vec().unwrap(), by_tcp)
@@ -167,11 +166,10 @@ fn generate_upstream_response(query: &Packet<'_>, draw: &mut ValueGenerator<'_>)
 #[test]
 fn forwarded_response_is_whole_or_marked_truncated() {
     netpipe_fuzz::fuzz_generated(200, &|draw| {
-        let (query, by_tcp) = (generate_query("a.test", TYPE::A, draw), draw.gen_bool());
-        let (sent, received) = (
-            query.build_bytes_vec().unwrap(),
-            generate_upstream_response(&query, draw),
-        );
+        let query = generate_query("a.test", TYPE::A, draw);
+        let by_tcp = draw.gen_bool();
+        let sent = query.build_bytes_vec().unwrap();
+        let received = generate_upstream_response(&query, draw);
         let message = DnsMessage::parse(&sent).unwrap();
         let (_, accepted) = message.validate_response(&received).unwrap();
         let fitted = message.adapt_response_to_query(&accepted, by_tcp).unwrap();

@@ -93,7 +93,8 @@ impl<K: Hash + Eq + Copy> PerClientQuota<K> {
         }
         held.count += 1;
         held.last += 1;
-        let (number, (end, ended)) = (held.last, oneshot::channel());
+        let number = held.last;
+        let (end, ended) = oneshot::channel();
         let places = held.by_client.entry(client).or_default();
         places.insert(number, end);
         QuotaPermit {

@@ -207,7 +207,8 @@ pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
 type TypeAndRdata = (u16, Vec<u8>);
 
 fn encode_resource_record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
-    let (kind, class) = (kind.to_be_bytes(), CLASS_IN.to_be_bytes());
+    let kind = kind.to_be_bytes();
+    let class = CLASS_IN.to_be_bytes();
     let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
     [owner, &kind, &class, &ttl.to_be_bytes(), &length, data].concat()
 }
@@ -492,7 +493,8 @@ mod tests {
     #[test]
     fn what_is_not_served_gets_its_code() {
         let good = build_query("netpipe", TYPE_A, Some(1232));
-        let (opt, end) = (good.len() - 11, good.len());
+        let opt = good.len() - 11;
+        let end = good.len();
         let changed = |at: usize, value: u8| {
             let mut question = good.clone();
             question[at] = value;
@@ -525,7 +527,8 @@ mod tests {
 
     #[test]
     fn a_pointer_has_only_what_a_name_can_hold() {
-        let (mut names, long) = (NameTable::default(), "ab".repeat(32));
+        let mut names = NameTable::default();
+        let long = "ab".repeat(32);
         let many = [&long[1..]; 4].join(".");
         for (last, name, network, pointer) in [
             (1, "web", "lab", Some("web.lab")),
@@ -562,7 +565,8 @@ mod tests {
 
     #[test]
     fn each_replica_comes_first_about_equally_often() {
-        let (mut names, mut firsts) = (NameTable::default(), [0; 3]);
+        let mut names = NameTable::default();
+        let mut firsts = [0; 3];
         (0..3).for_each(|last| add_sample_record(&mut names, "app", "lab", last));
         let question = build_query("app", TYPE_A, None);
         for _ in 0..3000 {

@@ -31,7 +31,8 @@ impl SegmentId {
     /// Hosts may have different names for one segment, and only some may tag it. So another spelling alone proves
     /// nothing, unless this host has a Docker network on each (`has_both`).
     pub fn is_different_segment(&self, other: &Self, has_both: bool) -> bool {
-        let (own, its) = (&self.segment, &other.segment);
+        let own = &self.segment;
+        let its = &other.segment;
         own != its
             && (own.vlan.zip(its.vlan).is_some_and(|(own, its)| own != its)
                 || own.link == its.link && self.network != other.network

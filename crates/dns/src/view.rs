@@ -334,7 +334,8 @@ mod tests {
             named.host = host.into();
             names.add_or_remove_record(MapEditKind::Add, named);
         }
-        let (mut liveness, now) = (HostLiveness::new("h1"), Instant::now());
+        let mut liveness = HostLiveness::new("h1");
+        let now = Instant::now();
         let earlier = now.checked_sub(std::time::Duration::from_secs(5));
         liveness.set_agent_present("h1", true, earlier.unwrap());
         assert!(liveness.is_dead("h2", now));
@@ -352,10 +353,8 @@ mod tests {
 
     #[test]
     fn a_container_without_links_does_not_ask_the_host() {
-        let (directory, container) = (
-            NameTablesByTenant::default(),
-            ContainerDnsAttachments::default(),
-        );
+        let directory = NameTablesByTenant::default();
+        let container = ContainerDnsAttachments::default();
         assert!(
             !NamesVisibleToClient::for_container(&directory, &container).may_use_host_resolvers()
         );

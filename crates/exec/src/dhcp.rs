@@ -56,8 +56,10 @@ impl Executor<'_> {
             DhcpStep::Follow(following) => self.enable_accept_ra(following),
             DhcpStep::Ignore(following) => self.disable_ra_and_flush_slaac(&following.dev),
             DhcpStep::SetAddress(address) => {
-                let (dev, ip) = (&address.dev, address.ip);
-                let (valid, preferred) = (address.valid, address.preferred);
+                let dev = &address.dev;
+                let ip = address.ip;
+                let valid = address.valid;
+                let preferred = address.preferred;
                 self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, index| {
                     addr::add_with_lifetimes(netlink, index, ip, valid, preferred, address.kept)
                 })?
@@ -163,7 +165,8 @@ impl Executor<'_> {
         end: Instant,
         is_brief: bool,
     ) -> Result<Option<DhcpOrSlaacResult>> {
-        let (client, interrupt) = (&question.client, self.interrupt);
+        let client = &question.client;
+        let interrupt = self.interrupt;
         let known = question.before.as_ref().and_then(lease_to_dhcp4_binding);
         let mut before = known.map(|held| held.address);
         if let Some(held) = known.filter(|_| client.by_nic.is_none())
@@ -263,7 +266,8 @@ impl Executor<'_> {
         end: Instant,
         is_brief: bool,
     ) -> Result<Option<DhcpOrSlaacResult>> {
-        let (client, interrupt) = (&question.client, self.interrupt);
+        let client = &question.client;
+        let interrupt = self.interrupt;
         let link = self.require_ifindex(NetnsSide::Target, &client.dev)?;
         self.target_netns()?.run_inside(|| {
             let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
@@ -283,7 +287,8 @@ impl Executor<'_> {
         question: &DhcpOrSlaacRequest,
         end: Instant,
     ) -> Result<Vec<SlaacAddress>> {
-        let (dev, interrupt) = (&question.client.dev, self.interrupt);
+        let dev = &question.client.dev;
+        let interrupt = self.interrupt;
         let link = self.require_ifindex(NetnsSide::Target, dev)?;
         let made = self.target_netns()?.run_inside(|| {
             let source = slaac::wait_for_link_local_address(link, end, interrupt)?;

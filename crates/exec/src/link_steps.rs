@@ -41,8 +41,8 @@ impl Executor<'_> {
                 side: NetnsSide::Target,
                 name,
             } => {
-                let (interrupt, netlink) =
-                    (self.interrupt, self.netlink_for_side(NetnsSide::Target)?);
+                let interrupt = self.interrupt;
+                let netlink = self.netlink_for_side(NetnsSide::Target)?;
                 retry_on_errno(interrupt, libc::EADDRINUSE, || link::set_up(netlink, name))
             }
             Step::SetUp { side, name } => link::set_up(self.netlink_for_side(*side)?, name),

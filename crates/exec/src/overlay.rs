@@ -65,7 +65,8 @@ fn create_tunnel_or_wireguard_link(
 }
 
 fn tunnel_creation_error(wanted: &DesiredOverlayLink, error: KernelError) -> Error {
-    let (errno, encap) = (error.errno, wanted.encap.as_ref());
+    let errno = error.errno;
+    let encap = wanted.encap.as_ref();
     let module = encap.map_or("wireguard", |it| it.kind.kernel_module(it.is_over_ipv6()));
     let failed = wrap_kernel_error(format!("cannot create the tunnel `{}`", wanted.name), error);
     match (errno, encap) {
@@ -102,7 +103,8 @@ pub fn try_tunnel_in_scratch_netns(
     private_key: HexBytes32,
 ) -> Result<Option<HexBytes32>> {
     let new = || Netns::from_fd(netns::create_unnamed()?, "a trial");
-    let (below, above) = (new()?, new()?);
+    let below = new()?;
+    let above = new()?;
     let made = below.run_inside(|| {
         create_tunnel_or_wireguard_link(&mut NetlinkSocket::open()?, wanted, &above)
     })?;

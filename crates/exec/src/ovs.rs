@@ -11,7 +11,8 @@ use netpipe_sys::{addr, ethtool, link};
 impl Executor<'_> {
     pub(super) fn apply_ovs_step(&mut self, step: &OvsStep) -> Result<bool> {
         // Undo is not interrupted.
-        let (hears, uninterrupted) = (self.interrupt, Interrupt::default());
+        let hears = self.interrupt;
+        let uninterrupted = Interrupt::default();
         match step {
             OvsStep::AddBridge { db, bridge } => {
                 self.indices.clear();

@@ -174,7 +174,8 @@ fn create_or_replace_veth_port(
     netlink: &mut NetlinkSocket,
     veth: &NewVethParams<'_>,
 ) -> Result<()> {
-    let (port, name) = (veth.name, veth.peer_name);
+    let port = veth.name;
+    let name = veth.peer_name;
     let made = match link::add_veth(netlink, veth) {
         Err(error) if error.is_already_exists() => {
             link::delete(netlink, port).and_then(|_| link::add_veth(netlink, veth))

@@ -140,7 +140,8 @@ impl FabricAdminClient {
                 key,
                 range_end,
             };
-            let (name, perm) = (name.into(), Some(permission));
+            let name = name.into();
+            let perm = Some(permission);
             let grant = pb::AuthRoleGrantPermissionRequest { name, perm };
             call_store_rpc!(self, auth.role_grant_permission(grant))?;
         }
@@ -155,7 +156,8 @@ impl FabricAdminClient {
         };
         ignore_exists_or_not_found(call_store_rpc!(self, auth.user_add(user)))?;
         for role in roles {
-            let (user, role) = (name.into(), (*role).into());
+            let user = name.into();
+            let role = (*role).into();
             let grant = pb::AuthUserGrantRoleRequest { user, role };
             call_store_rpc!(self, auth.user_grant_role(grant))?;
         }
@@ -182,8 +184,8 @@ impl FabricAdminClient {
         if !self.has_members {
             return Ok(());
         }
-        let (user, (singles, prefixes)) =
-            (pki::store_user_name(key), keys::keys_writable_by_host(host));
+        let user = pki::store_user_name(key);
+        let (singles, prefixes) = keys::keys_writable_by_host(host);
         let singles = singles.map(|key| (Type::Write, key, false));
         let prefixes = prefixes.into_iter().map(|key| (Type::Write, key, true));
         self.add_role(&user, prefixes.chain(singles).collect())?;

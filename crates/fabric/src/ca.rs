@@ -284,8 +284,10 @@ mod tests {
 
     #[test]
     fn an_interrupted_installation_is_finished_and_a_wrong_key_changes_nothing() {
-        let (old, directory) = (generate_first_ca(), tempfile::tempdir().unwrap());
-        let (new, state_dir) = (generate_next_ca(&old), directory.path());
+        let old = generate_first_ca();
+        let directory = tempfile::tempdir().unwrap();
+        let new = generate_next_ca(&old);
+        let state_dir = directory.path();
         old.install(state_dir).unwrap();
         let mixed = FabricCa {
             key: old.key.clone(),

@@ -124,10 +124,8 @@ impl FabricAdminClient {
         hosts: &FabricHosts,
         may_replace: bool,
     ) -> Result<bool> {
-        let ((mut record, revision), managers) = (
-            self.read_ca_record_with_revision()?,
-            manager_key_digests(hosts),
-        );
+        let (mut record, revision) = self.read_ca_record_with_revision()?;
+        let managers = manager_key_digests(hosts);
         // The other managers ask for the new CA as soon as they see its record, and wait for this lock.
         let files = LockedCaFiles::lock_and_recover(state_dir)?;
         let own = files.read()?;
@@ -169,7 +167,8 @@ impl FabricAdminClient {
     /// The same, but the CA stays due if some hosts have to be upgraded first.
     pub(super) fn request_ca_rotation_and_wait(&self, ctx: &Context) -> Result<CaRotationOutcome> {
         let (hosts, live, before) = self.retry_while_unreachable(ctx, |admin| {
-            let (hosts, agents) = (admin.read_hosts()?, host::list_running_agents(&admin.kv)?);
+            let hosts = admin.read_hosts()?;
+            let agents = host::list_running_agents(&admin.kv)?;
             let live: BTreeSet<_> = agents.into_keys().chain([ctx.host.clone()]).collect();
             Ok((
                 hosts,
@@ -179,13 +178,11 @@ impl FabricAdminClient {
         })?;
         let later = "the managers replace the CA as soon as they can; `netpipe fabric status` has a fault until then";
         require_rotation_support(&hosts).map_err(|error| error.with_hint(later))?;
-        let (deadline, mut last) = (
-            ctx.interrupt.retry_timer(
-                ROLLOUT_TIMEOUT_AND_INTERVAL.0,
-                ROLLOUT_TIMEOUT_AND_INTERVAL.1,
-            ),
-            None,
+        let deadline = ctx.interrupt.retry_timer(
+            ROLLOUT_TIMEOUT_AND_INTERVAL.0,
+            ROLLOUT_TIMEOUT_AND_INTERVAL.1,
         );
+        let mut last = None;
         while deadline.sleep_before_retry()? {
             let Ok((rotated, agents)) = read_rotation_progress(ctx) else {
                 continue;

@@ -127,7 +127,8 @@ impl<'o> LockedLocalHost<'o> {
         {
             return Ok(Vec::new());
         }
-        let (kv, name) = (LocalKv::open_read_only(self.state_dir()), &self.alone.host);
+        let kv = LocalKv::open_read_only(self.state_dir());
+        let name = &self.alone.host;
         if let Some(other) = host::list_host_names(&kv)?
             .into_iter()
             .find(|other| other != name)

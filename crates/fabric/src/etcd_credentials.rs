@@ -21,7 +21,8 @@ pub struct EtcdCredentials {
 
 impl EtcdCredentials {
     pub fn from_store_config(remote: &SharedStoreConfig) -> Result<Self> {
-        let (access, tls) = (&remote.access, &remote.access.tls);
+        let access = &remote.access;
+        let tls = &remote.access.tls;
         let urls = remote.urls();
         let is_local = |url: &&String| {
             ["unix:", "//localhost", "//127.", "//[::1]"]

@@ -98,7 +98,8 @@ impl FabricAdminClient {
         host: &str,
         estate: &HostRecordsToRemove,
     ) -> Result<Vec<String>> {
-        let (hosts, agents) = (self.read_hosts()?, host::list_running_agents(&self.kv)?);
+        let hosts = self.read_hosts()?;
+        let agents = host::list_running_agents(&self.kv)?;
         match self.remove_host(host, |registry| registry.delete_host_records(host, estate)) {
             Err(error) if error.kind() == ErrorKind::Conflict => self.force_remove_host(ctx, host),
             removed => {
@@ -116,7 +117,8 @@ impl FabricAdminClient {
     pub fn force_remove_host(&self, ctx: &Context, host: &str) -> Result<Vec<String>> {
         self.wait_for_quorum_without(ctx, host)?;
         // Agents start again when a voter goes, so look first.
-        let (hosts, agents) = (self.read_hosts()?, host::list_running_agents(&self.kv)?);
+        let hosts = self.read_hosts()?;
+        let agents = host::list_running_agents(&self.kv)?;
         self.retry_while_unreachable(ctx, |admin| {
             admin.remove_host(host, |_| Ok(()))?;
             admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)?;
@@ -212,11 +214,10 @@ impl FabricAdminClient {
         ctx: &Context,
         work: impl Fn(&Self) -> Result<T>,
     ) -> Result<T> {
-        let (deadline, mut anew) = (
-            ctx.interrupt
-                .retry_timer(RETRY_TIMEOUT_AND_INTERVAL.0, RETRY_TIMEOUT_AND_INTERVAL.1),
-            None,
-        );
+        let deadline = ctx
+            .interrupt
+            .retry_timer(RETRY_TIMEOUT_AND_INTERVAL.0, RETRY_TIMEOUT_AND_INTERVAL.1);
+        let mut anew = None;
         loop {
             match work(anew.as_ref().unwrap_or(self)) {
                 Err(error)
@@ -245,7 +246,8 @@ fn remaining_hosts_without_agent(
 
 /// What the administrator of an external etcd has to do, because a removed host keeps the credentials for it.
 pub fn change_etcd_credentials_hint(etcd: &SharedStoreConfig) -> String {
-    let (access, members) = (&etcd.access, etcd.format_member_urls());
+    let access = &etcd.access;
+    let members = etcd.format_member_urls();
     let user = access.user.as_ref().map(|user| {
         let name = &user.name;
         format!("change the password of the user `{name}` (netpipe kv user passwd {name})")

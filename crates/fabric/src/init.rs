@@ -100,7 +100,8 @@ pub fn init(
     if fixed.recover {
         return Err(crate::not_in_fabric_error());
     }
-    let (authority, records) = (CaSigner::generate()?, host.read_local_records()?);
+    let authority = CaSigner::generate()?;
+    let records = host.read_local_records()?;
     let (local, address) =
         asked.local_and_advertised_addresses(underlay::choose_default_address)?;
     let remote = host.alone.records.shared_store_config();
@@ -118,14 +119,10 @@ pub fn init(
         votes: etcd.is_none(),
         ..FabricMembership::new(fabric, &host.alone.host, local, mtu)
     };
-    let ((vtep, wireguard), setup) = (
-        enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &own)?,
-        host.plan_setup()?,
-    );
-    let (brought, key) = (
-        enrolment::count_attachments_and_networks(&records),
-        host.load_or_generate_key()?,
-    );
+    let (vtep, wireguard) = enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &own)?;
+    let setup = host.plan_setup()?;
+    let brought = enrolment::count_attachments_and_networks(&records);
+    let key = host.load_or_generate_key()?;
     let public = PublicKey::from_pair(&key);
     let applicant = JoiningHost {
         name: &own.name,

@@ -49,7 +49,8 @@ pub fn join(
         update_managers_from_token(state_dir, own, token)?;
         return apply_options_and_finish_enrolment(&host, own, asked);
     }
-    let (key, records) = (host.load_or_generate_key()?, host.read_local_records()?);
+    let key = host.load_or_generate_key()?;
+    let records = host.read_local_records()?;
     let identity = HostTlsIdentity {
         chain: vec![pki::self_signed_cert_for_joining_host(&key)?],
         key,
@@ -71,11 +72,10 @@ pub fn join(
     let pairs = pairs.map(|(key, value)| (key.into(), value.into()));
     check_older_manager_can_import(&pairs.collect())?;
     let mut own = build_membership_from_offer(&host, &offer, channel.local, asked)?;
-    let ((vtep, wireguard), setup) = (
-        enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &own)?,
-        host.plan_setup()?,
-    );
-    let (brought, mut is_admitted) = (enrolment::count_attachments_and_networks(&records), false);
+    let (vtep, wireguard) = enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &own)?;
+    let setup = host.plan_setup()?;
+    let brought = enrolment::count_attachments_and_networks(&records);
+    let mut is_admitted = false;
     let work = || {
         interrupt.fail_if_interrupted()?;
         FabricFileName::Key.write(state_dir, identity.key.serialize_pem())?;

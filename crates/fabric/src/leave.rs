@@ -41,7 +41,8 @@ pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> 
     if ctx.membership.is_none() || mesh::read_fabric_hosts(&ctx)?.0.len() < 2 {
         return Ok(0);
     }
-    let (all, boot) = (ctx.registry()?.attachments()?.records, ctx.boot_id()?);
+    let all = ctx.registry()?.attachments()?.records;
+    let boot = ctx.boot_id()?;
     let all = all
         .iter()
         .filter(|it| it.tenant.is_some() && it.boot_id == boot);
@@ -125,7 +126,8 @@ fn switch_to_embedded_store(
     host: &LockedLocalHost<'_>,
     save: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let (state_dir, (class, name)) = (host.state_dir(), STORE_SWITCH_LOCK);
+    let state_dir = host.state_dir();
+    let (class, name) = STORE_SWITCH_LOCK;
     let lock = lock::acquire_exclusive(state_dir, class, name, &host.alone.interrupt)?;
     save()?;
     host.alone.records.delete_fabric_membership()?;
@@ -270,7 +272,8 @@ fn deregister_and_delete_key(
     host: &LockedLocalHost<'_>,
     PendingLeave { own, is_last, .. }: &PendingLeave,
 ) -> Result<()> {
-    let (state_dir, keeps_records) = (host.state_dir(), host.alone.records.is_shared());
+    let state_dir = host.state_dir();
+    let keeps_records = host.alone.records.is_shared();
     if !is_last {
         match protocol::call_known_managers::<()>(
             state_dir,
@@ -352,7 +355,8 @@ fn replace_embedded_store_records(
     if host.alone.records.is_shared() {
         return Ok(());
     }
-    let (kv, name) = (LocalKv::open(host.state_dir())?, &host.alone.host);
+    let kv = LocalKv::open(host.state_dir())?;
+    let name = &host.alone.host;
     let before = kv.get_prefix(&keys::root_prefix())?;
     let before = BTreeSet::from_iter(before.into_iter().map(|pair| pair.key));
     retain_records_of_leaving_host(&mut pairs, name, all_networks, &before)?;

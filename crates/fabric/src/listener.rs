@@ -86,22 +86,23 @@ pub fn spawn_rate_limited_accept_loop(
     listener: TcpListener,
     answer: impl Fn(TcpStream) + Send + Sync + 'static,
 ) {
-    let (limiter, answer) = (
-        Arc::new(Mutex::new(ConnectionLimiter::default())),
-        Arc::new(answer),
-    );
+    let limiter = Arc::new(Mutex::new(ConnectionLimiter::default()));
+    let answer = Arc::new(answer);
     let accept = move || loop {
         let Ok((stream, from)) = listener.accept() else {
             // The process may be out of file descriptors.
             std::thread::sleep(RATE_WINDOW / 10);
             continue;
         };
-        let (from, counted, answer) = (rate_limit_key(from.ip()), limiter.clone(), answer.clone());
+        let from = rate_limit_key(from.ip());
+        let counted = limiter.clone();
+        let answer = answer.clone();
         let leave = move || lock_ignoring_poison(&counted).release(from);
         if !lock_ignoring_poison(&limiter).try_acquire(from, Instant::now()) {
             continue;
         }
-        let (at_end, builder) = (leave.clone(), std::thread::Builder::new());
+        let at_end = leave.clone();
+        let builder = std::thread::Builder::new();
         let work = move || {
             answer(stream);
             at_end();
@@ -121,7 +122,8 @@ mod tests {
 
     #[test]
     fn one_caller_takes_nothing_from_another() {
-        let (mut limiter, now) = (ConnectionLimiter::default(), Instant::now());
+        let mut limiter = ConnectionLimiter::default();
+        let now = Instant::now();
         let [flood, other] =
             ["2001:db8::1", "192.0.2.1"].map(|ip| rate_limit_key(ip.parse().unwrap()));
         assert_eq!(rate_limit_key("2001:db8::2:3".parse().unwrap()), flood);
@@ -149,7 +151,8 @@ mod tests {
 
     #[test]
     fn many_callers_are_bounded_together() {
-        let (mut limiter, now) = (ConnectionLimiter::default(), Instant::now());
+        let mut limiter = ConnectionLimiter::default();
+        let now = Instant::now();
         let all = (0..100_000).map(|nth| IpAddr::from(Ipv4Addr::from_bits(nth)));
         assert_eq!(
             all.filter(|from| limiter.try_acquire(*from, now)).count(),

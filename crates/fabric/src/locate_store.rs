@@ -46,7 +46,8 @@ impl MovedStoreAddressPoller {
         let (is_running, all_ended) = mpsc::channel::<()>();
         let turn = all.iter().cycle().skip(self.turn % all.len());
         for &ip in turn.take(MAX_HOSTS_PER_ROUND.min(all.len())) {
-            let (state_dir, own) = (state_dir.to_owned(), own.clone());
+            let state_dir = state_dir.to_owned();
+            let own = own.clone();
             let is_running = is_running.clone();
             let _ = std::thread::Builder::new().spawn(move || {
                 if let Err(error) = adopt_newer_fabric_record(&state_dir, &own, ip) {
@@ -56,7 +57,8 @@ impl MovedStoreAddressPoller {
             });
         }
         if is_refused && own.fabric.epoch() > 0 && !removed_hosts::is_this_host_removed(state_dir) {
-            let (state_dir, own) = (state_dir.to_owned(), own.clone());
+            let state_dir = state_dir.to_owned();
+            let own = own.clone();
             let managers = membership_check::other_manager_addresses(&own, std::iter::empty());
             let _ = std::thread::Builder::new()
                 .spawn(move || request_readmission_after_restore(&state_dir, &own, &managers));
@@ -109,10 +111,8 @@ fn sync_ca_and_ask_peer_for_fabric_record(
     let to = SocketAddr::new(ip, own.fabric.control_port);
     let mut channel =
         ControlChannel::connect_unverified(to, &protocol::read_tls_identity(state_dir)?)?;
-    let (chain, removed) = (
-        channel.peer_certificate_chain(),
-        removed_hosts::read_removed_hosts_file(state_dir)?,
-    );
+    let chain = channel.peer_certificate_chain();
+    let removed = removed_hosts::read_removed_hosts_file(state_dir)?;
     let key = chain.first().and_then(PublicKey::from_certificate);
     let is_manager =
         tls::verify_manager_chain(&chain, ca::read_trusted_digest(state_dir)?, unix_now_secs())

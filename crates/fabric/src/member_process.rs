@@ -85,7 +85,8 @@ impl MemberProcess {
         log: Stdio,
     ) -> Result<Self> {
         let path = |file: FabricFileName| file.path(state_dir).display().to_string();
-        let (fabric, any) = (&own.fabric, default_route_prefix(own.local).ip());
+        let fabric = &own.fabric;
+        let any = default_route_prefix(own.local).ip();
         let own_url = raft_peer_url(fabric, own.address);
         let others = others
             .iter()

@@ -66,10 +66,8 @@ pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Re
 }
 
 fn sync_ca_and_removal_from_one_manager(state_dir: &Path, to: SocketAddr) -> Result<()> {
-    let (identity, trusted) = (
-        protocol::read_tls_identity(state_dir)?,
-        ca::read_trusted_digest(state_dir)?,
-    );
+    let identity = protocol::read_tls_identity(state_dir)?;
+    let trusted = ca::read_trusted_digest(state_dir)?;
     let request = ControlRequest::Standing { ca: trusted };
     match protocol::call_first_reachable_manager(&[to], &identity, trusted, &request)?.1 {
         RemovalOrCaChangeReply::Unchanged => Ok(()),
@@ -115,7 +113,9 @@ impl RemovalAndCaPoller {
 }
 
 fn run_ca_and_removal_sync_loop(state_dir: &Path, told: &Receiver<Option<Vec<SocketAddr>>>) {
-    let (mut managers, mut pause, mut next) = (None, QUERY_BACKOFF_RANGE.0, Instant::now());
+    let mut managers = None;
+    let mut pause = QUERY_BACKOFF_RANGE.0;
+    let mut next = Instant::now();
     loop {
         let left = managers
             .as_ref()

@@ -286,7 +286,8 @@ mod tests {
 
     #[test]
     fn only_a_managers_certificate_has_the_managers_name() {
-        let (ca, other) = (CaSigner::generate().unwrap(), CaSigner::generate().unwrap());
+        let ca = CaSigner::generate().unwrap();
+        let other = CaSigner::generate().unwrap();
         let key = PublicKey::from_pair(&generate_key().unwrap());
         let manager = pem_to_der(
             &ca.issue_manager_certificate(&key, [192, 0, 2, 1].into())
@@ -335,7 +336,8 @@ mod tests {
 
     #[test]
     fn the_records_find_the_same_digest_in_the_file_of_a_key() {
-        let (key, directory) = (generate_key().unwrap(), tempfile::tempdir().unwrap());
+        let key = generate_key().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         FabricFileName::Key
             .write(directory.path(), key.serialize_pem())
             .unwrap();
@@ -346,11 +348,10 @@ mod tests {
 
     #[test]
     fn a_certificate_is_due_after_half_of_its_life() {
-        let (ca, directory) = (CaSigner::generate().unwrap(), tempfile::tempdir().unwrap());
-        let (state_dir, key) = (
-            directory.path(),
-            PublicKey::from_pair(&generate_key().unwrap()),
-        );
+        let ca = CaSigner::generate().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let state_dir = directory.path();
+        let key = PublicKey::from_pair(&generate_key().unwrap());
         FabricFileName::Ca
             .write(state_dir, &ca.certificate)
             .unwrap();

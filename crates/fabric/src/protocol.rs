@@ -230,13 +230,13 @@ impl ControlChannel {
     /// Performs the TLS handshake.
     pub fn handshake(tcp: TcpStream, tls: impl Into<Connection>) -> io::Result<Self> {
         tcp.set_nodelay(true)?;
-        let (local, remote) = (tcp.local_addr()?.ip().to_canonical(), tcp.peer_addr()?);
+        let local = tcp.local_addr()?.ip().to_canonical();
+        let remote = tcp.peer_addr()?;
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
-        let (left, end) = (
-            MAX_UNAUTHENTICATED_BYTES,
-            Instant::now() + UNAUTHENTICATED_TIMEOUT,
-        );
-        let (mut tls, mut socket) = (tls.into(), LimitedTcpStream { tcp, left, end });
+        let left = MAX_UNAUTHENTICATED_BYTES;
+        let end = Instant::now() + UNAUTHENTICATED_TIMEOUT;
+        let mut tls = tls.into();
+        let mut socket = LimitedTcpStream { tcp, left, end };
         while tls.is_handshaking() {
             tls.complete_io(&mut socket)?;
         }
@@ -364,7 +364,8 @@ pub fn call_first_reachable_manager<T: DeserializeOwned>(
     trusted: HexBytes32,
     request: &ControlRequest,
 ) -> Result<(ControlChannel, T)> {
-    let (mut failures, mut refusal) = (Vec::new(), None);
+    let mut failures = Vec::new();
+    let mut refusal = None;
     for to in managers {
         let verified = ControlChannel::connect_unverified(*to, own).and_then(|channel| {
             tls::verify_manager_chain(&channel.peer_certificate_chain(), trusted, unix_now_secs())
@@ -408,10 +409,8 @@ pub fn call_managers_as_host<T: DeserializeOwned>(
     managers: &[SocketAddr],
     request: &ControlRequest,
 ) -> Result<T> {
-    let (own, trusted) = (
-        read_tls_identity(state_dir)?,
-        ca::read_trusted_digest(state_dir)?,
-    );
+    let own = read_tls_identity(state_dir)?;
+    let trusted = ca::read_trusted_digest(state_dir)?;
     call_first_reachable_manager(managers, &own, trusted, request).map(|(_, answer)| answer)
 }
 

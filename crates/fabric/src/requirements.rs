@@ -45,7 +45,8 @@ fn default_fabric_options(transport: Option<FabricTransport>) -> FabricInitOptio
 
 impl FabricPreflightConfig {
     pub fn from_membership(own: &FabricMembership) -> Self {
-        let (fabric, etcd) = (own.fabric.clone(), own.etcd.clone());
+        let fabric = own.fabric.clone();
+        let etcd = own.etcd.clone();
         Self { fabric, etcd }
     }
 
@@ -140,7 +141,8 @@ impl FabricPreflightConfig {
                 let local = local.ok_or_else(|| self.manager_unreachable_error())?;
                 joined.membership = Some(Arc::new(self.build_trial_membership(ctx, local)?));
             }
-            let (mut survey, mut blocked) = (FirewallBlockerCollector::new(&joined)?, Vec::new());
+            let mut survey = FirewallBlockerCollector::new(&joined)?;
+            let mut blocked = Vec::new();
             for &peer in peers {
                 let is_vxlan = self.transport() == FabricTransport::Vxlan;
                 blocked.extend((survey.check_fabric_peer(peer, true)? && is_vxlan).then_some(peer));
@@ -169,7 +171,8 @@ impl FabricPreflightConfig {
     }
 
     fn manager_unreachable_error(&self) -> Error {
-        let (first, last) = (self.fabric.control_port, self.fabric.peer_port());
+        let first = self.fabric.control_port;
+        let last = self.fabric.peer_port();
         let managers = join_with_commas(&self.fabric.managers);
         Error::unreachable(format!(
             "it cannot connect to TCP port {first} of the manager at {managers}"

@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn each_refusal_of_a_manager_names_its_cause() {
-        let (ca, other) = (CaSigner::generate().unwrap(), CaSigner::generate().unwrap());
+        let ca = CaSigner::generate().unwrap();
+        let other = CaSigner::generate().unwrap();
         let key = PublicKey::from_pair(&generate_key().unwrap());
         let manager = |ca: &CaSigner| {
             ca.issue_manager_certificate(&key, [192, 0, 2, 1].into())

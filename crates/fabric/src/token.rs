@@ -103,7 +103,8 @@ impl JoinToken {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (expires, port) = (self.expires.to_be_bytes(), self.port.to_be_bytes());
+        let expires = self.expires.to_be_bytes();
+        let port = self.port.to_be_bytes();
         let mut bytes = [&self.fabric.0[..], &self.secret, &expires, &port].concat();
         for ip in &self.managers {
             let address = ip_to_bytes(*ip);

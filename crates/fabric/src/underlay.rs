@@ -349,7 +349,8 @@ impl VtepPublisher {
         hears: &BTreeSet<u16>,
         stored: &VtepRecord,
     ) -> Result<()> {
-        let (subnets, addresses) = (subnets_to_publish()?, addresses_to_publish()?);
+        let subnets = subnets_to_publish()?;
+        let addresses = addresses_to_publish()?;
         let change = |vtep: &mut VtepRecord| {
             vtep.addresses.clone_from(&addresses);
             (vtep.address, vtep.mtu, vtep.subnets) = (own.address, own.mtu, subnets.clone());

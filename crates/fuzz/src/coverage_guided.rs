@@ -59,7 +59,8 @@ impl GuidedFuzzer {
         // After a failure, also a hang or an abort, the input is in this file for the next run.
         let last = self.corpus.join("last");
         let file = File::create(&last).unwrap();
-        let (mut kept, mut tried) = (samples.to_vec(), 0);
+        let mut kept = samples.to_vec();
+        let mut tried = 0;
         let mut random = fastrand::Rng::new();
         while !waiting.is_empty() || Instant::now() < self.end {
             let input = waiting.pop().unwrap_or_else(|| {
@@ -91,7 +92,8 @@ impl GuidedFuzzer {
     /// Whether the input fails. The counters are copied at once, for this loop is counted too.
     #[allow(unsafe_code)]
     fn run_with_coverage(&mut self, property: PropertyFn<'_>, input: &[u8]) -> bool {
-        let (counters, edges) = (EDGE_COUNTERS.load(Relaxed), self.counts.len());
+        let counters = EDGE_COUNTERS.load(Relaxed);
+        let edges = self.counts.len();
         // SAFETY: the counters are `edges` writable bytes, to which no reference exists.
         unsafe { counters.write_bytes(0, edges) };
         let failed = panics_on_input(property, input);
@@ -108,7 +110,8 @@ impl GuidedFuzzer {
                 continue;
             }
             // No iterator: each step of one is a call in a build that is not optimised.
-            let (mut at, end) = (0, counts.len());
+            let mut at = 0;
+            let end = counts.len();
             while at < end {
                 if counts[at] != 0 {
                     let bit = 0x80u8 >> counts[at].leading_zeros();

@@ -67,7 +67,8 @@ pub fn generate_samples(
     count: u32,
     sample: &dyn Fn(&mut ValueGenerator<'_>) -> Vec<u8>,
 ) -> Vec<Vec<u8>> {
-    let (mut random, mut choices) = (fastrand::Rng::with_seed(rng_seed_from_env()), [0; 512]);
+    let mut random = fastrand::Rng::with_seed(rng_seed_from_env());
+    let mut choices = [0; 512];
     let one = |_| {
         random.fill(&mut choices);
         sample(&mut ValueGenerator(&choices))

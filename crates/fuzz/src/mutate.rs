@@ -17,10 +17,8 @@ const DICTIONARY_TOKENS: &str = "0§-1§+1§255§256§4094§4095§65535§65536§
 
 pub(super) fn mutate_input(input: &mut Vec<u8>, others: &[Vec<u8>], random: &mut Rng) {
     let other = &others[random.usize(..others.len())];
-    let (own, theirs) = (
-        random_byte_range(input, random),
-        random_byte_range(other, random),
-    );
+    let own = random_byte_range(input, random);
+    let theirs = random_byte_range(other, random);
     let at = own.start;
     let word = DICTIONARY_TOKENS
         .split('§')

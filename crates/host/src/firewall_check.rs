@@ -218,12 +218,14 @@ impl<'a> FirewallBlockerCollector<'a> {
                 PortProtocol::Udp => FlowProtocol::Udp(ports.first),
             }));
         }
-        let (link, network) = (record.owner.ifname.as_str(), record.link_label());
+        let link = record.owner.ifname.as_str();
+        let network = record.link_label();
         for own in &record.addresses {
             let subnet = names::build_ip_network(own.network(), own.prefix());
             for service in services.iter().take(MAX_CHECKED_PORTS) {
                 let what = format!("connections from `{network}` that the host's list `in` allows");
-                let (from, to) = (sample_address_in_subnet(subnet), own.ip());
+                let from = sample_address_in_subnet(subnet);
+                let to = own.ip();
                 self.check_flow(&SimulatedFlow::new_to_host(what, link, from, to, *service))?;
             }
         }
@@ -246,7 +248,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             return Ok(());
         }
         let what = format!("DHCP from `{bridge}` to this host's server");
-        let (from, to) = (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::BROADCAST.into());
+        let from = Ipv4Addr::UNSPECIFIED.into();
+        let to = Ipv4Addr::BROADCAST.into();
         let mut flow =
             SimulatedFlow::new_to_host(what, bridge, from, to, FlowProtocol::Udp(DHCP_SERVER_PORT));
         flow.scope.destination = None;
@@ -332,7 +335,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             .overlay_config()
             .port
             .map_or(FlowProtocol::Gre, FlowProtocol::Udp);
-        let ((link, _), mut is_blocked) = (self.look_up_route(peer)?, false);
+        let (link, _) = self.look_up_route(peer)?;
+        let mut is_blocked = false;
         for (service, name) in control.chain([(transport, fabric.transport.to_string())]) {
             let what = |way: &str| format!("the fabric's {name} {way} {peer}");
             let mut flow =

@@ -80,7 +80,8 @@ pub struct ResolvedTarget {
 /// itself is not followed, for it is what names the namespace.
 pub fn canonicalize_netns_path(target: &Target) -> Target {
     let resolved = |path: &Path| -> Option<Target> {
-        let (directory, name) = (path.parent()?, path.file_name()?);
+        let directory = path.parent()?;
+        let name = path.file_name()?;
         let real = directory.canonicalize().ok()?.join(name);
         // The text of /proc/PID/root leads to this process's mounts, and the link itself to that one's.
         let file = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));

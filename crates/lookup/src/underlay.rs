@@ -265,10 +265,8 @@ pub fn detect_moved_or_lost_source_ip(
     let held = addr::list(netlink).or_fail_with(cannot)?;
     let held: Vec<IpAddr> = held.iter().map(|one| one.ip.ip()).collect();
     let mut index = |name: &IfName| Some(link::find(netlink, name.as_str()).ok()??.index);
-    let (dev, own) = (
-        record.dev.as_ref().and_then(&mut index),
-        index(&record.name),
-    );
+    let dev = record.dev.as_ref().and_then(&mut index);
+    let own = index(&record.name);
     let way = record
         .encap
         .remote

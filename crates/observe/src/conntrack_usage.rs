@@ -45,7 +45,8 @@ pub(super) fn table_full_message(ConntrackUsage { entries, size }: ConntrackUsag
 }
 
 pub(super) fn enlarge_table_hint(usage: ConntrackUsage) -> String {
-    let (key, size) = (conntrack::MAX_ENTRIES_SYSCTL.replace('/', "."), usage.size);
+    let key = conntrack::MAX_ENTRIES_SYSCTL.replace('/', ".");
+    let size = usage.size;
     format!(
         "sysctl -w {key}={}, or more",
         size.saturating_mul(2).max(65_536)

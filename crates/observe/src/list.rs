@@ -151,7 +151,8 @@ impl RouterLinkCache {
         ctx: &Context,
         record: &AttachmentRecord,
     ) -> Option<KernelLinkState> {
-        let (tenant, port) = (record.tenant.as_ref()?, record.router_port.as_ref()?);
+        let tenant = record.tenant.as_ref()?;
+        let port = record.router_port.as_ref()?;
         let read = || {
             let router = open_router_netns(ctx, tenant).ok()??;
             let links = router.run_inside(|| link::list(&mut NetlinkSocket::open()?));

@@ -87,7 +87,8 @@ pub fn add_nic_to_bridge_steps(
     facts: &BridgeAndNicSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
 ) -> Vec<Step> {
-    let (bridge, nic) = (&record.bridge, &record.nic);
+    let bridge = &record.bridge;
+    let nic = &record.nic;
     let mut steps = Vec::new();
     let left = record.moved.as_ref().filter(|_| facts.is_bridge_managed);
     let left = left.map(|moved| addresses_and_routes_still_on_nic(moved, facts));
@@ -116,7 +117,8 @@ fn move_config_to_bridge_steps(
     facts: &BridgeAndNicSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
 ) -> Vec<Step> {
-    let (bridge, nic) = (&record.bridge, &record.nic);
+    let bridge = &record.bridge;
+    let nic = &record.nic;
     let found = facts.nic.as_ref();
     let mut steps: Vec<_> = limit_bridge_mtu_step(bridge, facts).into_iter().collect();
     let to = (bridge, facts.bridge.as_ref());
@@ -129,7 +131,8 @@ fn move_config_to_bridge_steps(
     }
     for route in &moved.connected {
         if facts.has_route(found, route) {
-            let (dev, route) = (nic.clone(), route.clone());
+            let dev = nic.clone();
+            let route = route.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
         }
     }
@@ -145,7 +148,8 @@ fn move_config_to_bridge_steps(
     for address in moved.addresses.iter().rev() {
         let own = facts.find_address(found, address);
         if own.is_some_and(|own| !was_readded_to_nic_by_dhcp(record, facts, own)) {
-            let (dev, address) = (nic.clone(), address.clone());
+            let dev = nic.clone();
+            let address = address.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelAddress { dev, address }));
         }
     }
@@ -201,7 +205,8 @@ fn is_route_expired_or_replaced(
 
 /// The step that limits the bridge's MTU to the NIC's.
 fn limit_bridge_mtu_step(bridge: &IfName, facts: &BridgeAndNicSnapshot) -> Option<Step> {
-    let (held, port) = (facts.bridge.as_ref()?, facts.nic.as_ref()?);
+    let held = facts.bridge.as_ref()?;
+    let port = facts.nic.as_ref()?;
     (held.mtu > port.mtu).then(|| {
         Step::Lan(HostIpConfigStep::LimitMtu {
             bridge: bridge.clone(),
@@ -218,7 +223,8 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
     facts: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    let (name, held) = (&record.bridge, facts.bridge.as_ref());
+    let name = &record.bridge;
+    let held = facts.bridge.as_ref();
     for setting in &moved.settings {
         steps.extend(set_sysctl_step(facts, setting));
     }
@@ -270,7 +276,8 @@ fn push_move_route_steps(
 ) {
     let gone = route.expires.is_some() && !facts.has_route(from_link, route);
     if !facts.has_route(to_link, route) && !gone {
-        let (dev, route) = (to.clone(), route.clone());
+        let dev = to.clone();
+        let route = route.clone();
         steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
     }
     let mut present = facts.routes_on_link(from_link).into_iter();
@@ -290,7 +297,8 @@ pub fn move_ip_config_back_to_nic_steps(
     facts: &BridgeAndNicSnapshot,
     leave: bool,
 ) -> Vec<Step> {
-    let (bridge, nic) = (&record.bridge, &record.nic);
+    let bridge = &record.bridge;
+    let nic = &record.nic;
     let mut steps = Vec::new();
     let found = facts.nic.as_ref();
     if let (Some(moved), Some(_)) = (&record.moved, found) {
@@ -343,15 +351,18 @@ fn restore_nic_route_steps(
     facts: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    let (bridge, nic) = (&record.bridge, &record.nic);
-    let (held, found) = (facts.bridge.as_ref(), facts.nic.as_ref());
+    let bridge = &record.bridge;
+    let nic = &record.nic;
+    let held = facts.bridge.as_ref();
+    let found = facts.nic.as_ref();
     if found.is_some() {
         for route in &moved.connected {
             // The kernel creates this route when the address is restored.
             let mut own = facts.addresses_on_link(found).into_iter();
             let there = own.any(|address| address.implies_prefix_route(route.destination));
             if there && !facts.has_route(found, route) {
-                let (dev, route) = (nic.clone(), route.clone());
+                let dev = nic.clone();
+                let route = route.clone();
                 steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
             }
         }
@@ -373,7 +384,8 @@ fn restore_nic_route_steps(
                 push_move_route_steps(&mut steps, facts, route, (bridge, held), (nic, found));
             }
             None if facts.has_route(held, route) => {
-                let (dev, route) = (bridge.clone(), route.clone());
+                let dev = bridge.clone();
+                let route = route.clone();
                 steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
             }
             None => {}
@@ -417,7 +429,8 @@ fn return_routes_and_reset_bridge_steps(
     };
     for address in moved.addresses.iter().chain(&moved.copied).rev() {
         if facts.find_address(Some(held), address).is_some() {
-            let (dev, address) = (bridge.clone(), address.clone());
+            let dev = bridge.clone();
+            let address = address.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelAddress { dev, address }));
         }
     }
@@ -519,7 +532,8 @@ fn addresses_and_routes_still_on_nic(
     moved: &MovedNicConfig,
     facts: &BridgeAndNicSnapshot,
 ) -> MovedNicConfig {
-    let (mut left, nic) = (moved.clone(), facts.nic.as_ref());
+    let mut left = moved.clone();
+    let nic = facts.nic.as_ref();
     left.addresses
         .retain(|it| facts.find_address(nic, it).is_some());
     left.routes.retain(|it| facts.has_route(nic, it));

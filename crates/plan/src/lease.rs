@@ -147,7 +147,8 @@ impl OldAndNewLeases<'_> {
         let dev = &self.record.owner.ifname;
         let mut steps: Vec<_> = self.mtu_step().into_iter().collect();
         steps.extend(self.address_steps(at)?);
-        let (wanted, stale) = (self.add_new_route_steps()?, self.delete_old_route_steps()?);
+        let wanted = self.add_new_route_steps()?;
+        let stale = self.delete_old_route_steps()?;
         let kept = |step: &Step| match step {
             Step::DelRoute(route) => wanted.contains(&Step::AddRoute(route.clone())),
             _ => false,
@@ -187,7 +188,8 @@ impl OldAndNewLeases<'_> {
 
     /// The step to the MTU of the new lease, or back to the recorded MTU.
     fn mtu_step(&self) -> Option<Step> {
-        let (dev, recorded) = (&self.record.owner.ifname, self.record.mtu);
+        let dev = &self.record.owner.ifname;
+        let recorded = self.record.mtu;
         let given = |all: &[AddressLease]| all.iter().find_map(|lease| lease.mtu);
         let wanted = given(self.new).or(given(self.old).map(|_| recorded))?;
         let now = self.inside.link(dev).map_or(recorded, |link| link.mtu);
@@ -223,7 +225,8 @@ impl OldAndNewLeases<'_> {
 
     /// The steps that add the routes of the new leases, including routes that already exist.
     fn add_new_route_steps(&self) -> Result<Vec<Step>> {
-        let (record, inside) = (self.record, self.inside);
+        let record = self.record;
+        let inside = self.inside;
         let mut wanted = add_or_replace_route_steps(
             record,
             &classless_routes_from_leases(self.new),
@@ -246,10 +249,8 @@ impl OldAndNewLeases<'_> {
 
     /// The steps that delete the routes of the old leases, including routes that the new leases have too.
     fn delete_old_route_steps(&self) -> Result<Vec<Step>> {
-        let (routes, defaults) = (
-            classless_routes_from_leases(self.old),
-            ipv4_default_routes_from_leases(self.old),
-        );
+        let routes = classless_routes_from_leases(self.old);
+        let defaults = ipv4_default_routes_from_leases(self.old);
         let given = add_or_replace_route_steps(self.record, &routes, &defaults, self.inside)?;
         let stale = given.into_iter().filter_map(|step| match step {
             Step::AddRoute(route) if self.link_has_route(&route.route) => {

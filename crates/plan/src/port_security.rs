@@ -97,7 +97,8 @@ impl SecuredPort {
                 Accept,
             ],
         );
-        let (mut sources, mut rare) = (Vec::new(), vec![arp([0; 4]), dhcp]);
+        let mut sources = Vec::new();
+        let mut rare = vec![arp([0; 4]), dhcp];
         let unaddressed =
             |kind| [from6([0; 16]), message(IPPROTO_ICMPV6, kind), vec![Accept]].concat();
         rare.extend([131, 133, 135, 143].map(unaddressed));
@@ -163,10 +164,8 @@ pub fn write_nft_table_step(
     record: &AttachmentRecord,
     before: Option<&AttachmentRecord>,
 ) -> Option<Step> {
-    let (port, before) = (
-        SecuredPort::from_record(record)?,
-        before.and_then(SecuredPort::from_record),
-    );
+    let port = SecuredPort::from_record(record)?;
+    let before = before.and_then(SecuredPort::from_record);
     (before.as_ref() != Some(&port)).then_some(Step::SecurePort { port, before })
 }
 

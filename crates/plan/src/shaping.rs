@@ -46,7 +46,8 @@ pub fn shape_to_qdiscs(shape: &TrafficShape, mtu: u32) -> Result<ShapingQdiscs> 
 fn compute_netem_params(shape: &TrafficShape, mtu: u32) -> Netem {
     let time = |time: Option<Nanoseconds>| time.map_or(0, |time| time.0);
     let share = |percent: Option<Percent>| percent.map_or(0, Percent::to_netem_probability);
-    let (delay, jitter) = (time(shape.delay), time(shape.jitter));
+    let delay = time(shape.delay);
+    let jitter = time(shape.jitter);
     let speed = shape.rate.map_or(ASSUMED_LINK_BYTES_PER_SEC, |rate| {
         rate.0.min(ASSUMED_LINK_BYTES_PER_SEC)
     });
@@ -220,7 +221,8 @@ fn format_netem_args(netem: &Netem) -> String {
 
 fn format_tbf_args(tbf: &Tbf) -> String {
     let rate = BytesPerSecond(tbf.rate);
-    let (burst, limit) = (ByteSize(tbf.burst), ByteSize(tbf.limit));
+    let burst = ByteSize(tbf.burst);
+    let limit = ByteSize(tbf.limit);
     format!("rate {rate} burst {burst} limit {limit}")
 }
 

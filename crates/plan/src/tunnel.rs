@@ -143,7 +143,8 @@ fn create_bridge_steps(record: &TunnelRecord, have: &TunnelKernelState) -> Vec<S
             bridge::finish_creation_steps(found, Some(record.store), accept_ra).unwrap_or_default()
         }
         (Some(name), None) => {
-            let (store, owner) = (Some(record.store), record.owner_id());
+            let store = Some(record.store);
+            let owner = record.owner_id();
             bridge::create_bridge_steps(name, store, &owner, Some(record.mtu), accept_ra)
         }
         (None, None) => Vec::new(),
@@ -237,7 +238,8 @@ fn address_route_and_peer_steps(
         steps.push(Step::new_add_address(NetnsSide::Host, name, *ip));
     }
     for to in record.routes.iter().filter(|to| lacks(&have.routes, to)) {
-        let (name, to) = (name.clone(), *to);
+        let name = name.clone();
+        let to = *to;
         steps.push(Step::Tunnel(TunnelStep::AddRoute { name, to }));
     }
     // The kernel keeps the other end of a VXLAN tunnel as a peer too, where it can be deleted.
@@ -251,7 +253,8 @@ fn address_route_and_peer_steps(
         .chain(&record.peers)
     {
         if !is_there || !have.peers.contains(host) {
-            let (name, host) = (name.clone(), *host);
+            let name = name.clone();
+            let host = *host;
             steps.push(Step::Tunnel(TunnelStep::AddPeer { name, host }));
         }
     }

@@ -43,7 +43,8 @@ impl ReconciledObject for DuplicateAddress {
 
     fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let [one, other] = self.holders.each_ref().map(AddressRecord::describe_owner);
-        let (ip, segment) = (self.ip, &self.segment);
+        let ip = self.ip;
+        let segment = &self.segment;
         let line = format!("{ip} is twice on {segment}: {one} has it, and {other}");
         Ok(ObjectDiff::from_lines(vec![line]).with_remedy(Some(DriftRemedy::Choose)))
     }

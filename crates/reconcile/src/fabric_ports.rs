@@ -58,7 +58,8 @@ pub(super) fn remove_ports_without_backends(ctx: &Context, pruned: &mut PruneRep
         Ok(unused) => pruned
             .done
             .extend(unused.to_record().ports.iter().map(|one| {
-                let (protocol, service) = (one.protocol, &one.service);
+                let protocol = one.protocol;
+                let service = &one.service;
                 let ports = match (one.ports.start(), one.ports.end()) {
                     (first, last) if first == last => first.to_string(),
                     (first, last) => format!("{first}-{last}"),

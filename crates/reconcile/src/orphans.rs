@@ -83,10 +83,8 @@ pub fn remove_orphan_links(ctx: &Context, force: bool, pruned: &mut PruneReport)
     // Leave the links of other hosts in this namespace, and of other stores on this host, to their own `gc`.
     let own = format_owner_mark(Some(store), &format!("{}/", ctx.host));
     let auto = auto_bridge_owner_mark(Some(store));
-    let (vlan, shim) = (
-        auto_vlan_owner_mark(Some(store)),
-        host_shim_owner_mark(Some(store), &ctx.host),
-    );
+    let vlan = auto_vlan_owner_mark(Some(store));
+    let shim = host_shim_owner_mark(Some(store), &ctx.host);
     for found in &links {
         ctx.interrupt.fail_if_interrupted()?;
         // A killed command may have created one of these without marking it.
@@ -225,7 +223,9 @@ impl<'a> OrphanCandidate<'a> {
         let Some(_lock) = self.lock_if_unused()? else {
             return Ok(false);
         };
-        let (name, mac, mark) = (self.name.clone(), None, self.mark.to_owned());
+        let name = self.name.clone();
+        let mac = None;
+        let mark = self.mark.to_owned();
         let is_deleted =
             self.run_delete_step(netlink, &Step::DelUnusedBridge { name, mac, mark })?;
         bridge_record::delete_if_auto_bridge_gone(self.ctx, self.name).map(|()| is_deleted)
@@ -238,7 +238,8 @@ impl<'a> OrphanCandidate<'a> {
         let Some(_lock) = self.lock_if_unused()? else {
             return Ok(false);
         };
-        let (name, mark) = (self.name.clone(), self.mark.to_owned());
+        let name = self.name.clone();
+        let mark = self.mark.to_owned();
         let step = Step::Nic(NicSubinterfaceStep::DelUnusedVlan { name, mark });
         if !stray_links::find_all(self.ctx)?.is_empty() {
             return Ok(false);

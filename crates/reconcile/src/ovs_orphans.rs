@@ -92,10 +92,8 @@ fn warn_of_stale_foreign_port(
 ) {
     let owner = OvsPortOwner::from_port(port);
     if owner.foreign_tool_name().is_some() && port.is_system_port() && !is_there {
-        let (name, bridge) = (
-            escape_and_truncate(&port.name),
-            escape_and_truncate(&bridge.name),
-        );
+        let name = escape_and_truncate(&port.name);
+        let bridge = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
             "port `{name}` of `{bridge}` is left over ({owner}): remove it with \
              `ovs-vsctl del-port {name}`"
@@ -116,7 +114,9 @@ fn remove_port_if_unrecorded(
     if port.is_recorded()? {
         return Ok(false);
     }
-    let (db, name, mark) = (db.clone(), port.name.clone(), port.mark.to_owned());
+    let db = db.clone();
+    let name = port.name.clone();
+    let mark = port.mark.to_owned();
     let step = Step::Ovs(OvsStep::DelPort { db, name, mark });
     run_step_without_rollback(port.ctx, netlink, step).map(|()| true)
 }

@@ -216,7 +216,9 @@ impl ReconciledObject for DisputedAddress {
             }
         }
         let lost = find_local_losers_of_ip_conflict(ctx, self)?.into_iter().map(|(owner, why)| {
-            let (ip, ifname, target) = (self.ip, &owner.ifname, &owner.target);
+            let ip = self.ip;
+let ifname = &owner.ifname;
+let target = &owner.target;
             format!(
                 "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because {why}"
             )
@@ -226,7 +228,8 @@ impl ReconciledObject for DisputedAddress {
             return Ok(ObjectDiff::from_lines(lost));
         }
         let unlisted = self.unlisted.as_ref().map(|owner| {
-            let (ifname, target) = (&owner.ifname, &owner.target);
+            let ifname = &owner.ifname;
+            let target = &owner.target;
             format!("`{ifname}` on `{target}` has it, but it is not registered")
         });
         let diff = ObjectDiff::from_lines(
@@ -240,10 +243,8 @@ impl ReconciledObject for DisputedAddress {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        let (registry, losers) = (
-            ctx.registry()?,
-            find_local_losers_of_ip_conflict(ctx, self)?,
-        );
+        let registry = ctx.registry()?;
+        let losers = find_local_losers_of_ip_conflict(ctx, self)?;
         if !losers.is_empty() {
             return losers
                 .iter()

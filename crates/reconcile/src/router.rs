@@ -193,7 +193,8 @@ pub(super) fn remove_unused_routers(
     if routers.is_empty() {
         return Ok(());
     }
-    let (mut with_network, mut is_certain) = (BTreeSet::new(), true);
+    let mut with_network = BTreeSet::new();
+    let mut is_certain = true;
     for (_, record) in ctx.registry()?.network_record_results()? {
         is_certain &= record.is_ok();
         with_network.extend(record.ok().and_then(|record| record.spec.tenant));

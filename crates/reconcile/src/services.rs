@@ -30,7 +30,8 @@ pub(super) fn list_backend_services_not_in_store(ctx: &Context) -> Result<Reconc
     if backends.is_empty() {
         return Ok(Vec::new());
     }
-    let (stored, mut all) = (registry.services()?, Vec::new());
+    let stored = registry.services()?;
+    let mut all = Vec::new();
     for record in &backends {
         for (id, service) in record.service_ids().zip(record.services()) {
             let stored = stored.get(&id);

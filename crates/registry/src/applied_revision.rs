@@ -41,7 +41,8 @@ impl AppliedRevisionsByHost {
             .get_prefix(&keys::all_hosts_marks_and_queries_prefix())?
             .into_iter()
             .filter_map(|pair| {
-                let (host, own) = (keys::parse_applied_key_host(&pair.key)?, pair.mod_revision);
+                let host = keys::parse_applied_key_host(&pair.key)?;
+                let own = pair.mod_revision;
                 let AppliedRevisions {
                     members, networks, ..
                 } = decode(&pair.key, &pair.value).ok()?;

@@ -356,7 +356,9 @@ impl AttachmentRecord {
 
     /// The options that describe the attachment, with the values that netpipe chose for it.
     pub fn to_link_config(&self) -> AttachLinkOptions {
-        let (nic, peer, dhcp) = (self.nic.as_ref(), self.peer.as_ref(), &self.leasing.told);
+        let nic = self.nic.as_ref();
+        let peer = self.peer.as_ref();
+        let dhcp = &self.leasing.told;
         let far = peer.iter().flat_map(|peer| &peer.addresses);
         let far = far.map(|&ip| StaticAddress { ip, gateway: None });
         let home = self.home.iter();

@@ -31,7 +31,8 @@ impl RecordCache {
             location,
             keys::agent_memory_cache_prefixes(host).map(KeyRange::from_prefix),
         )?;
-        let (own, subscribers) = (host.to_owned(), Arc::<Mutex<Vec<Subscriber>>>::default());
+        let own = host.to_owned();
+        let subscribers = Arc::<Mutex<Vec<Subscriber>>>::default();
         let all = Arc::clone(&subscribers);
         cache.subscribe(move |change, contents| {
             notify_subscribers(&own, change, contents, &mut lock_ignoring_poison(&all));
@@ -247,7 +248,8 @@ mod tests {
         let [own, other] = ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse().unwrap());
         let note = "netpipe:h/docker/web/1/2";
         assert!(registry.add_reservation(&lab, own, Some(note)).unwrap());
-        let (state_dir, mark) = (dir.path().to_owned(), Vec::new());
+        let state_dir = dir.path().to_owned();
+        let mark = Vec::new();
         let cache = RecordCache::start(StoreLocation::Host { state_dir, mark }, "h").unwrap();
         let state = || {
             cache.wait_until_current().unwrap();

@@ -209,7 +209,8 @@ impl Registry<'_> {
         free: &[NetworkAndIp],
     ) -> Result<bool> {
         let read = RecordGuard::new(before.key(), before)?;
-        let (mut compares, mut fresh) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut compares = Vec::new();
+        let mut fresh = BTreeMap::<_, Vec<_>>::new();
         let mut ops = vec![Op::put(after.key(), encode(after)?)];
         for (address, note) in new {
             let key = address.key();

@@ -160,7 +160,8 @@ impl FabricHosts {
 
     /// From the keys behind [`keys::fabric_prefix`], in their order.
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
-        let (mut nodes, mut all) = (BTreeMap::new(), BTreeMap::new());
+        let mut nodes = BTreeMap::new();
+        let mut all = BTreeMap::new();
         for (key, value) in pairs {
             match keys::parse_node_or_vtep(key) {
                 Some((kind, host)) if kind == keys::NODES_KEY_PART => {

@@ -104,7 +104,8 @@ mod tests {
         let name = "lab".parse().unwrap();
         let later = r#"{"later":true,"version":1,"bridge":"br0","subnets":["10.0.0.0/24"]}"#;
         let other = r#"{"later":true,"version":1,"bridge":"br9","subnets":["10.0.0.0/24"]}"#;
-        let (before, mut after) = (decode_network(later), decode_network(later));
+        let before = decode_network(later);
+        let mut after = decode_network(later);
         assert_ne!(encode(&before).unwrap(), later.as_bytes());
         after.spec.vlan = Some("7".parse().unwrap());
         let change = || registry.update_network(&name, &before, &after);

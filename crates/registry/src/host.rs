@@ -103,7 +103,8 @@ impl Registry<'_> {
     /// may share a namespace.
     pub fn link_users_on_machine(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
         let users = keys::all_link_users_prefix();
-        let (mut from, mut ranges) = (users.clone(), Vec::new());
+        let mut from = users.clone();
+        let mut ranges = Vec::new();
         // All keys of the index but those of other machines, which are most.
         for (prefix, here) in self.link_user_prefixes_by_host()? {
             ranges.push(RangeRequest::for_range(from, prefix.clone()));

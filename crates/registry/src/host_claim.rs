@@ -131,7 +131,8 @@ impl StoredHostRegistration {
         let Some(machine) = claimant.machine.clone().filter(|_| !has_name) else {
             return Ok(());
         };
-        let (key, version) = (keys::host_machine_id_key(claimant.host), RECORD_VERSION);
+        let key = keys::host_machine_id_key(claimant.host);
+        let version = RECORD_VERSION;
         let own = encode(&HostMachineIdRecord { version, machine })?;
         let free = Txn::when([Compare::key_missing(key.clone())]);
         if !kv.txn(&free.then([Op::put(key, own)]))?.succeeded {
@@ -162,7 +163,8 @@ fn probe_or_evict_agent(
 ) -> Result<bool> {
     let when = |revision| Txn::when([Compare::mod_revision_equals(pair.key.clone(), revision)]);
     let lease = kv.lease_time_to_live(pair.lease, false)?;
-    let (mut asked, mut end) = (pair.mod_revision, Instant::now());
+    let mut asked = pair.mod_revision;
+    let mut end = Instant::now();
     if lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS {
         end += AGENT_PROBE_TIMEOUT;
         if !agent.asked {

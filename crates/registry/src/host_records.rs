@@ -170,7 +170,8 @@ impl LocalCopyDelta {
 
         let mut before: Vec<_> = now.iter().filter_map(|pair| in_copy(&pair.key)).collect();
         before.extend(touched);
-        let (held_before, held_now) = (collect_address_keys(&before), collect_address_keys(&now));
+        let held_before = collect_address_keys(&before);
+        let held_now = collect_address_keys(&now);
         let held: Vec<_> = (&(&held_before | &held_now) | &new).into_iter().collect();
         // Another attachment of this host may have taken an address that one has given up.
         let is_own = |pair: &KeyValue| {

@@ -117,9 +117,11 @@ impl LocalRecordSnapshot<'_> {
     fn plan_store_changes(&self, stored: &StoredKeyValues) -> Result<Vec<(Vec<u8>, Op)>> {
         let own = keys::host_record_prefixes(self.host);
         let all: BTreeSet<_> = self.pairs.keys().chain(stored.keys()).collect();
-        let (mut first, mut rest) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut rest = Vec::new();
         for key in all {
-            let (known, there) = (self.pairs.get(key), stored.get(key));
+            let known = self.pairs.get(key);
+            let there = stored.get(key);
             if known == there.map(|pair| &pair.value) {
                 continue;
             }

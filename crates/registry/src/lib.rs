@@ -94,7 +94,8 @@ pub struct AddressConflict {
 impl AddressConflict {
     /// The same as an address of a host, if it is one.
     pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
-        let (holder, ip) = (self.held.holder.clone()?, self.ip);
+        let holder = self.held.holder.clone()?;
+        let ip = self.ip;
         Some(host_address::HostAddress { holder, ip })
     }
 }
@@ -235,7 +236,8 @@ impl<'a> Registry<'a> {
         all: &mut ReservationTxn,
     ) -> Result<()> {
         let key = keys::attachment_key(&record.owner);
-        let (compares, ops) = (&mut all.txn.compares, &mut all.txn.success);
+        let compares = &mut all.txn.compares;
+        let ops = &mut all.txn.success;
         match known {
             None => compares.push(Compare::key_missing(key.clone())),
             Some(known) => all.read.push(RecordGuard::new(key.clone(), known)?),
@@ -454,7 +456,8 @@ impl<'a> Registry<'a> {
         &self,
         records: &[&AttachmentRecord],
     ) -> Result<Vec<AttachmentRecord>> {
-        let (mut read, mut ops) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut ops = Vec::new();
         let mut done = Vec::with_capacity(records.len());
         for record in records {
             let active = record.to_active();

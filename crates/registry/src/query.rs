@@ -340,12 +340,14 @@ mod tests {
     #[test]
     fn the_search_of_the_text_passes_every_record_that_a_query_accepts() {
         let directory = tempfile::tempdir().unwrap();
-        let (kv, samples) = (LocalKv::open(directory.path()).unwrap(), sample_records());
+        let kv = LocalKv::open(directory.path()).unwrap();
+        let samples = sample_records();
         for record in &samples {
             let key = keys::attachment_key(&record.owner);
             kv.put(&key, &encode(record).unwrap()).unwrap();
         }
-        let (registry, full) = (Registry::new(&kv, "h"), &samples[2]);
+        let registry = Registry::new(&kv, "h");
+        let full = &samples[2];
         for having in [
             AttachmentFilter::Services,
             AttachmentFilter::PublishedPorts,

@@ -306,7 +306,8 @@ mod tests {
         let of = |last: &str| {
             format_owner_mark(store, &format!("h1/netns:{}{last}/eth1", "é".repeat(120)))
         };
-        let (one, other) = (of("a"), of("b"));
+        let one = of("a");
+        let other = of("b");
         assert!(one != other && one == of("a"));
         assert!(one.len() <= MAX_OWNER_MARK_BYTES && mark_may_be_truncated(&one));
         assert!(one.starts_with("netpipe:0123abcd/h1/netns:é"));

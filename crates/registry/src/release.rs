@@ -45,7 +45,8 @@ impl Registry<'_> {
     fn mark_chunk_detaching(&self, owners: &[&AttachmentId]) -> Result<Vec<AttachmentRecord>> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             let mut marked = Vec::with_capacity(owners.len());
-            let (mut compares, mut ops) = (Vec::new(), Vec::new());
+            let mut compares = Vec::new();
+            let mut ops = Vec::new();
             for owner in owners {
                 let Some(pair) = self.kv.get(&keys::attachment_key(owner))? else {
                     continue;
@@ -286,7 +287,8 @@ mod tests {
     fn only_the_one_previous_holder_is_back_at_its_address() {
         let (_dir, kv) = open_temp_store();
         let registry = Registry::new(&kv, "h").with_freed_address_tracking(true);
-        let (tenant, mut blue) = ("acme".parse().unwrap(), sample_record(1));
+        let tenant = "acme".parse().unwrap();
+        let mut blue = sample_record(1);
         blue.tenant = Some("acme".parse().unwrap());
         let mut red = blue.clone();
         blue.aliases = vec!["8d4ad855e3a4".parse().unwrap()];

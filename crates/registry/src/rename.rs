@@ -15,7 +15,8 @@ impl Registry<'_> {
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<()> {
-        let (old, new) = (&before.owner, &after.owner);
+        let old = &before.owner;
+        let new = &after.owner;
         let mut txn = Txn::when([Compare::key_missing(keys::attachment_key(new))]).then([
             // First, so that watchers do not take the deletion for a disconnection.
             Op::put(keys::attachment_key(new), encode(after)?),

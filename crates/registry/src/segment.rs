@@ -362,7 +362,8 @@ impl<'a> Registry<'a> {
             return Ok(None);
         };
         if all.len() > room {
-            let (compares, ops) = (self.build_space_unchanged_guards(&all)?, Vec::new());
+            let compares = self.build_space_unchanged_guards(&all)?;
+            let ops = Vec::new();
             return Ok(Some(AddressUniquenessGuards { compares, ops }));
         }
         let mut alone = AddressUniquenessGuards::default();

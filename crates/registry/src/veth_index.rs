@@ -19,7 +19,8 @@ pub(super) fn build_update_ops(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
 ) -> Result<Vec<Op>> {
-    let (old, new) = (before.and_then(peer_index_key), peer_index_key(after));
+    let old = before.and_then(peer_index_key);
+    let new = peer_index_key(after);
     let mut ops = Vec::new();
     if let Some(new) = &new {
         let held = AddressRecord::new_owned_by(&after.owner);

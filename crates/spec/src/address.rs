@@ -99,7 +99,8 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
 /// A usage error that names the reason.
 pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
     const UNICAST_HINT: &str = "pick a unicast address";
-    let (network, length) = (address.network(), address.prefix());
+    let network = address.network();
+    let length = address.prefix();
     let inside = || format!("pick a host address inside {network}/{length}");
     let (why, hint): (&str, String) = match address.ip() {
         ip if ip.is_unspecified() => (
@@ -143,7 +144,8 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
         return Ok(());
     }
     if !address.contains(gateway) {
-        let (network, length) = (address.network(), address.prefix());
+        let network = address.network();
+        let length = address.prefix();
         return Err(
             Error::usage(format!("gateway `{gateway}` is outside {network}/{length}")).with_hint(
                 format!(

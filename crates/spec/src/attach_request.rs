@@ -271,10 +271,8 @@ impl AttachRequest {
                 None => seen.push(ip),
             }
         }
-        let (count, most) = (
-            seen.len() + usize::from(self.wants_auto_address()),
-            MAX_ADDRESSES - 1,
-        );
+        let count = seen.len() + usize::from(self.wants_auto_address());
+        let most = MAX_ADDRESSES - 1;
         if count > most {
             return Err(Error::usage(format!(
                 "{count} addresses are more than the {most} that a veth pair can have"

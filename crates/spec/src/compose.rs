@@ -165,7 +165,8 @@ impl DeclaredNetworkResources {
             };
         };
         // The network must contain each address, and nothing may be asked for twice.
-        let (mut ips, mut labels) = (BTreeSet::new(), BTreeSet::new());
+        let mut ips = BTreeSet::new();
+        let mut labels = BTreeSet::new();
         for one in &self.addresses {
             let fits = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
             match one.ip {

@@ -30,7 +30,8 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
 pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         let likely = guess_subnet_of_bare_ip(ip);
-        let (network, length) = (likely.network(), likely.prefix());
+        let network = likely.network();
+        let length = likely.prefix();
         return Err(Error::usage(format!(
             "`{ip}` has no prefix length, so it is not a subnet"
         ))

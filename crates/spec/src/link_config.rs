@@ -274,7 +274,8 @@ impl AttachmentDiff {
     /// Compares a request's options with those that an attachment `has`.
     #[rustfmt::skip] // One line for each comparison.
     pub fn add_option_differences(&mut self, asked: &AttachRequest, has: &AttachLinkOptions) {
-        let (vlan, has_vlan) = (asked.port_vlan(), has.port_vlan());
+        let vlan = asked.port_vlan();
+let has_vlan = has.port_vlan();
         let gateways = asked.all_gateways();
         // If only one of the two is a veth pair, the links differ, and that is the whole difference.
         let are_pairs = asked.peer.is_some() && has.peer_ifname.is_some();

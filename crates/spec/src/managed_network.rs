@@ -110,7 +110,8 @@ impl NetworkSpec {
     pub(super) fn check_managed_options(&self) -> Result<()> {
         let refuse = |why: &str, hint: &str| Err(Error::usage(why).with_hint(hint));
         let tenant = self.tenant.is_some();
-        let (bridge, vlan) = (self.bridge.is_some(), self.vlan.is_some());
+        let bridge = self.bridge.is_some();
+        let vlan = self.vlan.is_some();
         if tenant && self.nat {
             return refuse(
                 "--nat is for a network without a tenant",

@@ -287,7 +287,8 @@ fn two_gateways_in_subnet_error(subnet: IpNetwork) -> Error {
 /// Refuses a subnet with host bits set, or one that no host fits into.
 fn check_subnet_is_valid_for_hosts(subnet: IpNetwork) -> Result<()> {
     if subnet.ip() != subnet.network() {
-        let (network, length) = (subnet.network(), subnet.prefix());
+        let network = subnet.network();
+        let length = subnet.prefix();
         return Err(Error::usage(format!("subnet `{subnet}` has host bits set"))
             .with_hint(format!("did you mean {network}/{length}?")));
     }

@@ -210,7 +210,8 @@ impl FromStr for Percent {
 
 impl fmt::Display for Percent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, part) = (self.0 / 1_000_000, self.0 % 1_000_000);
+        let whole = self.0 / 1_000_000;
+        let part = self.0 % 1_000_000;
         if part == 0 {
             return write!(f, "{whole}%");
         }

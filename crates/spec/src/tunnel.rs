@@ -146,7 +146,8 @@ impl TunnelEncapParams {
     /// (`ip_tunnel_find` in net/ipv4/ip_tunnel.c, `vxlan_vni_in_use` in
     /// drivers/net/vxlan/vxlan_core.c, `geneve_find_dev` in drivers/net/geneve.c).
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        let (one, other) = (self.to_kernel_form(), other.to_kernel_form());
+        let one = self.to_kernel_form();
+        let other = other.to_kernel_form();
         let same = one.kind == other.kind
             && one.id == other.id
             && one.is_over_ipv6() == other.is_over_ipv6();

@@ -261,7 +261,8 @@ impl PortVlans {
 
     /// The trunk that has just these VLANs, if one can.
     pub fn as_trunk(&self) -> Option<Trunk> {
-        let (tagged, native) = (self.tagged.clone(), self.pvid);
+        let tagged = self.tagged.clone();
+        let native = self.pvid;
         let is_trunk = !tagged.is_empty() && self.untagged == native.into_iter().collect();
         is_trunk.then_some(Trunk { tagged, native })
     }

@@ -91,10 +91,8 @@ mod tests {
     fn a_new_port_gets_what_any_commands_have_left() {
         // Each digit is one of four commands on one of three VLANs.
         for mut digits in 0..12_u16.pow(3) {
-            let (mut port, mut edits) = (
-                PortVlans::from_default_pvid(DEFAULT_PVID),
-                VlanEdits::default(),
-            );
+            let mut port = PortVlans::from_default_pvid(DEFAULT_PVID);
+            let mut edits = VlanEdits::default();
             for _ in 0..3 {
                 let id = VlanId::new(1 + digits % 3);
                 let named: VlanSet = id.into_iter().collect();

@@ -13,7 +13,8 @@ pub struct KeyRange {
 
 impl KeyRange {
     pub fn new(key: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> Self {
-        let (key, end) = (key.into(), end.into());
+        let key = key.into();
+        let end = end.into();
         Self { key, end }
     }
 
@@ -82,7 +83,8 @@ mod tests {
 
     #[test]
     fn one_range_is_put_around_several() {
-        let (a, c) = (KeyRange::from_prefix("a/"), KeyRange::new("c", ""));
+        let a = KeyRange::from_prefix("a/");
+        let c = KeyRange::new("c", "");
         assert_eq!(
             KeyRange::smallest_covering(&[c, a.clone()]),
             KeyRange::new("a/", "c\0")

@@ -92,10 +92,8 @@ mod tests {
     #[test]
     fn the_others_count_only_while_their_files_are_there() {
         let dir = tempfile::tempdir().unwrap();
-        let (socket, ca) = (
-            host_store_socket_path(dir.path()),
-            dir.path().join("the ca"),
-        );
+        let socket = host_store_socket_path(dir.path());
+        let ca = dir.path().join("the ca");
         let members = || {
             client_config_for_member_socket(&socket)
                 .unwrap()

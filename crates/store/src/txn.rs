@@ -124,7 +124,8 @@ impl Op {
     }
 
     pub fn put_leased(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: LeaseId) -> Self {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         Self::Put(PutRequest {
             key,
             value,
@@ -139,7 +140,8 @@ impl Op {
 
     /// Deletes the keys of `[key, range_end)`.
     pub fn delete_range(key: impl Into<Vec<u8>>, range_end: impl Into<Vec<u8>>) -> Self {
-        let (key, range_end) = (key.into(), range_end.into());
+        let key = key.into();
+        let range_end = range_end.into();
         Self::DeleteRange(DeleteRequest {
             key,
             range_end,

@@ -112,10 +112,8 @@ pub struct ConntrackFlow {
 impl ConntrackFlow {
     fn parse(body: &[u8]) -> Option<Self> {
         let all = AttributeReader(body.get(4..)?);
-        let (first, reply) = (
-            all.find_nested(CTA_TUPLE_ORIG)?,
-            all.find_nested(CTA_TUPLE_REPLY)?,
-        );
+        let first = all.find_nested(CTA_TUPLE_ORIG)?;
+        let reply = all.find_nested(CTA_TUPLE_REPLY)?;
         let protocol = first.find_nested(CTA_TUPLE_PROTO)?.find(CTA_PROTO_NUM)?;
         let transport = L4Protocol::from_number(*protocol.first()?)?;
         Some(Self {
@@ -217,7 +215,8 @@ pub fn delete_unreplied_tcp_flows(
     filter.put(CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
     let silent = RefCell::new(BTreeSet::new());
     let read = |body: &[u8]| {
-        let (flow, all) = (ConntrackFlow::parse(body)?, AttributeReader(body.get(4..)?));
+        let flow = ConntrackFlow::parse(body)?;
+        let all = AttributeReader(body.get(4..)?);
         let is_unanswered = all.find_be32(CTA_STATUS)? & IPS_SEEN_REPLY == 0;
         let is_meant = flow.transport == L4Protocol::Tcp && is_unanswered && is_stale(&flow);
         if is_meant && full.saturating_sub(all.find_be32(CTA_TIMEOUT)?) >= SYN_REPLY_TIMEOUT_SECS {
@@ -255,10 +254,8 @@ pub fn delete_flows_with_stale_snat(
 ) -> KernelResult<usize> {
     let read = |body: &[u8]| {
         let entry = AttributeReader(body.get(4..)?);
-        let (first, reply) = (
-            entry.find_nested(CTA_TUPLE_ORIG)?,
-            entry.find_nested(CTA_TUPLE_REPLY)?,
-        );
+        let first = entry.find_nested(CTA_TUPLE_ORIG)?;
+        let reply = entry.find_nested(CTA_TUPLE_REPLY)?;
         let kept = *sources.get(&parse_tuple_src_or_dst_ip(first, 0)?)?;
         let is_stale = parse_tuple_src_or_dst_ip(first, 1) == parse_tuple_src_or_dst_ip(reply, 0)
             && parse_tuple_src_or_dst_ip(reply, 1) != kept;
@@ -303,7 +300,8 @@ pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
     let short = read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout").unwrap_or(30);
     let long = read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout_stream").unwrap_or(120);
     let server = |body: &[u8]| {
-        let (flow, all) = (ConntrackFlow::parse(body)?, AttributeReader(body.get(4..)?));
+        let flow = ConntrackFlow::parse(body)?;
+        let all = AttributeReader(body.get(4..)?);
         let status = all.find_be32(CTA_STATUS)?;
         let is_open = match flow.transport {
             L4Protocol::Tcp => {

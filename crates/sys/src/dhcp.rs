@@ -247,7 +247,8 @@ fn no_lease_error(
     tap: &OwnDhcpReplySniffer,
     patience: Duration,
 ) -> Error {
-    let (dev, seconds) = (&asking.dev, patience.as_secs_f64().round());
+    let dev = &asking.dev;
+    let seconds = patience.as_secs_f64().round();
     match &tap.flaw {
         Some(flaw) => Error::failed(format!(
             "no DHCP server gave `{dev}` a usable address in {seconds} s: {flaw}"

@@ -187,7 +187,9 @@ fn parse_domain_search_list(all: &[u8]) -> Vec<String> {
     let mut names = Vec::new();
     let mut next = 0;
     while next < all.len() {
-        let (mut at, mut end, mut labels) = (next, None, Vec::new());
+        let mut at = next;
+        let mut end = None;
+        let mut labels = Vec::new();
         // Each reference leads further back, so there is an end.
         let mut before = next;
         loop {

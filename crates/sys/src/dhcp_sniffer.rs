@@ -143,7 +143,8 @@ impl SniffedMessage {
         let Some(lease) = self.lease else {
             return format!("{what} without a lease time");
         };
-        let (t1, t2) = (renew.unwrap_or(lease / 2), rebind.unwrap_or(lease / 8 * 7));
+        let t1 = renew.unwrap_or(lease / 2);
+        let t2 = rebind.unwrap_or(lease / 8 * 7);
         match self.kind {
             _ if lease < 4 => format!("{what} for {lease} s, which is too short to renew"),
             _ if t1 >= t2 || t2 >= lease => {

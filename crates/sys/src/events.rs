@@ -169,7 +169,8 @@ impl RtnetlinkSubscription {
 /// Takes a waiting datagram. Returns its length, and the number of the namespace that it is from, if that is
 /// told.
 fn receive_with_nsid(socket: &Socket, datagram: &mut [u8]) -> nix::Result<(usize, Option<i32>)> {
-    let (mut parts, mut control) = ([IoSliceMut::new(datagram)], nix::cmsg_space!(i32));
+    let mut parts = [IoSliceMut::new(datagram)];
+    let mut control = nix::cmsg_space!(i32);
     let flags = MsgFlags::MSG_DONTWAIT;
     let received = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
     let other = received.cmsgs()?.find_map(|message| match message {

@@ -33,7 +33,8 @@ struct StoredFd {
 /// Each descriptor by its name. That of the service's own socket is empty.
 static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|| {
     let variable = |name| env::var(name).unwrap_or_default();
-    let (names, numbers) = (variable("LISTEN_FDNAMES"), variable(FD_NUMBERS_ENV_VAR));
+    let names = variable("LISTEN_FDNAMES");
+    let numbers = variable(FD_NUMBERS_ENV_VAR);
     let numbers: Vec<RawFd> = match variable("LISTEN_FDS").parse().unwrap_or(0) {
         _ if variable("LISTEN_PID").parse() != Ok(std::process::id()) => Vec::new(),
         count if numbers.is_empty() => (3..).take(count).collect(),
@@ -41,7 +42,8 @@ static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|
     };
     let mut all = BTreeMap::new();
     for (name, number) in names.split(':').zip(numbers) {
-        let (fd, is_claimed) = (crate::netns::raw_fd_to_owned(number), false);
+        let fd = crate::netns::raw_fd_to_owned(number);
+        let is_claimed = false;
         let _ = fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
         let name = name
             .strip_prefix(FD_NAME_PREFIX)
@@ -72,10 +74,8 @@ fn send_fdstore_notification(action: &str, name: &str, fds: &[RawFd]) -> Option<
     let to = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
     let polls = u8::from(!name.starts_with(RESERVED_PORT_FD_PREFIX));
     let text = format!("{action}=1\nFDPOLL={polls}\nFDNAME={FD_NAME_PREFIX}{name}");
-    let (text, fds) = (
-        [IoSlice::new(text.as_bytes())],
-        [ControlMessage::ScmRights(fds)],
-    );
+    let text = [IoSlice::new(text.as_bytes())];
+    let fds = [ControlMessage::ScmRights(fds)];
     let socket = UnixDatagram::unbound().ok()?;
     sendmsg(
         socket.as_raw_fd(),
@@ -156,7 +156,9 @@ pub fn reexec_with_stored_fds() -> Error {
     let mut command = Command::new(own.trim_end_matches(" (deleted)"));
     let mut words = env::args_os();
     command.arg0(words.next().unwrap_or_default()).args(words);
-    let (all, mut names, mut numbers) = (lock_ignoring_poison(&STORED_FDS), Vec::new(), Vec::new());
+    let all = lock_ignoring_poison(&STORED_FDS);
+    let mut names = Vec::new();
+    let mut numbers = Vec::new();
     for (name, StoredFd { fd, .. }) in all.iter() {
         if fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).is_ok() {
             names.push(format!("{FD_NAME_PREFIX}{name}"));

@@ -54,12 +54,15 @@ impl ConnectionKeptAcrossRestart {
     fn from_stored_fd(kept: StoredFdGuard, socket: OwnedFd) -> io::Result<Self> {
         let socket = std::os::unix::net::UnixStream::from(socket);
         socket.set_nonblocking(true)?;
-        let (socket, kept, seen) = (UnixStream::from_std(socket)?, Some(kept), 0);
+        let socket = UnixStream::from_std(socket)?;
+        let kept = Some(kept);
+        let seen = 0;
         Ok(Self { socket, kept, seen })
     }
 
     fn consume_peeked_request(&mut self) -> Option<StoredFdGuard> {
-        let (kept, mut request) = (self.kept.take()?, vec![0; self.seen]);
+        let kept = self.kept.take()?;
+        let mut request = vec![0; self.seen];
         let _ = recv(self.socket.as_raw_fd(), &mut request, MsgFlags::empty());
         Some(kept)
     }

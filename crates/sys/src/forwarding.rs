@@ -26,7 +26,8 @@ pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
 /// The sysctl to turn on, if the host does not forward the packets that arrive on `link`.
 pub fn find_disabled_sysctl(ipv6: bool, link: &str) -> Option<String> {
     let is = |key: &str, off: bool| sysctl::get(key).is_some_and(|value| (value == "0") == off);
-    let (global, own) = (global_sysctl_key(ipv6), link_sysctl_key(ipv6, link));
+    let global = global_sysctl_key(ipv6);
+    let own = link_sysctl_key(ipv6, link);
     if is(global, true) {
         (!is(&own, false)).then(|| global.to_owned())
     } else {

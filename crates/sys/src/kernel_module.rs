@@ -19,10 +19,8 @@ pub fn is_installed_but_unloaded(module: &str) -> bool {
 
 /// A module, and those that it needs and that are not loaded yet.
 pub fn list_unloaded_with_deps(module: &str) -> Vec<String> {
-    let (all, loaded) = (
-        read_depmod_index("dep").unwrap_or_default(),
-        read_proc_modules(),
-    );
+    let all = read_depmod_index("dep").unwrap_or_default();
+    let loaded = read_proc_modules();
     let line = all.lines().find(|line| is_in_modules_dep(line, module));
     let paths = line.unwrap_or(module).split_ascii_whitespace();
     let names = paths.filter_map(|path| path.rsplit('/').next()?.split('.').next());

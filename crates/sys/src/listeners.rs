@@ -123,10 +123,8 @@ impl ListeningSocket {
         let (words, port) = fields[1].split_once(':')?;
         let word = |at: usize| u32::from_str_radix(words.get(at * 8..at * 8 + 8)?, 16).ok();
         let bytes = Vec::from_iter((0..4).map_while(word).flat_map(u32::to_ne_bytes));
-        let (address, port) = (
-            parse_ip(&bytes)?.to_canonical(),
-            u16::from_str_radix(port, 16),
-        );
+        let address = parse_ip(&bytes)?.to_canonical();
+        let port = u16::from_str_radix(port, 16);
         let port = port.ok().filter(|port| matters(*port))?;
         let is_free =
             |link| open_bound_socket(L4Protocol::Udp, (address, port).into(), link, false).is_ok();

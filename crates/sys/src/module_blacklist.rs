@@ -77,7 +77,8 @@ fn find_blocking_modprobe_line(
 ) -> Option<String> {
     text.replace("\\\n", " ").lines().find_map(|line| {
         let mut words = line.split_whitespace();
-        let (command, name) = (words.next()?, words.next()?);
+        let command = words.next()?;
+        let name = words.next()?;
         let blocks = match command {
             "blacklist" => asked.is_some_and(|asked| is_same_module_name(asked, name)),
             // Its shell command runs in the place of the load, and may load the module itself.

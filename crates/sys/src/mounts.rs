@@ -52,7 +52,8 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
     if is_it(&path) {
         return Some(path);
     }
-    let (own, hosts) = (list().ok()?, read_mountinfo("/proc/1/mountinfo").ok()?);
+    let own = list().ok()?;
+    let hosts = read_mountinfo("/proc/1/mountinfo").ok()?;
     own.iter().find_map(|mount| {
         let inner = mount.root.join(path.strip_prefix(&mount.point).ok()?);
         let same = hosts.iter().filter(|it| it.device == mount.device);
@@ -124,10 +125,8 @@ fn parse_mountinfo_line(line: &[u8]) -> Option<MountInfo> {
     let id = number(0)?.parse().ok()?;
     let (major, minor) = number(1)?.split_once(':')?;
     let device = (major.parse().ok()?, minor.parse().ok()?);
-    let (root, point) = (
-        unescape_octal(fields.next()?),
-        unescape_octal(fields.next()?),
-    );
+    let root = unescape_octal(fields.next()?);
+    let point = unescape_octal(fields.next()?);
     let mut shared = false;
     for field in fields.by_ref().skip(1) {
         match field {

@@ -123,7 +123,8 @@ pub fn ping_all_and_collect_reply_ttls(
         flags,
         SockProtocol::Icmp,
     )?;
-    let (id, mut answers) = (wrap_echo_id_and_seq(own_echo_id(), 0), BTreeMap::new());
+    let id = wrap_echo_id_and_seq(own_echo_id(), 0);
+    let mut answers = BTreeMap::new();
     let collect = |answers: &mut BTreeMap<IpAddr, u8>| {
         let mut heard = [0; 128];
         while let Ok(length) = recv(socket.as_raw_fd(), &mut heard, MsgFlags::empty()) {
@@ -137,7 +138,8 @@ pub fn ping_all_and_collect_reply_ttls(
     for _ in 0..2 {
         for &to in all {
             if !answers.contains_key(&to) {
-                let (packet, address) = (build_echo_request(to, 0, id), SocketAddr::new(to, 0));
+                let packet = build_echo_request(to, 0, id);
+                let address = SocketAddr::new(to, 0);
                 let address = SockaddrStorage::from(address);
                 // A packet that cannot be sent is lost like any other.
                 let _ = sendto(socket.as_raw_fd(), &packet, &address, MsgFlags::empty());
@@ -295,10 +297,8 @@ pub fn probe_tunnel_for_icmp_error(
     if let Some(local) = encap.local {
         bind(fd, &address(local, 0)).ok()?;
     }
-    let (header, peer) = (
-        build_encap_header(encap),
-        address(to, encap.port.unwrap_or(0)),
-    );
+    let header = build_encap_header(encap);
+    let peer = address(to, encap.port.unwrap_or(0));
     let packet = [&header[..], &[0; 60]].concat();
     (0..tries).find_map(|_| {
         sendto(fd, &packet, &peer, MsgFlags::MSG_DONTWAIT).ok()?;
@@ -311,10 +311,8 @@ pub fn probe_tunnel_for_icmp_error(
 
 /// The header of GRE (RFC 2890), VXLAN (RFC 7348) or Geneve (RFC 8926).
 fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
-    let (keyed, vni) = (
-        u32::from(encap.id.is_some()) << 29,
-        encap.id.map(|id| id << 8),
-    );
+    let keyed = u32::from(encap.id.is_some()) << 29;
+    let vni = encap.id.map(|id| id << 8);
     let (first, second) = match encap.kind {
         TunnelKind::Gre => (keyed | 0x0800, encap.id),
         TunnelKind::Gretap | TunnelKind::Ip6gretap => (keyed | 0x6558, encap.id),
@@ -425,10 +423,8 @@ mod tests {
 
     #[test]
     fn only_an_error_about_the_tunnels_own_key_counts() {
-        let (to, header) = (
-            Ipv4Addr::new(192, 0, 2, 2),
-            [0x20, 0, 0x65, 0x58, 0, 0, 0, 7],
-        );
+        let to = Ipv4Addr::new(192, 0, 2, 2);
+        let header = [0x20, 0, 0x65, 0x58, 0, 0, 0, 7];
         let mut error = [&[0; 20][..], &[3, 3], &[0; 22], &to.octets(), &header].concat();
         let read =
             |error: &[u8]| super::parse_tunnel_probe_icmp_error(error, to.into(), None, &header);

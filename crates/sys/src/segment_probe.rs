@@ -74,7 +74,8 @@ pub fn probe_for_broadcast_loop(
     };
     let found = (0..).zip(PROBE_ROUND_TIMEOUTS).find_map(|(round, wait)| {
         for (nth, outlet) in (0..=u16::MAX).zip(outlets) {
-            let (own, kind) = (outlet.link.mac?.0, EXPERIMENTAL_ETHERTYPE.to_be_bytes());
+            let own = outlet.link.mac?.0;
+            let kind = EXPERIMENTAL_ETHERTYPE.to_be_bytes();
             let mut frame = [&[0xff; 6][..], &own, &kind, &token, &[round]].concat();
             frame.extend(nth.to_be_bytes());
             frame.resize(60, 0);
@@ -102,7 +103,8 @@ pub fn probe_for_broadcast_loop(
 
 /// The link on which one broadcast has passed in both directions. That shows a storm whose full queues drop the probes.
 fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<usize> {
-    let (mut seen, mut frame) = (BTreeMap::new(), [0; 64]);
+    let mut seen = BTreeMap::new();
+    let mut frame = [0; 64];
     for _ in 0..1000 {
         frame.fill(0);
         let from = recvfrom::<LinkAddr>(tap.as_raw_fd(), &mut frame).ok()?.1?;
@@ -170,7 +172,8 @@ fn wait_for_matching_frame<T>(
     interrupt: &Interrupt,
     pick: impl Fn(&[u8], usize) -> Option<T>,
 ) -> Option<T> {
-    let (end, mut frame) = (Instant::now() + wait, [0; 64]);
+    let end = Instant::now() + wait;
+    let mut frame = [0; 64];
     while Instant::now() < end && interrupt.fail_if_interrupted().is_ok() {
         match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) {
             Ok((length, Some(from))) if let Some(it) = pick(&frame[..length], from.ifindex()) => {

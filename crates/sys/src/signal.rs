@@ -254,7 +254,8 @@ mod tests {
 
     #[test]
     fn a_deadline_cuts_its_last_interval_short() {
-        let (began, timeout) = (Instant::now(), Duration::from_millis(20));
+        let began = Instant::now();
+        let timeout = Duration::from_millis(20);
         let deadline = Interrupt::default().retry_timer(timeout, Duration::from_hours(1));
         while deadline.sleep_before_retry().unwrap() {}
         assert!(began.elapsed() >= timeout);

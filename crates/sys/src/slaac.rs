@@ -130,7 +130,8 @@ fn send_router_solicitation(link: u32, source: Ipv6Addr) -> nix::Result<()> {
     let address = |ip| SockaddrIn6::from(SocketAddrV6::new(ip, 0, 0, link));
     // Type 133, code 0, checksum, reserved (RFC 4861 section 4.1).
     let message = [133u8, 0, 0, 0, 0, 0, 0, 0];
-    let (kind, flags) = (SockType::Raw, SockFlag::SOCK_CLOEXEC);
+    let kind = SockType::Raw;
+    let flags = SockFlag::SOCK_CLOEXEC;
     let socket = socket(AddressFamily::Inet6, kind, flags, SockProtocol::IcmpV6)?;
     // The hop limit of 255 proves to receivers that no router forwarded it.
     let _ = setsockopt(&socket, sockopt::Ipv6MulticastHops, &255);

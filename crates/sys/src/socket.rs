@@ -10,7 +10,8 @@ pub(super) fn set_option<T>(
     name: i32,
     value: &T,
 ) -> nix::Result<()> {
-    let (fd, size) = (socket.as_raw_fd(), size_of::<T>() as libc::socklen_t);
+    let fd = socket.as_raw_fd();
+    let size = size_of::<T>() as libc::socklen_t;
     // SAFETY: the kernel reads `size` bytes of `value`, and what they point to, during the call.
     #[allow(unsafe_code)]
     let result = unsafe { libc::setsockopt(fd, level, name, (&raw const *value).cast(), size) };
@@ -27,7 +28,8 @@ pub(super) fn attach_bpf_filter(
     socket: &impl AsRawFd,
     ops: &mut [libc::sock_filter],
 ) -> nix::Result<()> {
-    let (len, filter) = (ops.len() as u16, ops.as_mut_ptr());
+    let len = ops.len() as u16;
+    let filter = ops.as_mut_ptr();
     let program = libc::sock_fprog { len, filter };
     set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
 }

@@ -28,10 +28,8 @@ fn is_sudo_process(pid: u32) -> bool {
 /// sudo's variables too, but the commands that are typed there are root's.
 fn find_sudo_invoker() -> Option<(Uid, Gid, u32)> {
     let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
-    let (user, group) = (
-        number("SUDO_UID").filter(|id| *id != 0)?,
-        number("SUDO_GID")?,
-    );
+    let user = number("SUDO_UID").filter(|id| *id != 0)?;
+    let group = number("SUDO_GID")?;
     // sudo runs as two processes if it gives the command a terminal of its own.
     let parent = |pid: &u32| read_proc_status_numbers(*pid, "PPid:").first().copied();
     let ancestors = std::iter::successors(Some(parent_id()), parent);

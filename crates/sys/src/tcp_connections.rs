@@ -49,8 +49,10 @@ impl AcceptedConnection {
         let (head, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
         let info = find_attribute(rest, INET_DIAG_INFO)?;
         let field = |at: usize| parse_u32(info.get(at..at + 4)?);
-        let (sent, received) = (field(LAST_DATA_SENT_OFFSET)?, field(LAST_DATA_RECV_OFFSET)?);
-        let (data_in, data_out) = (field(DATA_SEGS_IN_OFFSET)?, field(DATA_SEGS_OUT_OFFSET)?);
+        let sent = field(LAST_DATA_SENT_OFFSET)?;
+        let received = field(LAST_DATA_RECV_OFFSET)?;
+        let data_in = field(DATA_SEGS_IN_OFFSET)?;
+        let data_out = field(DATA_SEGS_OUT_OFFSET)?;
         let has_delayed_ack =
             (20..500).contains(&sent.saturating_sub(field(LAST_ACK_RECV_OFFSET)?));
         // The times count in ticks. Within one, only acknowledgements tell the order: docs/design/discovery.md.
@@ -90,7 +92,8 @@ fn read_pingpong_mode_socket_inodes(table: &str) -> BTreeSet<u32> {
 
 /// The established connections at the ports that have a listener.
 pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
-    let (mut socket, mut all) = (NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?, Vec::new());
+    let mut socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?;
+    let mut all = Vec::new();
     for (family, table) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
         let inodes = LazyCell::new(|| read_pingpong_mode_socket_inodes(table));
         let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, 1 << TCP_ESTABLISHED);
@@ -108,7 +111,8 @@ pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
 /// Resets these connections, at both ends, and returns how many were still there. The kernel needs
 /// `CONFIG_INET_DIAG_DESTROY`.
 pub fn reset(all: &[AcceptedConnection]) -> KernelResult<usize> {
-    let (mut socket, mut count) = (NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?, 0);
+    let mut socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?;
+    let mut count = 0;
     for one in all {
         let mut body = build_inet_diag_request(one.family, L4Protocol::Tcp, u32::MAX);
         body[8..].copy_from_slice(&one.id);

@@ -317,7 +317,10 @@ pub const fn empty_encap_params(kind: TunnelKind) -> TunnelEncapParams {
 
 fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     let mut encap = empty_encap_params(kind);
-    let (mut dev, mut keyed, mut class, mut flags) = (None, false, None, 0);
+    let mut dev = None;
+    let mut keyed = false;
+    let mut class = None;
+    let mut flags = 0;
     for (kind, value) in AttributeReader(data) {
         match kind {
             ifla_gre::LINK => dev = parse_u32(value),

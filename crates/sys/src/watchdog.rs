@@ -47,7 +47,8 @@ pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
 
 /// The same for a process that may have another supervisor.
 pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
-    let (thread, starting) = (gettid(), Arc::new(()));
+    let thread = gettid();
+    let starting = Arc::new(());
     let start = Arc::downgrade(&starting);
     let feed = move || {
         let more = start.upgrade().map(|_| ExtendTimeoutUsec(20_000_000));
@@ -70,7 +71,9 @@ pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Outpu
 
 fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, pause: impl Fn() -> bool) {
     let _ = nix::sys::prctl::set_name(c"watchdog");
-    let (mut last, mut missed, mut used) = (None, 0, 0);
+    let mut last = None;
+    let mut missed = 0;
+    let mut used = 0;
     let mut files =
         ["status", "stat"].map(|it| File::open(format!("/proc/{pid}/task/{thread}/{it}")).ok());
     let reread = |file: &mut File| file.rewind().and_then(|()| read_opened_file(file)).ok();
@@ -116,7 +119,8 @@ mod tests {
     fn run_script_under_watchdog(script: &str, looks: u64) -> bool {
         let mut command = std::process::Command::new("sh");
         let mut child = command.args(["-c", script]).spawn().unwrap();
-        let (pid, count) = (Pid::from_raw(child.id().cast_signed()), Cell::new(0));
+        let pid = Pid::from_raw(child.id().cast_signed());
+        let count = Cell::new(0);
         while script.contains("sleep") && has_busy_thread(pid) {}
         watch_thread_and_kill_if_hung(pid, pid, || count.replace(count.get() + 1) < looks);
         kill(pid, Signal::SIGTERM).unwrap();

@@ -122,7 +122,8 @@ fn parse_peer(found: WireguardPeer) -> KernelWireguardPeer {
 }
 
 fn parse_allowed_ip(found: &WireguardAllowedIp) -> Option<IpNetwork> {
-    let (mut ip, mut length) = (None, None);
+    let mut ip = None;
+    let mut length = None;
     for part in &found.0 {
         match part {
             AllowedIpAttribute::IpAddr(found) => ip = Some(*found),

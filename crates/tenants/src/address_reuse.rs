@@ -101,7 +101,8 @@ fn warn_of_blocked_agentless_hosts(
 
 /// The blocks of addresses that are in use on this host, in words.
 pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
-    let (mut lines, hosts) = (Vec::new(), mesh::read_fabric_hosts(ctx)?.0);
+    let mut lines = Vec::new();
+    let hosts = mesh::read_fabric_hosts(ctx)?.0;
     for (tenant, blocked) in read_reused_ip_blocklist_file(ctx)? {
         for record in ctx
             .registry()?
@@ -184,7 +185,8 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    let (blocked, mut back) = (read_reused_ip_blocklist_file(ctx)?, Vec::new());
+    let blocked = read_reused_ip_blocklist_file(ctx)?;
+    let mut back = Vec::new();
     for (tenant, ip) in record.tenant_addresses() {
         if !blocked.get(tenant).is_some_and(|it| it.contains_key(&ip)) {
             continue;

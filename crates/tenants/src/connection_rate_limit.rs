@@ -41,21 +41,18 @@ impl ConntrackSizeAndTenantShares {
     }
 
     pub(super) fn build_chains_and_sets(&self) -> ([NftChain; 2], Vec<NftSet>) {
-        let (above, done) = (
-            || NftExpr::Verdict(NftVerdict::Goto(SHARED_QUOTA_CHAIN.into())),
-            || NftExpr::Verdict(NftVerdict::Return),
-        );
+        let above = || NftExpr::Verdict(NftVerdict::Goto(SHARED_QUOTA_CHAIN.into()));
+        let done = || NftExpr::Verdict(NftVerdict::Return);
         let mut rates =
             vec![rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), done())];
         for (uplink, &burst) in &self.larger {
-            let (from, per_minute) = (|| match_ifname(Source, uplink.as_str()), burst.div_ceil(2));
+            let from = || match_ifname(Source, uplink.as_str());
+            let per_minute = burst.div_ceil(2);
             rates.push(rule!("above the tenant's rate" => from(), NftExpr::TooFast { per_minute, burst }, above()));
             rates.push(rule!("within the tenant's rate" => from(), done()));
         }
-        let (usual, burst) = (
-            NftSet::new_with_timeouts("rates", &[NftDataType::Link], None),
-            Self::default_tenant_burst(self.size),
-        );
+        let usual = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
+        let burst = Self::default_tenant_burst(self.size);
         let uplink = || vec![SetKeyField::Link(Source)];
         let too_often = NftExpr::TooOften {
             set: usual.name.clone(),
@@ -66,7 +63,8 @@ impl ConntrackSizeAndTenantShares {
         };
         rates.push(rule!("above the tenant's rate" => too_often, above()));
 
-        let (mut sets, mut shared) = (vec![usual, drops_by_tenant_uplink_set()], Vec::new());
+        let mut sets = vec![usual, drops_by_tenant_uplink_set()];
+        let mut shared = Vec::new();
         for (family, shares) in [(IpFamily::V4, 3), (IpFamily::V6, 2)] {
             let ends = [Source, Destination]
                 .map(|end| [SetKeyField::Address(family, end), SetKeyField::Port(end)])

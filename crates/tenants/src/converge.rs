@@ -233,7 +233,8 @@ fn update_remote_container_routes(
     tenant: &TenantName,
     all: &[MeshChange],
 ) -> Result<bool> {
-    let (router, mut outcome) = (names::router_netns_name(tenant, ctx.store_id()?), Ok(false));
+    let router = names::router_netns_name(tenant, ctx.store_id()?);
+    let mut outcome = Ok(false);
     for change in all {
         if let MeshChange::Route(ip, route) = change {
             outcome = outcome.and(
@@ -358,7 +359,8 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
     };
     let mut changed = false;
     for (name, spec) in candidates.into_iter().filter(|(_, spec)| is_meant(spec)) {
-        let (served, tenant) = (lookup::read_managed_networks(ctx)?, spec.tenant.as_ref());
+        let served = lookup::read_managed_networks(ctx)?;
+        let tenant = spec.tenant.as_ref();
         let has_router = tenant.map_or(Ok(true), |name| {
             router::compare::router_has_links_and_nft_table(ctx, &served, name)
         })?;
@@ -379,7 +381,8 @@ fn converge_router_and_nat_for_attachment(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    let (tenant, network) = (record.tenant.as_ref(), record.network.as_ref());
+    let tenant = record.tenant.as_ref();
+    let network = record.network.as_ref();
     let Some(name) = network.filter(|_| tenant.is_some() || nat_undo::state_file_exists(ctx))
     else {
         return Ok(false);
@@ -489,7 +492,8 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     let _lock = ctx.lock_routes()?;
     let served = lookup::read_managed_networks(ctx)?;
     let published = ctx.registry()?.attachments_publishing_ports()?;
-    let (forwards, mut changes) = (served.build_port_forwards(&published), Vec::new());
+    let forwards = served.build_port_forwards(&published);
+    let mut changes = Vec::new();
     for tenant in tenants.into_iter().flatten() {
         if records.iter().any(|record| record.has_fabric_ports()) {
             changes.extend(fabric_ports::plan_ingress_setup_or_teardown(

@@ -35,10 +35,8 @@ pub(crate) fn find_chain_with_bypassed_rule(
         has_any_source: true,
         ..flow.clone()
     };
-    let (met, matched) = (
-        probe.find_chains_that_may_drop(&flow, false)?,
-        probe.find_chains_that_may_drop(&flow, true)?,
-    );
+    let met = probe.find_chains_that_may_drop(&flow, false)?;
+    let matched = probe.find_chains_that_may_drop(&flow, true)?;
     let own = next.to.ip();
     for destination in [own]
         .into_iter()

@@ -184,7 +184,8 @@ fn collect_port_forward_blockers(
         .into_iter()
         .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
     for forward in open.take(MAX_CHECKED_PORTS) {
-        let (to, port) = (forward.to.ip(), forward.to.port());
+        let to = forward.to.ip();
+        let port = forward.to.port();
         let is_its =
             |flow: &&SimulatedFlow| flow.scope.source.is_some_and(|subnet| subnet.contains(to));
         let Some(flow) = outbound.iter().find(is_its) else {

@@ -71,10 +71,12 @@ impl PatchableNftTableDefinition {
         table: Option<OpenNftTable>,
         wanted: impl FnOnce(&mut NftTableSnapshot) -> Result<Option<DesiredChainsAndElements>>,
     ) -> Result<Option<PlannedChange>> {
-        let (layout, Self { name, noun, .. }) = ((self.layout)(store), self);
+        let layout = (self.layout)(store);
+        let Self { name, noun, .. } = self;
         let seen = table.map(|mut table| table.read_snapshot(&layout));
         let seen = seen.transpose().or_fail_with(self.read_error_message())?;
-        let (exists, has_layout) = (seen.is_some(), matches!(seen, Some(Some(_))));
+        let exists = seen.is_some();
+        let has_layout = matches!(seen, Some(Some(_)));
         let mut seen = seen.flatten().unwrap_or_default();
         Ok(match wanted(&mut seen)? {
             None => exists.then(|| self.plan_deletion(store, tenant)),

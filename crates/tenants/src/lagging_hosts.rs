@@ -72,7 +72,8 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
 }
 
 fn wait_for_hosts_to_apply(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
-    let (served, mut revision) = (lookup::read_managed_networks(ctx)?, 0);
+    let served = lookup::read_managed_networks(ctx)?;
+    let mut revision = 0;
     let names = Vec::from_iter(served.networks_of_tenant(tenant).map(|(name, _)| name));
     for name in &names {
         let pair = ctx.records.kv()?.get(&keys::network_key(name))?;

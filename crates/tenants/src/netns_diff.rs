@@ -74,7 +74,8 @@ fn netlink_dump_to_config_objects(there: &RouterNetlinkDump) -> BTreeSet<NetnsCo
             route.with_link(Some(name(route.link?)?)),
         ))
     }));
-    let (fdb, neighbours) = (there.fdb.iter(), there.neighbours.iter());
+    let fdb = there.fdb.iter();
+    let neighbours = there.neighbours.iter();
     all.extend(
         fdb.filter_map(|(link, mac, to)| Some(NetnsConfigObject::Fdb(name(*link)?, *mac, *to))),
     );

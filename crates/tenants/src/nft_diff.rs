@@ -28,7 +28,8 @@ pub(crate) fn plan_rules_only_table_change(
     netns: Option<&Netns>,
     table: NftTable,
 ) -> Result<Option<PlannedChange>> {
-    let (layer, name) = (table.layer, table.name);
+    let layer = table.layer;
+    let name = table.name;
     let read = netns.map(|netns| netns.run_inside(|| NftTableSnapshot::read(layer, name, false)));
     let found = read.transpose()?.transpose();
     let found = found.or_fail_with(|| format!("cannot read the nftables table `{name}`"))?;

@@ -26,7 +26,8 @@ fn network_records_from_json(all: &[(&str, Value)]) -> Vec<(NetworkName, Network
 }
 
 fn routed_network_json(tenant: &str, number: u16, third: u8) -> Value {
-    let (subnet, gateway) = (format!("10.1.{third}.0/24"), format!("10.1.{third}.1"));
+    let subnet = format!("10.1.{third}.0/24");
+    let gateway = format!("10.1.{third}.1");
     json!({ "tenant": tenant, "router": number, "subnets": [subnet], "gateways": [gateway] })
 }
 

@@ -143,7 +143,8 @@ impl Exporter<'_> {
     }
 
     fn vlans_section(&mut self) -> Result<MappingBuilder> {
-        let (ctx, mut section) = (self.ctx, MappingBuilder::new());
+        let ctx = self.ctx;
+        let mut section = MappingBuilder::new();
         let all = ctx
             .registry()?
             .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
@@ -421,7 +422,8 @@ fn attachment_to_yaml(
         specs,
     );
     let own = own.filter(|(_, spec)| managed_network::is_on_gateway_link(record, spec));
-    let (kind, name) = (None, record.link.clone());
+    let kind = None;
+    let name = record.link.clone();
     let link = LinkSpec { kind, name };
     let mut request = AttachRequest::new(record.owner.target.clone(), link, Vec::new());
     request.config = asked.to_link_config();

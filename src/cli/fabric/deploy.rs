@@ -66,7 +66,9 @@ impl FabricAddArgs {
         out.print_json(&report);
         let settings = global.load_settings().ok().filter(|_| report.created);
         if let Some(own) = settings.and_then(|settings| settings.membership) {
-            let (transport, name, address) = (own.fabric.transport, &own.name, own.address);
+            let transport = own.fabric.transport;
+            let name = &own.name;
+            let address = own.address;
             out.print_line(&format!(
                 "created: fabric over {transport}, with {name} at {address}"
             ));
@@ -133,7 +135,8 @@ impl FabricUpgradeArgs {
             out.print_json(&json!({ "version": VERSION, "hosts": hosts }));
         }
         for UpgradedHost { host, from, action } in &hosts {
-            let (host, from) = (escape_and_truncate(host), escape_and_truncate(from));
+            let host = escape_and_truncate(host);
+            let from = escape_and_truncate(from);
             out.print_line(&match action {
                 HostDeployOutcome::Unchanged => format!("unchanged: {host} already runs {VERSION}"),
                 _ => format!("upgraded: {host} from {from} to {VERSION}"),

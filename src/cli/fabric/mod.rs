@@ -270,10 +270,8 @@ impl FabricCommand {
             Self::Token(tokens) => tokens.run(global, out),
             Self::RotateCa => credentials::rotate_ca(global, out),
             Self::Join { token, own, port } => {
-                let (token, own) = (
-                    read_join_token_from_arg_or_stdin(&token)?,
-                    UnderlayOptions { port, ..own.into() },
-                );
+                let token = read_join_token_from_arg_or_stdin(&token)?;
+                let own = UnderlayOptions { port, ..own.into() };
                 let entered = enrol_and_install_man_pages(out, |it| {
                     netpipe_fabric::join(global, &token, own, it)
                 })?;
@@ -348,7 +346,8 @@ fn enrol_and_install_man_pages(
     out: &ConsolePrinter,
     work: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
 ) -> Result<EnrolmentOutcome> {
-    let (interrupt, host) = (Interrupt::install_handlers()?, SetupPaths::for_this_host);
+    let interrupt = Interrupt::install_handlers()?;
+    let host = SetupPaths::for_this_host;
     let manual = systemd::is_init_system()
         .then(|| std::thread::spawn(move || setup::render_man_and_completions(&host())));
     let entered = work(&interrupt)?;
@@ -384,7 +383,8 @@ fn restore_from_backup(
     file: &Path,
     asked: UnderlayOptions,
 ) -> Result<()> {
-    let (mut backup_at, mut missing) = (0, Vec::new());
+    let mut backup_at = 0;
+    let mut missing = Vec::new();
     let EnrolmentOutcome { ctx, has_units, .. } = enrol_and_install_man_pages(out, |interrupt| {
         let restored = netpipe_fabric::backup::restore(global, file, asked, interrupt)?;
         (backup_at, missing) = (restored.backup_at, restored.missing);
@@ -469,7 +469,8 @@ fn probe_and_print_join_result(
         ));
     }
     let faults = Vec::from_iter(faults.iter().map(Finding::to_brief_json));
-    let (transport, mtu) = (own.fabric.transport, own.overlay_config().inner_mtu());
+    let transport = own.fabric.transport;
+    let mtu = own.overlay_config().inner_mtu();
     out.print_json(&json!({
         "host": own.name, "address": own.address, "transport": transport, "port": own.overlay_config().port, "mtu": mtu,
         "changed": is_new, "brought": brought, "token": token.map(JoinToken::to_string), "faults": faults,

@@ -29,7 +29,8 @@ pub fn render(graph: &NetworkGraph) -> String {
     }
     for node in &graph.nodes {
         if let Some(parent) = &node.parent {
-            let (id, parent) = (quote_string(&node.id), quote_string(parent));
+            let id = quote_string(&node.id);
+            let parent = quote_string(parent);
             let _ = writeln!(out, "  {id} -- {parent} [style=bold];");
         }
     }
@@ -52,10 +53,8 @@ fn format_node(node: &GraphNode, palette: &NetworkPalette<'_>) -> String {
         NodeKind::Service => "trapezium",
     };
     let look = format_style_for_state(&palette.colour_for(node.network.as_deref()), node.state);
-    let (id, text) = (
-        quote_string(&node.id),
-        quote_string(&format_node_label(node)),
-    );
+    let id = quote_string(&node.id);
+    let text = quote_string(&format_node_label(node));
     format!("{id} [label={text}, shape={shape}, {look}];")
 }
 
@@ -80,10 +79,8 @@ fn format_edge(
     if edge.kind == EdgeKind::Tunnel {
         look += ", penwidth=3";
     }
-    let (from, label) = (
-        quote_string(&edge.from),
-        quote_string(&format_edge_label(edge)),
-    );
+    let from = quote_string(&edge.from);
+    let label = quote_string(&format_edge_label(edge));
     match edge.to.as_deref().map(quote_string) {
         Some(to) => format!("  {from} -- {to} [label={label}, {look}];\n"),
         None => format!(

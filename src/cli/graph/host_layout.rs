@@ -110,7 +110,8 @@ pub fn mirror_horizontally(host: &mut HostDrawing) {
 
 /// Where a line from that height meets what it leads to.
 fn left_edge_anchor(plug: &Rect, y: i32) -> (i32, i32) {
-    let (low, high) = (plug.y + 8, plug.bottom() - 8);
+    let low = plug.y + 8;
+    let high = plug.bottom() - 8;
     (plug.x, y.clamp(low, high.max(low)))
 }
 

@@ -36,7 +36,8 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
         let hosts = hosts.iter().skip(side).step_by(2);
         hosts.map(|host| host.picture.width).max().unwrap_or(0)
     };
-    let (left, right) = (column(0), column(1));
+    let left = column(0);
+    let right = column(1);
     let width = (left + lane + right + 2 * MARGIN_PX).max(460);
     let mut picture = draw_title_and_legend(graph, palette, width);
     let mut y = picture.height;
@@ -242,7 +243,8 @@ fn draw_title_and_legend(
         GraphElementState::Recorded,
     );
     let keys = legend_entries(graph, palette, width);
-    let (mut x, mut y) = (MARGIN_PX, 42);
+    let mut x = MARGIN_PX;
+    let mut y = 42;
     for (text, colour, state) in keys {
         let w = 26 + FontStyle::Plain.text_width(&text);
         if x + w > width - MARGIN_PX && x > MARGIN_PX {

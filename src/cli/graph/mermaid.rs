@@ -71,7 +71,8 @@ fn format_edge(nth: usize, edge: &GraphEdge, ids: &HashMap<&str, String>) -> Opt
 fn format_all_nodes(graph: &NetworkGraph, ids: &HashMap<&str, String>) -> String {
     let mut out = String::new();
     for host in nodes_of_kind(graph, NodeKind::Host) {
-        let (id, name) = (&ids[host.id.as_str()], quote_string(&host.name));
+        let id = &ids[host.id.as_str()];
+        let name = quote_string(&host.name);
         let _ = writeln!(out, "  subgraph {id}[{name}]");
         for node in nodes_on_host(graph, host) {
             let _ = writeln!(out, "    {}", format_node(node, ids));
@@ -95,10 +96,8 @@ fn format_node(node: &GraphNode, ids: &HashMap<&str, String>) -> String {
         NodeKind::Peer => ("([", "])"),
         NodeKind::Service => ("(", ")"),
     };
-    let (id, text) = (
-        &ids[node.id.as_str()],
-        quote_string(&format_node_label(node)),
-    );
+    let id = &ids[node.id.as_str()];
+    let text = quote_string(&format_node_label(node));
     format!("{id}{open}{text}{close}")
 }
 

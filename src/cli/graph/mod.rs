@@ -112,7 +112,8 @@ impl GraphCommand {
             .find(|paths| paths.edges.len() > MAX_SVG_ARROWS_PER_TENANT);
         let drawing = match (self.format, crowded) {
             (OutputFormat::Svg, Some(paths)) => {
-                let (tenant, count) = (&paths.tenant, paths.edges.len());
+                let tenant = &paths.tenant;
+                let count = paths.edges.len();
                 return Err(Error::failed(format!(
                     "tenant `{tenant}` has {count} paths, and an image has room for {MAX_SVG_ARROWS_PER_TENANT}"
                 ))

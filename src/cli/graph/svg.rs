@@ -60,7 +60,9 @@ fn format_stroke_for_link_state(colour: &str, state: GraphElementState) -> Strin
 }
 
 fn draw_box(out: &mut String, block: &DiagramBox) {
-    let (look, place, colour) = (block.look, block.place, &block.colour);
+    let look = block.look;
+    let place = block.place;
+    let colour = &block.colour;
     let (radius, fill, opacity, width) = match look {
         DiagramBoxKind::Host => (10, "#f6f8fa", "1", "1"),
         DiagramBoxKind::Parent | DiagramBoxKind::Port => (6, "#ffffff", "1", "1.5"),
@@ -96,7 +98,9 @@ fn draw_label(out: &mut String, label: &TextLabel) {
         FontStyle::Code => "c",
     };
     let faint = if label.faint { " f" } else { "" };
-    let (x, y, text) = (label.x, label.y, escape_xml(&label.text));
+    let x = label.x;
+    let y = label.y;
+    let text = escape_xml(&label.text);
     let _ = write!(
         out,
         "<text x=\"{x}\" y=\"{y}\" class=\"{class}{faint}\">{text}</text>"
@@ -104,8 +108,10 @@ fn draw_label(out: &mut String, label: &TextLabel) {
 }
 
 fn draw_line(out: &mut String, line: &ConnectorLine) {
-    let ((x1, y1), (x2, y2)) = (line.from, line.to);
-    let (out1, out2) = (x1 + line.swing.0, x2 + line.swing.1);
+    let (x1, y1) = line.from;
+    let (x2, y2) = line.to;
+    let out1 = x1 + line.swing.0;
+    let out2 = x2 + line.swing.1;
     let width = if line.thick { "2.5" } else { "1.5" };
     let stroke = format_stroke_for_link_state(&line.colour, line.state);
     let _ = writeln!(

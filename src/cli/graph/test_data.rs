@@ -84,7 +84,8 @@ fn add_host(graph: &mut NetworkGraph, nth: usize, host: &str, state: GraphElemen
             ..sample_node(NodeKind::Vlan, host, vlan, state)
         };
         let id = add_node(graph, segment);
-        let (local, remote) = (nth + 1, 2 - nth);
+        let local = nth + 1;
+        let remote = 2 - nth;
         let about = format!("vxlan VNI {vlan} from 192.0.2.{local} to 192.0.2.{remote}");
         let tunnel = GraphNode {
             about: Some(about),

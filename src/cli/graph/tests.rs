@@ -51,7 +51,8 @@ fn assert_no_overlaps(graph: &NetworkGraph) {
             assert!(tidy, "{one:?}\n{other:?}");
         }
         for label in &one.labels {
-            let (w, h) = (label.face.text_width(&label.text), label.face.size_px());
+            let w = label.face.text_width(&label.text);
+            let h = label.face.size_px();
             let text = Rect::new(label.x, label.y - h, w, h);
             assert!(is_inside(text, one.place), "{label:?} in {:?}", one.place);
         }
@@ -300,13 +301,15 @@ fn dot_names_everything() {
 fn a_router_has_its_networks_leg_and_way_out() {
     let mut graph = sample_graph();
     let new = |kind, name| sample_node(kind, "osaka", name, GraphElementState::Up);
-    let (router, uplink) = (new(NodeKind::Router, "acme"), new(NodeKind::Uplink, "npr1"));
+    let router = new(NodeKind::Router, "acme");
+    let uplink = new(NodeKind::Uplink, "npr1");
     let network = |name| GraphNode {
         parent: Some(router.id.clone()),
         about: Some("internal, 10.1.0.0/24, fd12:3456:789a:bcde::/64".into()),
         ..new(NodeKind::Network, name)
     };
-    let (shop, old) = (network("shop"), network("old"));
+    let shop = network("shop");
+    let old = network("old");
     let web = new(NodeKind::Container, "www");
     let api = GraphNode {
         about: Some("1 of 2 healthy".into()),

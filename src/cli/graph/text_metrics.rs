@@ -60,23 +60,23 @@ impl FontStyle {
 
 /// Compares names so that `web2` comes before `web10`.
 pub fn compare_natural_order(one: &str, other: &str) -> Ordering {
-    let (mut left, mut right) = (one, other);
+    let mut left = one;
+    let mut right = other;
     loop {
         let (digits, rest) = split_leading_digits(left);
         let (digits2, rest2) = split_leading_digits(right);
         let same = match (digits.is_empty(), digits2.is_empty()) {
             (false, false) => {
-                let (a, b) = (
-                    digits.trim_start_matches('0'),
-                    digits2.trim_start_matches('0'),
-                );
+                let a = digits.trim_start_matches('0');
+                let b = digits2.trim_start_matches('0');
                 a.len().cmp(&b.len()).then(a.cmp(b))
             }
             (true, true) => Ordering::Equal,
             // A digit beside a letter, or the end of one of them.
             _ => left.chars().next().cmp(&right.chars().next()),
         };
-        let (mut rest, mut rest2) = (rest.chars(), rest2.chars());
+        let mut rest = rest.chars();
+        let mut rest2 = rest2.chars();
         match (same, rest.next(), rest2.next()) {
             (Ordering::Equal, Some(a), Some(b)) if a == b => {}
             (Ordering::Equal, None, None) => return one.cmp(other),

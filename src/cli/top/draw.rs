@@ -376,7 +376,8 @@ mod tests {
     fn it_fits_into_narrow_and_wide_terminals() {
         let mut screen = sample_screen();
         let narrow = render_to_string(&mut screen, 80);
-        let (web, db) = (narrow.find("web").unwrap(), narrow.find("db").unwrap());
+        let web = narrow.find("web").unwrap();
+        let db = narrow.find("db").unwrap();
         assert!(web < db && narrow.contains("2.00 KiB/s"), "{narrow}");
         assert!(
             !narrow.contains("IMAGE") && !narrow.contains('\u{1b}'),

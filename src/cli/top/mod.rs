@@ -87,7 +87,8 @@ fn exit_on_terminal_hangup() {
 
 /// Judges the health of all hosts again and again, on a thread of its own because a dead host makes that slow.
 fn spawn_all_hosts_health_poller(ctx: &Context) -> mpsc::Receiver<String> {
-    let (settings, (tell, verdicts)) = (ctx.settings.clone(), mpsc::channel());
+    let settings = ctx.settings.clone();
+    let (tell, verdicts) = mpsc::channel();
     let host = ctx.host.clone();
     std::thread::spawn(move || {
         loop {

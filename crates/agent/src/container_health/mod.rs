@@ -88,7 +88,8 @@ pub struct HealthTracker {
 }
 
 pub fn start_tracker(work: Arc<AgentSharedResources>) -> Result<Arc<HealthTracker>> {
-    let ((writes, to_write), (questions, to_ask)) = (unbounded_channel(), unbounded_channel());
+    let (writes, to_write) = unbounded_channel();
+    let (questions, to_ask) = unbounded_channel();
     let follower = Arc::new(HealthTracker {
         work,
         containers: Mutex::default(),
@@ -279,11 +280,10 @@ impl HealthTracker {
         record: &AttachmentRecord,
         boot_id: &str,
     ) -> Option<AttachmentRecord> {
-        let (discovery, mut after) = (&self.work.discovery, record.clone());
-        let (is_listed, asks) = (
-            discovery.needs_listing(record),
-            discovery.is_client_attachment(record),
-        );
+        let discovery = &self.work.discovery;
+        let mut after = record.clone();
+        let is_listed = discovery.needs_listing(record);
+        let asks = discovery.is_client_attachment(record);
         if !is_listed && record.backend.is_none() {
             after.listing = None;
             return Some(after);
@@ -423,7 +423,8 @@ impl HealthTracker {
             if after.is_none_or(|it| it == record) {
                 continue;
             }
-            let (ctx, boot_id) = (self.work.open_write_context(None)?, reader.boot_id()?);
+            let ctx = self.work.open_write_context(None)?;
+            let boot_id = reader.boot_id()?;
             let written =
                 record_update::update_attachment_record_only(&ctx, &record.owner, |now| {
                     if let Some(after) = self.record_with_current_health(now, boot_id) {
@@ -464,7 +465,8 @@ impl HealthTracker {
         let Some(record) = followed.first() else {
             return Ok(WorkOutcome::Done);
         };
-        let (is_main, mut is_gone) = (record.short_container_id() == Some(id), false);
+        let is_main = record.short_container_id() == Some(id);
+        let mut is_gone = false;
         // A restarted agent keeps the recorded sidecars until their engine has answered.
         let listings = followed.iter().flat_map(|it| &it.listing);
         let recorded = listings.flat_map(|it| &it.sidecars).filter(|_| is_main);
@@ -541,7 +543,8 @@ impl HealthTracker {
         }
         let followed = all.iter().filter(|it| self.is_tracked(it));
         for (id, record) in followed.filter_map(|it| it.short_container_id().zip(Some(it))) {
-            let (ask, discovery) = (HealthJob::Ask(id.into()), &self.work.discovery);
+            let ask = HealthJob::Ask(id.into());
+            let discovery = &self.work.discovery;
             let priority = match (discovery.needs_listing(record), record.listing.is_some()) {
                 // An asker waits for the missing listings, and for its port.
                 (true, has_one) if !has_one || discovery.is_client_attachment(record) => {

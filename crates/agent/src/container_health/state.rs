@@ -185,7 +185,8 @@ mod tests {
 
     #[test]
     fn the_record_counts_where_the_engine_has_lost_its_events() {
-        let (lost, started) = (SentSignals::default(), SentSignals::empty_since_start());
+        let lost = SentSignals::default();
+        let started = SentSignals::empty_since_start();
         let mut signalled = lost.clone();
         signalled.add(libc::SIGQUIT);
         for (recorded, reported, signals, expected) in [

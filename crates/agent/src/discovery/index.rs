@@ -224,10 +224,8 @@ impl ContainerDiscoveryIndex {
         key: &[u8],
         record: &AttachmentRecord,
     ) -> Option<(HostContainerKey, bool)> {
-        let (listing, network) = (
-            record.listing.clone()?,
-            attachment_tenant_network_key(record)?,
-        );
+        let listing = record.listing.clone()?;
+        let network = attachment_tenant_network_key(record)?;
         let engines = record.engine_network.as_ref();
         let name = engines.and_then(|it| it.engine_and_name());
         let link = DiscoveredLink {
@@ -263,7 +261,8 @@ impl ContainerDiscoveryIndex {
 
     /// Finds the networks that have an asker, and gives each asker of this host its view.
     fn rebuild_client_views(&mut self) {
-        let (mut asked, mut here) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut asked = BTreeSet::new();
+        let mut here = BTreeMap::<_, Vec<_>>::new();
         let entries = self.containers.values().flat_map(BTreeMap::values);
         for entry in entries.filter(|it| it.listing.asks) {
             asked.insert(entry.link.network.clone());

@@ -82,9 +82,11 @@ fn spawn_api_thread_for_container(
     kept: StoredFdGuard,
     asker: DiscoveryClientHandler,
 ) -> Result<Sender<OwnedFd>> {
-    let (runtime, (sender, mut ends)) = (watch::new_current_thread_runtime()?, channel(1));
+    let runtime = watch::new_current_thread_runtime()?;
+    let (sender, mut ends) = channel(1);
     let served = async move || {
-        let (_kept, name) = (kept, format!("end.{:x}", netns::socket_netns_cookie(&port)));
+        let _kept = kept;
+        let name = format!("end.{:x}", netns::socket_netns_cookie(&port));
         let port = std::net::TcpListener::from(port);
         port.set_nonblocking(true).ok()?;
         tokio::select! {

@@ -80,7 +80,8 @@ impl DiscoveryState {
             BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, all)));
         self.is_ahead = !kept.is_empty();
         kept.extend(self.is_on_copy.then(|| self.index.host.clone()));
-        let (index, attachments) = (&mut self.index, keys::all_attachments_prefix());
+        let index = &mut self.index;
+        let attachments = keys::all_attachments_prefix();
         index.reload_records(|| all.iter_prefix(&attachments), |host| kept.contains(host));
         index.is_loaded = true;
         let hosts = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
@@ -94,7 +95,8 @@ impl DiscoveryState {
     }
 
     fn update_excluded_hosts(&mut self) {
-        let (mut out, now) = (&self.drained | &self.unreachable, Instant::now());
+        let mut out = &self.drained | &self.unreachable;
+        let now = Instant::now();
         if !self.index.in_fabric {
             let hosts = self.index.hosts().into_iter();
             out.extend(hosts.filter(|it| self.liveness.is_dead(it, now)).cloned());
@@ -355,7 +357,9 @@ impl DiscoveryServer {
     fn listen_for_starting_client(self: &Arc<Self>, record: &AttachmentRecord) -> Option<()> {
         let is_announced = |it: &&ContainerDiscoveryRecord| it.asks && it.container.name.is_empty();
         let id = &record.listing.as_ref().filter(is_announced)?.container.id;
-        let (discovery, id, cookie) = (Arc::clone(self), id.clone(), record.netns_cookie);
+        let discovery = Arc::clone(self);
+        let id = id.clone();
+        let cookie = record.netns_cookie;
         let named = record.sandbox.as_ref().and_then(Target::netns_path);
         // A failure is reported when the follower opens the port of the running container.
         let opening = std::thread::Builder::new().spawn(move || {

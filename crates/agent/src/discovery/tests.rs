@@ -98,11 +98,9 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
     let view = index.client_view_mut(CLIENT_ID).unwrap();
     let changes = (0..).map_while(|number| view.get_change(number).unwrap());
     let steps = Vec::from_iter(changes.map(|it| (it.container.about.name.as_str(), it.step)));
-    let (left, failed, joined) = (
-        ContainerChangeKind::Left,
-        ContainerChangeKind::Failed,
-        ContainerChangeKind::Joined,
-    );
+    let left = ContainerChangeKind::Left;
+    let failed = ContainerChangeKind::Failed;
+    let joined = ContainerChangeKind::Joined;
     let changed = ("a", ContainerChangeKind::Changed);
     assert_eq!(
         steps,

@@ -86,13 +86,16 @@ mod tests {
 
     #[test]
     fn only_a_link_that_comes_or_goes_is_told() {
-        let (none, pending, active) = (("none", 0), ("pending", 1), ("active", 1));
+        let none = ("none", 0);
+        let pending = ("pending", 1);
+        let active = ("active", 1);
         let life = [none, pending, active, ("detaching", 1), none];
         assert_eq!(events_for_states(&life), "attached detached");
         assert_eq!(events_for_states(&[active, none]), "detached");
         let restart = [active, ("pending", 2), ("active", 2)];
         assert_eq!(events_for_states(&restart), "attached");
-        let (failed, repaired) = ([none, pending, none], [active, pending, active]);
+        let failed = [none, pending, none];
+        let repaired = [active, pending, active];
         for quiet in [failed, repaired] {
             assert_eq!(events_for_states(&quiet), "");
         }
@@ -100,7 +103,8 @@ mod tests {
 
     #[test]
     fn the_removal_of_a_recovered_record_is_no_rename() {
-        let (none, active) = (("none", 0), ("active", 1));
+        let none = ("none", 0);
+        let active = ("active", 1);
         assert_eq!(events_for_states(&[none, active, none]), "detached");
         let all = &mut AttachEventTracker::default();
         assert_eq!(feed_states_to_tracker(all, "new", &[none, active]), "");

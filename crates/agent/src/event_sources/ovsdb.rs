@@ -21,7 +21,8 @@ impl OvsdbWatchers {
         if !lock_ignoring_poison(&self.0).insert(database.clone()) {
             return;
         }
-        let (followed, inbox) = (self.0.clone(), inbox.clone());
+        let followed = self.0.clone();
+        let inbox = inbox.clone();
         thread::spawn(move || {
             let mut is_heard = false;
             let ended =

@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn only_a_change_of_state_is_an_event() {
-        let (healthy, paused) = (Some("healthy"), Some("paused"));
+        let healthy = Some("healthy");
+        let paused = Some("paused");
         assert_eq!(
             event_details_for_transition([None, healthy]),
             ["is healthy in service api"]

@@ -81,15 +81,11 @@ pub fn spawn_prober_thread(
     discovery: &Arc<DiscoveryServer>,
     reporter: Arc<AgentReporter>,
 ) -> Result<()> {
-    let (backends, (wake, woken)) = (
-        Arc::<Mutex<RemoteBackendsByHost>>::default(),
-        mpsc::sync_channel(1),
-    );
-    let (index, own, attachments) = (
-        backends.clone(),
-        ctx.host.clone(),
-        keys::all_attachments_prefix(),
-    );
+    let backends = Arc::<Mutex<RemoteBackendsByHost>>::default();
+    let (wake, woken) = mpsc::sync_channel(1);
+    let index = backends.clone();
+    let own = ctx.host.clone();
+    let attachments = keys::all_attachments_prefix();
     cache.subscribe(move |event, all| {
         let mut index = lock_ignoring_poison(&index);
         match event {
@@ -142,10 +138,8 @@ fn load_saved_probe_targets(
     let hosts = mesh.hosts.0.iter();
     let hosts = hosts.filter(|(name, _)| **name != ctx.host && names.contains(name));
     let probed = hosts.map(|(name, (node, _))| {
-        let (number, liveness) = (
-            node.number,
-            ProbedHostLiveness::new(unreachable.contains(name)),
-        );
+        let number = node.number;
+        let liveness = ProbedHostLiveness::new(unreachable.contains(name));
         (name.clone(), ProbedHost { number, liveness })
     });
     probed.collect()

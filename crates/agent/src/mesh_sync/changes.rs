@@ -64,7 +64,8 @@ pub(crate) fn is_store_complete_for_host(
 
 impl MeshChangePlanner {
     pub fn new(ctx: &Context) -> Self {
-        let (host, overlay) = (ctx.host.clone(), ctx.fabric_overlay());
+        let host = ctx.host.clone();
+        let overlay = ctx.fabric_overlay();
         let shared = Arc::default();
         Self {
             host,
@@ -78,7 +79,8 @@ impl MeshChangePlanner {
         event: &RecordCacheEvent<'_>,
         all: &CacheContents,
     ) -> Vec<MeshSyncAction> {
-        let (awaits_hosts, mut effects) = (&self.shared.awaits_hosts, Vec::new());
+        let awaits_hosts = &self.shared.awaits_hosts;
+        let mut effects = Vec::new();
         let note_restore =
             || awaits_hosts.store(all.get(&keys::last_restore_key()).is_some(), SeqCst);
         match event {

@@ -57,7 +57,9 @@ pub(crate) fn start_router_sync_threads(
     // Routes, names and backends have a thread each, because names and backends may each wait for another lock.
     let worker = |is_confirmed: bool, failed: fn(&Error, &WorkInbox)| {
         let shared = Arc::clone(&follower.shared);
-        let (settings, cache, inbox) = (settings.clone(), cache.clone(), Arc::clone(inbox));
+        let settings = settings.clone();
+        let cache = cache.clone();
+        let inbox = Arc::clone(inbox);
         let (sender, tasks) = mpsc::channel();
         std::thread::spawn(move || {
             while let Ok(first) = tasks.recv() {
@@ -156,7 +158,8 @@ fn open_context_without_store_wait(
 
 /// Applies each tenant's changes in their order. The fault of one router does not hold up the others.
 fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -> Result<bool> {
-    let (mut by_tenant, mut compares) = (BTreeMap::<_, Vec<_>>::new(), false);
+    let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
+    let mut compares = false;
     for task in tasks {
         match task {
             RouterWorkerMessage::Apply(tenant, change) => {

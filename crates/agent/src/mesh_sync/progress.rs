@@ -38,7 +38,8 @@ pub(super) struct AppliedRevisionPublisher {
 
 impl AppliedRevisionPublisher {
     pub(super) fn run(self, wakes: &Receiver<()>) {
-        let (mut retry, mut wait) = (RETRY_BACKOFF_RANGE.0, Duration::MAX);
+        let mut retry = RETRY_BACKOFF_RANGE.0;
+        let mut wait = Duration::MAX;
         while wakes.recv_timeout(wait) != Err(RecvTimeoutError::Disconnected) {
             let began = Instant::now();
             let is_done =

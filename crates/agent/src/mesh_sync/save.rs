@@ -57,7 +57,8 @@ impl MeshSaver {
         if !self.shared.is_unsaved.swap(false, SeqCst) {
             return Ok(());
         }
-        let (state_dir, host) = (&self.state_dir, &self.host);
+        let state_dir = &self.state_dir;
+        let host = &self.host;
         let copied = self.cache.read_contents(|all| {
             let copied = UndecodedMesh::copy_from_cache(all, state_dir, host, true);
             let awaits = copied.awaited.as_ref().is_some_and(|it| !it.is_empty());

@@ -40,7 +40,8 @@ impl AnnouncedEndpointsByEngine {
     }
 
     fn rescan_engine(&self, ctx: &Context, socket: &Path) -> Result<AnnouncedServiceAddresses> {
-        let (mut engine, mut found) = (ctx.connect_engine()?, AnnouncedServiceAddresses::new());
+        let mut engine = ctx.connect_engine()?;
+        let mut found = AnnouncedServiceAddresses::new();
         let known = lock_ignoring_poison(&self.candidates).insert(socket.into(), Vec::new());
         let ids = Vec::from_iter(known.iter().flatten().map(String::as_str));
         let listed = match known {

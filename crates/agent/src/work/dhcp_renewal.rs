@@ -42,7 +42,8 @@ struct RenewerThread {
 
 impl RenewerThread {
     fn is_current_for(&self, record: &AttachmentRecord) -> bool {
-        let (was, is) = (&self.record, record);
+        let was = &self.record;
+        let is = record;
         // A repair that found no server leaves its lease due at once.
         let is_newly_due =
             |lease: &AddressLease| lease.rebind == 0 && !was.leasing.leases.contains(lease);
@@ -133,9 +134,12 @@ fn spawn_renewer_thread(
     let (stop, stopped) = UnixStream::pair().or_fail_with(cannot)?;
     stopped.set_nonblocking(true).or_fail_with(cannot)?;
     let (started, alive) = mpsc::channel();
-    let (settings, interrupt) = (work.settings.clone(), work.interrupt.clone());
-    let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());
-    let (key, own) = (WorkKey::Leases(id.clone()), record.clone());
+    let settings = work.settings.clone();
+    let interrupt = work.interrupt.clone();
+    let inbox = work.inbox.clone();
+    let reporter = work.reporter.clone();
+    let key = WorkKey::Leases(id.clone());
+    let own = record.clone();
     let renew = move || {
         let owner = own.owner.clone();
         let opened = settings

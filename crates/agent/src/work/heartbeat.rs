@@ -64,13 +64,15 @@ impl AgentLivenessLease {
             *lock_ignoring_poison(&self.0) = LeaseSession::default();
             return Some(WorkOutcome::Done);
         };
-        let (session, host) = (Arc::clone(&self.0), ctx.host.clone());
+        let session = Arc::clone(&self.0);
+        let host = ctx.host.clone();
         let cache = ctx.records.config().cache.clone();
         let boot = ctx.boot_id().ok()?.to_owned();
         let given_back = ctx
             .fabric_overlay()
             .map(|_| ctx.records.last_handled_restore_time());
-        let (fence, (done, renewed)) = (ctx.records.removal_fence(), mpsc::channel());
+        let fence = ctx.records.removal_fence();
+        let (done, renewed) = mpsc::channel();
         std::thread::spawn(move || {
             let mut session = lock_ignoring_poison(&session);
             session.given_back = given_back;
@@ -107,7 +109,8 @@ impl AgentLivenessLease {
     }
 
     pub(super) fn revoke_lease(&self) {
-        let (session, (done, revoked)) = (Arc::clone(&self.0), mpsc::channel());
+        let session = Arc::clone(&self.0);
+        let (done, revoked) = mpsc::channel();
         std::thread::spawn(move || {
             let LeaseSession { kv, lease, .. } =
                 std::mem::take(&mut *lock_ignoring_poison(&session));
@@ -144,7 +147,8 @@ impl LeaseSession {
         if self.lease == 0 || kv.lease_keepalive(self.lease)? == 0 {
             (self.lease, self.published) = (kv.lease_grant(LEASE_TTL_SECS, 0)?.id, None);
         }
-        let (lease, write) = (self.lease, |op| kv.txn(&Txn::unconditional([op])));
+        let lease = self.lease;
+        let write = |op| kv.txn(&Txn::unconditional([op]));
         // The key may be gone, or another boot of this host may ask whether this one still runs.
         let read = |value: &[u8]| decode::<AgentRecord>(key, value).unwrap_or_default();
         let is_due = |all: &CacheContents| all.get(key).is_none_or(|now| read(&now).asked);
@@ -174,7 +178,8 @@ impl LeaseSession {
         }
         let published = self.published.get_or_insert_default();
         for one in published.clone().symmetric_difference(services) {
-            let (name, address) = (&one.0, one.1.to_string());
+            let name = &one.0;
+            let address = one.1.to_string();
             let key = service_announcement::etcd_naming_endpoint_key(name, &address, lease);
             if services.contains(one) {
                 write(Op::put_leased(

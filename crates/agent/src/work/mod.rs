@@ -87,7 +87,8 @@ impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
 
     async fn run(&self, key: WorkKey) -> (WorkSubject, WorkOutcome) {
         let (done, result) = oneshot::channel();
-        let (work, unknown) = (Self::clone(self), describe_work_key(&key));
+        let work = Self::clone(self);
+        let unknown = describe_work_key(&key);
         let thread =
             std::thread::Builder::new().spawn(move || drop(done.send(work.dispatch(&key))));
         let why = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());

@@ -26,7 +26,8 @@ pub struct SettingsFingerprint {
 
 impl SettingsFingerprint {
     pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
-        let (options, digest) = (options.clone(), hash_settings_and_tls_files(settings));
+        let options = options.clone();
+        let digest = hash_settings_and_tls_files(settings);
         Self { options, digest }
     }
 }

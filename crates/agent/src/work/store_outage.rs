@@ -24,10 +24,8 @@ impl AgentSharedResources {
     /// Opens the store, which gives a shared one the changes that were made while it was unreachable.
     pub fn resync_with_store(&self, timeout: Duration) -> Result<WorkOutcome> {
         let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;
-        let (what, kept) = (
-            "cannot back up the CDI file",
-            cdi_devices::ensure_spec_backup_in_state_dir(&ctx),
-        );
+        let what = "cannot back up the CDI file";
+        let kept = cdi_devices::ensure_spec_backup_in_state_dir(&ctx);
         agent::raise_or_clear_failure_warning(what, kept.err(), DISK_WRITE_HINT)
             .inspect(|text| tracing::warn!("{text}"));
         let read = migration::backfill_host_addresses(&ctx)
@@ -100,10 +98,8 @@ impl AgentSharedResources {
     /// Renews the lease. This is all that an idle agent asks of the store, and so how it hears that
     /// the store has become unreachable or is back.
     pub(super) fn renew_heartbeat(&self) -> Result<WorkOutcome> {
-        let (ctx, services) = (
-            self.open_write_context(None)?,
-            self.memory.services.all_services(),
-        );
+        let ctx = self.open_write_context(None)?;
+        let services = self.memory.services.all_services();
         let outcome = self.memory.presence.renew(&ctx, services);
         if outcome.is_some() == self.cache.is_store_unresponsive() && ctx.records.is_shared() {
             self.inbox.add(WorkKey::Store, Duration::ZERO);

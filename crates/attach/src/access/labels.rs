@@ -79,11 +79,13 @@ pub fn find_ineffective_label_warnings(
     ctx: &Context,
     id: Option<&str>,
 ) -> Result<Vec<LabelOrAccessListWarning>> {
-    let (mut engine, mut warnings) = (ctx.connect_engine()?, Vec::new());
+    let mut engine = ctx.connect_engine()?;
+    let mut warnings = Vec::new();
     let by_id = id.is_some().then_some(("id", id.as_slice()));
     let mut containers = engine.list_containers(by_id.as_slice(), &ctx.interrupt)?;
     containers.retain(|it| it.state == "running");
-    let (mut records, mut networks) = (Vec::new(), NetworksByName::new());
+    let mut records = Vec::new();
+    let mut networks = NetworksByName::new();
     if !containers.is_empty() && ctx.records.store_exists() {
         records = match &containers[..] {
             [only] => ctx
@@ -96,13 +98,12 @@ pub fn find_ineffective_label_warnings(
         networks.extend(ctx.registry()?.readable_networks()?);
     }
     for container in &containers {
-        let (mut own, ids) = (
-            container.labels.clone(),
-            container_to_record_id_filters(container),
-        );
+        let mut own = container.labels.clone();
+        let ids = container_to_record_id_filters(container);
         let is_its = |link: &&AttachmentRecord| ids.iter().any(|id| id.matches(link));
         let links = Vec::from_iter(records.iter().filter(is_its).cloned());
-        let (mut mistakes, mut others) = (Vec::new(), Vec::new());
+        let mut mistakes = Vec::new();
+        let mut others = Vec::new();
         if own.keys().any(|name| is_netpipe_label_any_case(name)) {
             engine.remove_image_labels(&mut own, &ctx.interrupt)?;
             (mistakes, others) = find_label_mistakes(container, &own, &links);
@@ -161,7 +162,8 @@ fn find_label_mistakes(
     let used = Vec::from_iter(links.iter().map(classify_how_attached));
     let may_lack_links =
         own.contains_key(OPTIONAL_LABEL) && (links.is_empty() || own.contains_key(ATTACH_LABEL));
-    let (mut mistakes, mut others) = (Vec::new(), Vec::new());
+    let mut mistakes = Vec::new();
+    let mut others = Vec::new();
     for (name, value) in container
         .labels
         .iter()

@@ -157,7 +157,8 @@ pub fn unknown_client_warnings(
         return Ok(Vec::new());
     }
     let mut names: BTreeMap<TenantName, BTreeSet<String>> = BTreeMap::new();
-    let (here, elsewhere) = (registry.attachments()?, registry.remote_attachments()?);
+    let here = registry.attachments()?;
+    let elsewhere = registry.remote_attachments()?;
     for record in here.records.iter().chain(&elsewhere.records) {
         if let Some(tenant) = &record.tenant {
             let of_tenant = names.entry(tenant.clone()).or_default();
@@ -166,10 +167,8 @@ pub fn unknown_client_warnings(
     }
     // `app` is no misspelling of `api` while it is stopped. It then has no attachment, but keeps its address.
     let is_stopped = |name: &str| {
-        let (all, service) = (
-            registry.used_addresses(None).unwrap_or_default(),
-            format!("-{name}-"),
-        );
+        let all = registry.used_addresses(None).unwrap_or_default();
+        let service = format!("-{name}-");
         let mut notes = all
             .iter()
             .filter_map(|it| it.2.note.as_deref())

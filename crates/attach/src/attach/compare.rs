@@ -61,7 +61,8 @@ impl AttachRequestDiff {
             None => self.addresses.push(ip),
             Some(held) if *held == ip => {}
             Some(held) => {
-                let (is, asked) = (held.prefix(), ip.prefix());
+                let is = held.prefix();
+                let asked = ip.prefix();
                 let what = format!("it has {} as /{is}, not /{asked}", ip.ip());
                 self.conflicts.push(what);
                 self.resized += 1;

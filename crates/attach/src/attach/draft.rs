@@ -135,7 +135,8 @@ impl AttachmentDraft {
         segment: AttachPointAndMissingRules,
         common: &HostLinksAndNetworks,
     ) -> Result<Self> {
-        let (mut attach_point, rules) = (segment.attach_point, segment.rules);
+        let mut attach_point = segment.attach_point;
+        let rules = segment.rules;
         let owner = choose_free_container_ifname_as_id(ctx, site, request, records)?;
         let on_nic = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
@@ -144,7 +145,8 @@ impl AttachmentDraft {
             .peer
             .as_ref()
             .map(|_| veth::build_peer_end_record(ctx, site, &owner, request));
-        let (cookie, peer) = (site.inside.cookie, peer.transpose()?);
+        let cookie = site.inside.cookie;
+        let peer = peer.transpose()?;
         let mut record = build_initial_attachment_record(
             request,
             owner,
@@ -375,7 +377,9 @@ impl AttachmentDraft {
         site: &mut OpenTarget<'_>,
         request: &AttachRequest,
     ) -> Result<()> {
-        let (record, on, networks) = (&self.record, &self.attach_point, &self.networks);
+        let record = &self.record;
+        let on = &self.attach_point;
+        let networks = &self.networks;
         let given = request.static_addresses().map(|address| address.ip);
         let all = AttachRequestDiff {
             addresses: given.collect(),

@@ -257,7 +257,8 @@ impl OpenTargetWithRequests<'_, '_> {
             let mut draft = AttachmentDraft::new(ctx, site, request, &known, segment, common)?;
             let before = self.replaced.map(|replaced| replaced.before);
             draft.record.replaces = before.cloned().map(Box::new);
-            let (boot_id, cookie) = (&draft.record.boot_id, draft.record.netns_cookie);
+            let boot_id = &draft.record.boot_id;
+            let cookie = draft.record.netns_cookie;
             let earlier = before.filter(|it| it.is_in_netns(boot_id, cookie));
             if let Some(health) = earlier.and_then(AttachmentRecord::backend_health) {
                 draft.record.set_health(health);

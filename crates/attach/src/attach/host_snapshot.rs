@@ -159,7 +159,8 @@ impl HostLinksAndNetworks {
         let AttachPoint::Bridge(bridge) = &segment.attach_point else {
             return;
         };
-        let (name, leases) = (bridge.name(), request.wants_lease_for_family(true));
+        let name = bridge.name();
+        let leases = request.wants_lease_for_family(true);
         let is_used = matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.carrier);
         let is_likely = || {
             let is_settled = is_used && segment.rules.is_empty() && !leases;

@@ -141,7 +141,8 @@ pub(crate) fn check_subnets_against_host_routes(
     }
     let routes = lookup::read_managed_networks(ctx)?.host_routes_to_tenant_subnets(record, 0);
     let warnings = routes.into_iter().filter_map(|route| {
-        let (to, what) = (route.to, obstacle(route.to)?);
+        let to = route.to;
+        let what = obstacle(route.to)?;
         Some(format!(
             "the host gets no route to the tenant's subnet {to}, which overlaps {what}"
         ))

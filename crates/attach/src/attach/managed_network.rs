@@ -31,7 +31,9 @@ struct HostSideLink<'a> {
 
 impl<'a> HostSideLink<'a> {
     fn from_record(record: &'a AttachmentRecord) -> Self {
-        let (kind, name, vlan) = (record.kind, &record.link, record.access_vlan());
+        let kind = record.kind;
+        let name = &record.link;
+        let vlan = record.access_vlan();
         Self { kind, name, vlan }
     }
 
@@ -104,7 +106,8 @@ pub fn check_request_fits_network(
         .addresses
         .iter()
         .find_map(LeaseKind::from_address_spec);
-    let (name, vlan) = (&request.link.name, request.vlan);
+    let name = &request.link.name;
+    let vlan = request.vlan;
     check_link_fits_network(&HostSideLink { kind, name, vlan }, lease, network)?;
     // A subnet stands in for the address that `auto` will choose in it.
     let chosen = network.filter(|_| request.wants_auto_address());

@@ -411,11 +411,10 @@ fn update_and_repair_in_place(
     if !difference.changes_lists_or_services() {
         return repair_and_add_addresses(ctx, site, request, record, records, &difference);
     }
-    let (lists, services) = (difference.lists.take(), difference.services.take());
-    let (network, names) = (
-        record.network.as_ref(),
-        services.as_deref().unwrap_or_default(),
-    );
+    let lists = difference.lists.take();
+    let services = difference.services.take();
+    let network = record.network.as_ref();
+    let names = services.as_deref().unwrap_or_default();
     services::allocate::check_named_network_allows_backends(ctx, names, network)?;
     let new = services::allocate::find_missing_services(ctx, network, names)?;
     let mut updated = record.clone();

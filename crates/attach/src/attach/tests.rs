@@ -49,7 +49,8 @@ fn parse_request(line: &str) -> AttachRequest {
 /// Its record with the static addresses, on a host whose NICs have an MTU of 9000.
 fn draft_record(line: &str) -> Result<AttachmentRecord> {
     let request = parse_request(line);
-    let (name, mac) = (request.link.name.to_string(), Some(Mac::from_seed(b"NIC")));
+    let name = request.link.name.to_string();
+    let mac = Some(Mac::from_seed(b"NIC"));
     let nic = Link {
         name,
         mac,
@@ -64,7 +65,8 @@ fn draft_record(line: &str) -> Result<AttachmentRecord> {
         Some(kind) => AttachPoint::OnNic(Box::new(ParentNic::new(kind, nic))),
     };
     let name = |given: &Option<IfName>| given.clone().unwrap_or(IfName::eth_numbered(1));
-    let (host, target) = ("h".into(), request.target.clone());
+    let host = "h".into();
+    let target = request.target.clone();
     let owner = AttachmentId {
         host,
         target,
@@ -155,10 +157,8 @@ fn every_option_is_recorded_and_compared() {
             AttachRequestDiff::default(),
             "{with}"
         );
-        let (more, less) = (
-            diff_command_lines(&with, without),
-            diff_command_lines(without, &with),
-        );
+        let more = diff_command_lines(&with, without);
+        let less = diff_command_lines(without, &with);
         for (found, start) in [(more.conflicts, conflict), (less.extras, extra)] {
             let is_expected = found.is_empty() == start.is_empty();
             assert!(
@@ -269,7 +269,8 @@ fn chosen_addresses_must_fit_gateway_mtu_and_network() {
     assert!(!check("slaac --gateway=10.0.0.1", "10.0.1.5/24"));
     assert!(check("--mtu=1280", "fd00::5/64") && !check("--mtu=1279", "fd00::5/64"));
 
-    let (name, lan) = ("lan".parse().unwrap(), network_with_subnets("10.0.0.0/24"));
+    let name = "lan".parse().unwrap();
+    let lan = network_with_subnets("10.0.0.0/24");
     let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());
     let warning = "10.0.1.5/24 is in no subnet of network `lan`, which has 10.0.0.0/24";
     assert_eq!(

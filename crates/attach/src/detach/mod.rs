@@ -82,7 +82,8 @@ pub fn detach_interfaces(
 
 /// A target's interfaces: its own attachments, and the far ends of other targets' veth pairs.
 pub fn list_target_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
-    let (registry, name) = (ctx.registry()?, ctx.recorded_target_name(target)?);
+    let registry = ctx.registry()?;
+    let name = ctx.recorded_target_name(target)?;
     let own = registry
         .attachment_list_of_target(&name)?
         .records

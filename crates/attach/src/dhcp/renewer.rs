@@ -200,7 +200,9 @@ impl LeaseRenewer {
         if let RenewerMode::Agent(stop) = &self.holder {
             watched.push(stop.as_fd());
         }
-        let (netns, keeper, interrupt) = (&self.place.netns, &mut self.keeper, &ctx.interrupt);
+        let netns = &self.place.netns;
+        let keeper = &mut self.keeper;
+        let interrupt = &ctx.interrupt;
         let event = netns.run_inside(|| keeper.run_until_event(&watched, interrupt))??;
         let dev = self.record.owner.ifname.clone();
         match event {
@@ -311,7 +313,8 @@ impl LeaseRenewer {
                 .leasing
                 .leases_of_kind(response_to_lease_kind(given))
             {
-                let (ip, seconds) = (lease.address.ip(), lease.seconds);
+                let ip = lease.address.ip();
+                let seconds = lease.seconds;
                 tell(&format!("{verb}: {dev}: {ip} for {seconds} s"));
             }
             ctx.take_warnings().iter().for_each(|warning| tell(warning));

@@ -124,7 +124,8 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
                 write!(f, "`{name}` accepts frames from other MACs than recorded")
             }
             Self::Manner(name, is, wanted) => {
-                let (is, wanted) = (is.mode, wanted.mode);
+                let is = is.mode;
+let wanted = wanted.mode;
                 write!(f, "the mode of `{name}` is {is}, not {wanted}")
             }
             Self::NoShim(name) => {

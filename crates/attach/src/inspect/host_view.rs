@@ -62,7 +62,8 @@ impl<'a> HostLinkSnapshot<'a> {
         } else {
             Vec::new()
         };
-        let (names, links) = (&self.names, &self.links);
+        let names = &self.names;
+        let links = &self.links;
         let by_index = |_: &mut NetlinkSocket, index| {
             let name = names.get(&index);
             Ok(name.and_then(|name| links.get(name)).cloned())

@@ -35,7 +35,8 @@ pub fn resolve_request_attach_point(
         }
         return Ok(AttachPoint::Router(router));
     }
-    let (name, vlan) = (&request.link.name, request.port_vlan());
+    let name = &request.link.name;
+    let vlan = request.port_vlan();
     attach_point::resolve_from_link_spec(netlink, &request.link, known, &ctx.ovs_connect_options())
         .and_then(|attach_point| {
             load_vlan_links_into_attach_point(
@@ -211,7 +212,8 @@ pub fn validate_parent_and_load_shim(
 }
 
 pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<()> {
-    let (name, top) = (&nic.link.name, nic.topmost_existing_link());
+    let name = &nic.link.name;
+    let top = nic.topmost_existing_link();
     if nic.link.hardware != libc::ARPHRD_ETHER {
         return Err(Error::usage(format!(
             "`{name}` is not an Ethernet interface, and a {} needs one",

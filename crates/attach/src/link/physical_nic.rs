@@ -406,7 +406,8 @@ pub fn return_nic_to_host(
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<()> {
-    let (mark, mut links) = (record.owner_mark(), site.inside.links.iter());
+    let mark = record.owner_mark();
+    let mut links = site.inside.links.iter();
     if !links.any(|link| link.alias.as_ref() == Some(&mark)) {
         // The kernel may still be returning it.
         wait_for_nic_return(ctx, &mut site.host, record)?;

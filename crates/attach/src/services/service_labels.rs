@@ -110,10 +110,8 @@ pub fn select_remainder_for_last_link(
     network: &NetworkSpec,
     others: &[OtherContainerLink],
 ) -> ServicesAndPorts {
-    let (own, mut left) = (
-        select_for_link(offer, network, others),
-        find_unassigned_services_and_ports(offer, others),
-    );
+    let own = select_for_link(offer, network, others);
+    let mut left = find_unassigned_services_and_ports(offer, others);
     if !own.services.is_empty() {
         left.services = own.services;
     }
@@ -237,7 +235,8 @@ pub(crate) fn set_services_and_reply_routes(
     record: &AttachmentRecord,
     services: &[ServiceName],
 ) -> Result<AttachmentRecord> {
-    let (network, inside) = (read_network_with_internal_flag(ctx, record)?, &site.inside);
+    let network = read_network_with_internal_flag(ctx, record)?;
+    let inside = &site.inside;
     let own = inside.link(&record.owner.ifname).map(|link| link.index);
     let has_others = inside.routes.iter().any(|route| Some(route.link) != own);
     let addresses = list_service_addresses(ctx, &network, services)?;
@@ -287,14 +286,10 @@ mod tests {
             has_way_out,
             ports: offer.ports[..usize::from(has_way_out)].to_vec(),
         };
-        let (open, inner) = (
-            tenant_network("a", false, false),
-            tenant_network("a", true, false),
-        );
-        let (far, flat) = (
-            tenant_network("b", false, false),
-            tenant_network("a", false, true),
-        );
+        let open = tenant_network("a", false, false);
+        let inner = tenant_network("a", true, false);
+        let far = tenant_network("b", false, false);
+        let flat = tenant_network("a", false, true);
         let count = |it: ServicesAndPorts| (it.services.len(), it.ports.len());
         for (case, network, other, own, as_last) in [
             ("the first", &open, None, (1, 1), (1, 1)),

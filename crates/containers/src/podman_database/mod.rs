@@ -228,10 +228,8 @@ impl ContainerSearch {
                     && labels.get(*name) != Some(*list)
             };
             if let Some((label, _)) = wanted.iter().find(differs) {
-                let (label, name) = (
-                    escape_and_truncate(label),
-                    escape_and_truncate(&member.name),
-                );
+                let label = escape_and_truncate(label);
+                let name = escape_and_truncate(&member.name);
                 return Err(Error::usage(format!(
                     "the label `{label}` of `{name}` cannot be enforced, because the containers of a pod share one link"
                 ))

@@ -59,7 +59,8 @@ impl<'d> SqliteReader<'d> {
     /// How many bytes of a row are in its leaf page.
     fn payload_bytes_in_leaf(&self, length: usize) -> Option<usize> {
         let usable = self.pages.first()?.len();
-        let (least, most) = ((usable - 12) * 32 / 255 - 23, usable - 35);
+        let least = (usable - 12) * 32 / 255 - 23;
+        let most = usable - 35;
         if length <= most {
             return Some(length);
         }

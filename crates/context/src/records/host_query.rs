@@ -121,7 +121,8 @@ impl RecordStore {
         let awaited = hosts
             .iter()
             .map(|host| (subject.response_key(host), host.clone()));
-        let (awaited, (tell, heard)) = (BTreeMap::from_iter(awaited), mpsc::channel());
+        let awaited = BTreeMap::from_iter(awaited);
+        let (tell, heard) = mpsc::channel();
         cache.subscribe(move |change, _| match change {
             KvCacheEvent::Listed => drop(tell.send(ResponseWatchEvent::Listening)),
             KvCacheEvent::Key { key, now, .. } => {
@@ -136,7 +137,8 @@ impl RecordStore {
             subject,
             hosts: hosts.clone(),
         })?;
-        let (mut end, mut has_asked) = (Instant::now() + QUERY_TIMEOUT, false);
+        let mut end = Instant::now() + QUERY_TIMEOUT;
+        let mut has_asked = false;
         while hosts
             .iter()
             .any(|it| !answers.contains_key(it) && !is_lost(it))

@@ -219,7 +219,8 @@ impl CommittedWritesJournal {
         position: Revision,
         mut all: Vec<JournalEntry<Vec<u8>>>,
     ) -> Result<()> {
-        let (mut changes, mut deletions) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut deletions = 0;
         all.sort_by_key(|(revision, ..)| -revision);
         for (revision, key, value) in all {
             deletions += usize::from(value.is_none());
@@ -268,7 +269,8 @@ impl CommittedWritesJournal {
         else {
             return Ok(());
         };
-        let (end, position) = (self.file_size()?, position.max(head.position));
+        let end = self.file_size()?;
+        let position = position.max(head.position);
         self.0.write_all_at(&text, end)?;
         if end > 2 * head.base + REWRITE_SLACK_BYTES {
             return self.rewrite(&head.header, position, self.read_latest_entry_per_key()?);

@@ -55,7 +55,8 @@ impl OfflineStoreWithJournal {
 
     /// What the copy lacks of the changes since its refresh. Other hosts may have overwritten earlier ones.
     fn plan_missing_changes(&self, position: Revision) -> netpipe_base::Result<Vec<Op>> {
-        let (kv, mut ops) = (&self.store.copy, Vec::new());
+        let kv = &self.store.copy;
+        let mut ops = Vec::new();
         let Some(mut source) =
             read_mirrored_store_cursor(kv)?.filter(|it| it.last_complete_revision() < position)
         else {

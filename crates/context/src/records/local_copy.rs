@@ -197,7 +197,8 @@ impl LocalStoreCopy {
         if now.position > update.revision {
             return Ok(None);
         }
-        let (mut ops, mut growth) = (Vec::new(), Vec::new());
+        let mut ops = Vec::new();
+        let mut growth = Vec::new();
         for (key, value) in &update.pairs {
             let there = kv.get(key).ok().flatten().map(|pair| pair.value);
             ops.extend((there != *value).then(|| put_or_delete_op(key, value.as_deref())));
@@ -343,10 +344,8 @@ impl LocalCopySnapshot {
         mut journal: KeyValueMap,
         position: Revision,
     ) -> KeyValueMap {
-        let (networks, services) = (
-            keys::networks_prefix(),
-            keys::services_ports_and_drains_prefix(),
-        );
+        let networks = keys::networks_prefix();
+        let services = keys::services_ports_and_drains_prefix();
         if self.position >= position {
             // Another host may have taken or freed the address of a stopped container.
             let is_stopped = |key: &[u8], value: &[u8]| {
@@ -438,7 +437,8 @@ pub(super) mod tests {
     fn the_deletion_of_another_process_is_found_by_its_key() {
         let directory = tempfile::tempdir().unwrap();
         let shared = LocalKv::open(&directory.path().join("shared")).unwrap();
-        let (copy, none) = (local_copy_in(directory.path(), false), BTreeSet::new());
+        let copy = local_copy_in(directory.path(), false);
+        let none = BTreeSet::new();
         let [kept, gone] = ["kept", "gone"].map(|it| keys::network_key(&it.parse().unwrap()));
         let puts = [&kept, &gone].map(|key| Op::put(key.clone(), "{}"));
         shared.txn(&Txn::unconditional(puts)).unwrap();
@@ -458,7 +458,8 @@ pub(super) mod tests {
     #[test]
     fn a_process_of_a_fabric_that_the_host_has_left_makes_no_copy() {
         let directory = tempfile::tempdir().unwrap();
-        let (state_dir, shared) = (directory.path(), directory.path().join("shared"));
+        let state_dir = directory.path();
+        let shared = directory.path().join("shared");
         let shared = LocalKv::open(&shared).unwrap();
         for in_fabric in [true, false] {
             let copy = local_copy_in(state_dir, in_fabric);

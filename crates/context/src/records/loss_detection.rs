@@ -134,7 +134,8 @@ impl LossDetector {
     /// the host. It may also write, so the loss is recorded in the journal first.
     fn recover_lost_changes(&self, kv: &dyn Kv, admit: impl FnOnce() -> Result<()>) -> Result<()> {
         let _lock = add_journal_error_context(self.journal.lock())?;
-        let (store, head) = (self.read_store_position(kv)?, self.read_journal_head());
+        let store = self.read_store_position(kv)?;
+        let head = self.read_journal_head();
         if head
             .as_ref()
             .is_some_and(|head| !head.store_lacks_changes(&store))
@@ -264,7 +265,8 @@ impl LossDetector {
         let is_marked = self.header.prefix.is_none() || txn.success.len() < MAX_TXN_OPS;
         let revision = answer.revision;
         let position = if is_marked { revision } else { 0 };
-        let (journal, header) = (&self.journal, &self.header);
+        let journal = &self.journal;
+        let header = &self.header;
         if answer.succeeded
             && let Err(error) = journal.append(header, revision, position, &txn.success)
         {
@@ -468,10 +470,8 @@ impl RecordStore {
         {
             return Ok(false);
         }
-        let (hosts, agents) = (
-            FabricHosts::read(self.kv()?)?,
-            host::list_running_agents(self.kv()?)?,
-        );
+        let hosts = FabricHosts::read(self.kv()?)?;
+        let agents = host::list_running_agents(self.kv()?)?;
         let mut others = hosts.0.keys().filter(|name| **name != self.config.host);
         Ok(others.any(|name| !agents.contains_key(name)))
     }

@@ -183,7 +183,8 @@ impl FabricFileName {
 
     /// Replaces the file atomically and durably. Only its owner can read it.
     pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
-        let (path, above) = (self.path(state_dir), fabric_dir_path(state_dir));
+        let path = self.path(state_dir);
+        let above = fabric_dir_path(state_dir);
         // No parents: a state directory that was removed stays away.
         match fs::DirBuilder::new().mode(0o700).create(&above) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}

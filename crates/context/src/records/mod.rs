@@ -210,7 +210,8 @@ impl RecordStore {
 
     /// Reads the taken addresses of all address spaces, from the cache's index if possible.
     pub fn with_allocated_addresses<T>(&self, read: impl Fn(&UsedIpsByNetwork) -> T) -> Result<T> {
-        let (kv, may_lag) = (self.kv()?, self.purpose.is_read_only());
+        let kv = self.kv()?;
+        let may_lag = self.purpose.is_read_only();
         let is_usable = |cache: &&RecordCache| may_lag || cache.is_current() && !self.is_offline();
         if let Some(cache) = self.config.cache.as_ref().filter(is_usable) {
             if !may_lag {
@@ -271,7 +272,8 @@ impl RecordStore {
         if let Some(known) = self.store_id.get() {
             return Ok(*known);
         }
-        let (dir, is_read_only) = (&self.config.state_dir, self.purpose.is_read_only());
+        let dir = &self.config.state_dir;
+        let is_read_only = self.purpose.is_read_only();
         let found = match store_id::read(dir) {
             Ok(None) if is_read_only => Ok(self.journal_store_id()),
             Ok(None) => {

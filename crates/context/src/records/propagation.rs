@@ -50,7 +50,8 @@ impl RecordStore {
             ]
             .map(KeyRange::from_prefix),
         )?;
-        let ((tell, changes), end) = (mpsc::channel(), Instant::now() + PROPAGATION_TIMEOUT);
+        let (tell, changes) = mpsc::channel();
+        let end = Instant::now() + PROPAGATION_TIMEOUT;
         cache.subscribe(move |_, _| tell.send(()).unwrap_or_default());
         while Instant::now() < end && interrupt.fail_if_interrupted().is_ok() {
             let _ = changes.recv_timeout(INTERRUPT_POLL_INTERVAL);

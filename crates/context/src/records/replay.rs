@@ -160,10 +160,12 @@ pub(super) fn three_way_merge(change: &OfflineChange, theirs: &[u8]) -> Option<V
         return None;
     }
     let read = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();
-    let (before, now) = (read(change.before.as_ref()?)?, read(change.now.as_ref()?)?);
+    let before = read(change.before.as_ref()?)?;
+    let now = read(change.now.as_ref()?)?;
     let mut both = read(theirs)?;
     for name in before.keys().chain(now.keys()) {
-        let (old, new) = (before.get(name), now.get(name));
+        let old = before.get(name);
+        let new = now.get(name);
         if old != new && both.get(name) == old {
             match new {
                 Some(new) => both.insert(name.clone(), new.clone()),
@@ -188,7 +190,8 @@ mod tests {
                 "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
                 "addresses": [], "sandbox": sandbox, "engine_network": {"name": "Docker network lan", "container": "4f"},
             });
-            let (before, now) = (Some(record.to_string().into_bytes()), None);
+            let before = Some(record.to_string().into_bytes());
+            let now = None;
             let key = keys::attachment_key(&serde_json::from_value(record).unwrap());
             shared
                 .txn(&Txn::unconditional([Op::put(key.clone(), "changed")]))
@@ -214,8 +217,10 @@ mod tests {
             })
         };
         for (cookie, stays) in [(1, false), (2, true)] {
-            let (pending, stored) = (record("pending", 1), record("active", cookie));
-            let (before, now) = (Some(pending.to_string().into_bytes()), None);
+            let pending = record("pending", 1);
+            let stored = record("active", cookie);
+            let before = Some(pending.to_string().into_bytes());
+            let now = None;
             let key = keys::attachment_key(&serde_json::from_value(pending).unwrap());
             shared
                 .txn(&Txn::unconditional([Op::put(

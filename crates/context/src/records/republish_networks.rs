@@ -78,7 +78,8 @@ impl RepublishPlan {
             .filter(|one| should_republish_network(known, one, stored));
         let due: BTreeMap<_, _> = due.cloned().collect();
         // The backup's networks that were removed after it are kept, but yield to those that are in use.
-        let (mut all, mut removed) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut removed = Vec::new();
         for pair in stored {
             match NetworkRecord::from_key_value(&pair.key, &pair.value) {
                 Some((name, _)) if due.contains_key(&name) => {}
@@ -216,10 +217,8 @@ fn should_republish_network(
     (name, record): &NamedNetwork,
     stored: &[KeyValue],
 ) -> bool {
-    let (key, mut used) = (
-        keys::network_key(name),
-        list_local_ips_in_network(known, name),
-    );
+    let key = keys::network_key(name);
+    let mut used = list_local_ips_in_network(known, name);
     let has = |record: &NetworkRecord, ip| record.spec.subnets.iter().any(|it| it.contains(ip));
     let read = |pair: &KeyValue| Some(NetworkRecord::from_key_value(&pair.key, &pair.value)?.1);
     let there = stored.iter().find(|pair| pair.key == key);
@@ -263,7 +262,8 @@ mod tests {
         };
         for word in text.split_whitespace() {
             let parts = Vec::from_iter(word.trim_end_matches('+').split(':'));
-            let (name, number) = (parts[0], parts[2].parse::<u16>().unwrap());
+            let name = parts[0];
+            let number = parts[2].parse::<u16>().unwrap();
             let net = name.as_bytes()[0];
             let subnets = [format!("10.{net}.0.0/24")];
             let record =
@@ -301,7 +301,8 @@ mod tests {
         let (_, conflicts) = republish_records_lost_by_store(&kv, &known).unwrap();
         let registry = Registry::new(&kv, "h");
         let word = |(name, record): NamedNetwork| {
-            let (tenant, number) = (record.spec.tenant.unwrap(), record.router.unwrap());
+            let tenant = record.spec.tenant.unwrap();
+            let number = record.router.unwrap();
             let is_used = !registry.used_addresses(Some(&name)).unwrap().is_empty();
             let user = format!("/netpipe/v1/users/h/npr{number}/{name}/eth1");
             assert!(!is_used || kv.get(user.as_bytes()).unwrap().is_some());

@@ -30,10 +30,8 @@ impl SharedStoreConfig {
     pub fn for_local_member(state_dir: &Path) -> Option<Self> {
         let socket = is_taken_over_by_member(state_dir)
             .then(|| local_member::host_store_socket_path(state_dir))?;
-        let (access, prefix) = (
-            local_member::client_config_for_member_socket(&socket)?,
-            String::new(),
-        );
+        let access = local_member::client_config_for_member_socket(&socket)?;
+        let prefix = String::new();
         Some(Self { access, prefix })
     }
 
@@ -73,7 +71,8 @@ impl SharedStoreConfig {
 
     /// The command line options for this store, with absolute paths and without the password.
     pub fn to_cli_args(&self) -> Result<Vec<OsString>> {
-        let (tls, user) = (&self.access.tls, &self.access.user);
+        let tls = &self.access.tls;
+        let user = &self.access.user;
         let mut words: Vec<OsString> = vec!["--kv".into(), self.urls().join(",").into()];
         let full = |path: &Path| absolute(path).or_file_error("find", path);
         for (name, path) in [

@@ -143,10 +143,8 @@ impl RecordStore {
     fn save_connect_result(&self, has_answered: bool) -> Option<()> {
         let notes =
             matches!(self.purpose, StoreAccessMode::Restore { .. }) && !dry_run::is_enabled();
-        let (file, boot) = (
-            self.last_contact_file_path().filter(|_| notes)?,
-            self.boot_id().ok()?,
-        );
+        let file = self.last_contact_file_path().filter(|_| notes)?;
+        let boot = self.boot_id().ok()?;
         let is_news = !file.exists() || has_answered == self.outage_duration().is_some();
         let text = if has_answered { boot } else { "" };
         is_news.then(|| fs::write(file, text))?.ok()

@@ -269,7 +269,8 @@ fn reject_if_engine_lost_data(
     } else {
         return Ok(());
     };
-    let (address, target) = (engine.canonical_socket_path(), &record.owner.target);
+    let address = engine.canonical_socket_path();
+    let target = &record.owner.target;
     Err(Error::failed(format!(
         "the engine at {address} has no container `{target}`, but {why}"
     ))

@@ -107,7 +107,8 @@ impl DnsServer {
         asker: QueryAddressesAndTransport,
         at: &ListenerNetnsAndAddress,
     ) -> Option<QueryAction> {
-        let (known, address) = (self.names.read_lock(), asker.address);
+        let known = self.names.read_lock();
+        let address = asker.address;
         let names = known.names_for_tenant(at.tenant())?;
         let (account, container) = find_client_quota_key_and_container(&known, names, address, at);
         let policy = match &container {
@@ -199,10 +200,8 @@ impl DnsServer {
         question: &[u8],
         asker: QueryAddressesAndTransport,
     ) -> AnswerOrForwardDecision {
-        let (reply, name) = (
-            crate::answer_from_local_names(view, question, asker),
-            crate::lowercase_qname(question),
-        );
+        let reply = crate::answer_from_local_names(view, question, asker);
+        let name = crate::lowercase_qname(question);
         let mut reserved = lock_ignoring_poison(&self.reserved);
         if reply != AnswerOrForwardDecision::Forward {
             reserved.record_answered_name(view, &name);

@@ -123,7 +123,8 @@ pub(super) async fn maintain_listeners(
             .err()
             .inspect(|_| _ = server.fallbacks.unblock_docker_dns(cookie));
         let found = error.zip(container.links.first()).map(|(error, link)| {
-            let (name, hint) = (&link.target, "remove the cause, and restart the container");
+            let name = &link.target;
+            let hint = "remove the cause, and restart the container";
             let detail =
                 format!("cannot serve DNS at {DOCKER_DNS_IP} in container `{name}`: {error}");
             UnrepairedProblemReport::new("container", name, detail, hint)
@@ -191,10 +192,8 @@ async fn listen_and_divert_docker_dns(
     cookie: u64,
     sandbox: ServersQueriedInsideNetns,
 ) -> Result<Option<ContainerListener>> {
-    let (own, name) = (
-        SocketAddr::new(DOCKER_DNS_IP, NETPIPE_DNS_PORT),
-        format!("c{cookie:x}/"),
-    );
+    let own = SocketAddr::new(DOCKER_DNS_IP, NETPIPE_DNS_PORT);
+    let name = format!("c{cookie:x}/");
     let cannot = move || format!("cannot listen at {own}");
     let fallbacks = server.fallbacks.clone();
     // The container's own changes of nftables may keep this waiting.

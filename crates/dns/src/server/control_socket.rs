@@ -50,10 +50,8 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
         .take(MAX_REQUEST_BYTES)
         .read_to_end(&mut request)
         .await?;
-    let (request, joined) = (
-        serde_json::from_slice(&request)?,
-        server.names.read_lock().joined.clone(),
-    );
+    let request = serde_json::from_slice(&request)?;
+    let joined = server.names.read_lock().joined.clone();
     if let DnsControlRequest::Lookups
     | DnsControlRequest::Ended
     | DnsControlRequest::Prepare { .. }

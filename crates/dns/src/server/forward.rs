@@ -175,7 +175,8 @@ impl DnsForwarder {
             self.join_or_add_in_flight_query(query, client, UpstreamSelection { docker, host })?;
         let flight = &waiting.flight;
         let told = flight.told.get_or_init(|| async {
-            let (sent, router) = (query.copy_with_id(flight.id), client.router.as_ref());
+            let sent = query.copy_with_id(flight.id);
+            let router = client.router.as_ref();
             let options = router.map_or_else(UpstreamDnsConfig::read, |_| {
                 UpstreamDnsConfig::read_non_local_servers()
             });
@@ -245,11 +246,10 @@ impl DnsForwarder {
         client: &ClientUpstreamRoute,
         mut route: UpstreamSelection,
     ) -> Option<InFlightWaiter<'_>> {
-        let (is_tenants, client) = (client.is_tenants, (client.account, client.address));
-        let (key, mut flights) = (
-            query.deduplication_key(),
-            lock_ignoring_poison(&self.flights),
-        );
+        let is_tenants = client.is_tenants;
+        let client = (client.account, client.address);
+        let key = query.deduplication_key();
+        let mut flights = lock_ignoring_poison(&self.flights);
         let alike = flights.get(&key).map_or(&[][..], Vec::as_slice);
         // With the id of a flight it is netpipe's own question. Docker passes that back if netpipe
         // is its server; otherwise the host names netpipe as one of its own.
@@ -374,7 +374,8 @@ impl ForwardingAttempt<'_> {
         {
             return told;
         }
-        let (address, sandbox) = (SocketAddr::new(server, DNS_PORT), None);
+        let address = SocketAddr::new(server, DNS_PORT);
+        let sandbox = None;
         let patience = if is_definitive_response(told.as_ref()) {
             UNRESPONSIVE_SERVER_WAIT
         } else {

@@ -133,10 +133,8 @@ impl HostListeners {
                 .extend(near.map(|client| (client, address.ip())));
             wanted.servers.insert(address.ip());
         }
-        let (what, done) = (
-            "cannot redirect DNS queries",
-            redirect.write_addresses(wanted),
-        );
+        let what = "cannot redirect DNS queries";
+        let done = redirect.write_addresses(wanted);
         self.is_behind = done.is_err();
         raise_or_clear_failure_warning(what, done.err(), RESTART_HINT)
             .inspect(|text| tracing::warn!("{text}"));

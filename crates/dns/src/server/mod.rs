@@ -99,10 +99,8 @@ pub fn run_dns_server(
     let bind = || control_socket::bind(&agent::dns_socket_path(&state_dir));
     let (requests, _kept) = fd_store::claim_or_create_fd("socket", bind).or_fail_with(cannot)?;
     let requests = UnixListener::from_std(requests.into()).or_fail_with(cannot)?;
-    let (joined, sandboxes) = (
-        JoinedDockerEndpoints::default(),
-        DockerEndpointFiles::new(&state_dir),
-    );
+    let joined = JoinedDockerEndpoints::default();
+    let sandboxes = DockerEndpointFiles::new(&state_dir);
     for id in sandboxes.list_endpoint_ids() {
         joined.update_endpoint(&id, sandboxes.read(&id));
     }
@@ -110,10 +108,8 @@ pub fn run_dns_server(
     let (changed, changes) = mpsc::channel(1);
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
     let notices = joined.subscribe();
-    let (boot, withheld) = (
-        ctx.boot_id()?.to_owned(),
-        crate::ExcludedBackendHosts::new(&ctx),
-    );
+    let boot = ctx.boot_id()?.to_owned();
+    let withheld = crate::ExcludedBackendHosts::new(&ctx);
     let mut known = CachedNamesAndAttachments::new(ctx.host, boot, joined, withheld);
     known.owners = NameOwnerHistory::load(state_dir.join("dns-owners"));
     let cache = settings.start_cache()?;
@@ -174,10 +170,8 @@ impl DnsServer {
         notices: mpsc::UnboundedReceiver<crate::ContainerChangeNotice>,
         requests: UnixListener,
     ) -> Result<()> {
-        let (listeners, mut inside) = (
-            Mutex::new(HostListeners::default()),
-            ContainerListeners::default(),
-        );
+        let listeners = Mutex::new(HostListeners::default());
+        let mut inside = ContainerListeners::default();
         // Queries wait until the names are known.
         self.names.wait_for_initial_load().await;
         let tries_again = self.listen_on_bridges(&listeners).await;

@@ -138,7 +138,8 @@ impl CachedNamesAndAttachments {
                 self.own_changed.notify_waiters();
                 self.own_changed.notify_one();
                 // After an outage, the record that was known is that of the local copy, and not that of the cache.
-                let (before, now) = (before.as_deref(), record.now.bytes);
+                let before = before.as_deref();
+                let now = record.now.bytes;
                 if before == record.before.bytes {
                     self.apply_attachment_change(record)
                 } else {
@@ -238,7 +239,8 @@ impl CachedNamesAndAttachments {
     fn replace_all_records(shared: &RwLock<Self>, contents: &CacheContents) {
         let mut listed = {
             let known = read_lock(shared);
-            let (host, boot) = (known.host.clone(), known.boot.clone());
+            let host = known.host.clone();
+            let boot = known.boot.clone();
             Self::new(
                 host,
                 boot,
@@ -292,7 +294,8 @@ impl NameCache {
     ) -> Self {
         let host = known.host.clone();
         let names = Arc::new(RwLock::new(known));
-        let (shared, users) = (Arc::clone(&names), keys::host_link_users_prefix(&host));
+        let shared = Arc::clone(&names);
+        let users = keys::host_link_users_prefix(&host);
         let of_routers = [
             &users,
             UPLINK_IFNAME_PATTERN.trim_end_matches('*').as_bytes(),
@@ -393,7 +396,8 @@ impl NameCache {
             }
         } else if copied.is_none_or(|last| last + age < asked) {
             *copied = Some(Instant::now());
-            let (settings, has_networks) = (self.settings.clone(), self.read_lock().has_networks);
+            let settings = self.settings.clone();
+            let has_networks = self.read_lock().has_networks;
             let read = tokio::task::spawn_blocking(move || {
                 let ctx = settings
                     .build_context(StoreAccessMode::Claim, Interrupt::default())
@@ -467,7 +471,8 @@ impl NameCache {
         if self.cache.is_store_unavailable() {
             return self.reload_from_copy_or_cache(age).await;
         }
-        let (asked, cache) = (Instant::now(), self.cache.clone());
+        let asked = Instant::now();
+        let cache = self.cache.clone();
         let synced = async {
             // One store request serves all waiting queries, and continues after they have timed out.
             let mut last = Arc::clone(&self.synced).lock_owned().await;

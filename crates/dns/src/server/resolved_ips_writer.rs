@@ -33,7 +33,8 @@ impl ResolvedIpsLru {
         tenant: &TenantName,
         all: Vec<AllowedDnsAnswer>,
     ) -> (Vec<AllowedDnsAnswer>, Vec<AllowedDnsAnswer>) {
-        let (mut new, mut gone) = (BTreeSet::new(), Vec::new());
+        let mut new = BTreeSet::new();
+        let mut gone = Vec::new();
         // Clients try an answer's first addresses, so those are the last to go.
         for learnt in all.into_iter().take(MAX_ADDRESSES_PER_DOMAIN).rev() {
             let key = (tenant.clone(), learnt.client, learnt.domain.clone());
@@ -99,7 +100,8 @@ impl ResolvedIpsNftWriter {
         if all.is_empty() {
             return all;
         }
-        let (state, own) = (Arc::clone(&self.0), tenant.clone());
+        let state = Arc::clone(&self.0);
+        let own = tenant.clone();
         let found = spawn_blocking(move || {
             let router = lock_ignoring_poison(&state).router_netns_name(&own)?;
             filter_dns_answers_in_nft_set(&router, all)
@@ -116,7 +118,8 @@ impl ResolvedIpsNftWriter {
         if all.is_empty() {
             return Some(());
         }
-        let (state, own) = (Arc::clone(&self.0), tenant.clone());
+        let state = Arc::clone(&self.0);
+        let own = tenant.clone();
         let done = spawn_blocking(move || lock_ignoring_poison(&state).write_entries(&own, all))
             .await
             .ok()?;
@@ -141,7 +144,8 @@ mod tests {
                 Ipv4Addr::from(nth as u32).into(),
             ),
         };
-        let (mut ledger, tenant) = (ResolvedIpsLru::default(), "acme".parse().unwrap());
+        let mut ledger = ResolvedIpsLru::default();
+        let tenant = "acme".parse().unwrap();
         let mut gone = |client, nth| {
             ledger
                 .insert_and_evict(&tenant, vec![learnt(client, nth)])

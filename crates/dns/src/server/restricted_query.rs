@@ -87,10 +87,8 @@ impl DnsServer {
                 .record_query(&self.names.read_lock(), policy, name, !may_exist);
             Some(crate::build_blocked_name_response(query, may_exist))
         };
-        let (subject, mut resolves) = (
-            crate::classify_query_by_record_type(query),
-            outside.resolves,
-        );
+        let subject = crate::classify_query_by_record_type(query);
+        let mut resolves = outside.resolves;
         // For each list, the domains that cover the name, or whose answers have led the client to it.
         let mut domains = Vec::new();
         for exit in &policy.exits {

@@ -93,11 +93,9 @@ struct RouterListeners {
 /// Listens in the routers as they come, go and are made anew.
 pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
     let networks_changed = Arc::clone(&server.names.read_lock().tenants_changed);
-    let (mut routers, mut due, mut pause) = (
-        RouterListeners::default(),
-        BTreeSet::new(),
-        INITIAL_RETRY_DELAY,
-    );
+    let mut routers = RouterListeners::default();
+    let mut due = BTreeSet::new();
+    let mut pause = INITIAL_RETRY_DELAY;
     loop {
         due.append(&mut server.names.take_changed_tenants());
         due.retain(|tenant| {

@@ -75,7 +75,9 @@ impl DnsServer {
         at: ListenerNetnsAndAddress,
     ) -> io::Result<ListenerHandle> {
         let (socket, listener, kept) = sockets.into_tokio_sockets()?;
-        let (this, at, mut tasks) = (Arc::clone(self), Arc::new(at), JoinSet::new());
+        let this = Arc::clone(self);
+        let at = Arc::new(at);
+        let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             tokio::join!(
                 this.serve_udp(Arc::new(socket), &at),
@@ -109,7 +111,8 @@ impl DnsServer {
         if setsockopt(&*socket, sockopt::RcvBufForce, &UDP_RECEIVE_BUFFER_BYTES).is_err() {
             let _ = setsockopt(&*socket, sockopt::RcvBuf, &UDP_RECEIVE_BUFFER_BYTES);
         }
-        let (mut backlog, mut open) = (FairDatagramQueue::new(), JoinSet::new());
+        let mut backlog = FairDatagramQueue::new();
+        let mut open = JoinSet::new();
         while !backlog.is_empty()
             || await_while_reaping_tasks(&mut open, socket.readable())
                 .await
@@ -122,7 +125,9 @@ impl DnsServer {
                 true => {}
             }
             for (account, (from, question)) in backlog.pop_batch() {
-                let (this, socket, at) = (Arc::clone(self), Arc::clone(&socket), Arc::clone(at));
+                let this = Arc::clone(self);
+                let socket = Arc::clone(&socket);
+                let at = Arc::clone(at);
                 let asker = QueryAddressesAndTransport {
                     address: from.ip(),
                     server: at.address,
@@ -226,7 +231,9 @@ impl DnsServer {
                 )
                 .await
             {
-                let (this, queue, at) = (Arc::clone(&self), queue.clone(), Arc::clone(&at));
+                let this = Arc::clone(&self);
+                let queue = queue.clone();
+                let at = Arc::clone(&at);
                 tokio::spawn(async move {
                     let place = this.questions.acquire(account).await;
                     let answered = place.run_until_evicted(async {

@@ -27,8 +27,8 @@ impl UdpAndTcpSockets {
         let open = |letter, kind| {
             fd_store::claim_or_create_fd(&format!("{name}{letter}"), || bind_socket(at, kind))
         };
-        let ((datagrams, one), (streams, other)) =
-            (open('u', SockType::Datagram)?, open('t', SockType::Stream)?);
+        let (datagrams, one) = open('u', SockType::Datagram)?;
+        let (streams, other) = open('t', SockType::Stream)?;
         Ok(Self {
             datagrams,
             streams,

@@ -77,10 +77,8 @@ pub(super) fn build_query_nat_chain(priority: i32, action: &NftExpr) -> NftChain
 }
 
 fn build_port_rewrite_chains() -> [NftChain; 4] {
-    let (mut sent, mut received) = (
-        vec![build_forwarder_accept_rule()],
-        vec![build_forwarder_accept_rule()],
-    );
+    let mut sent = vec![build_forwarder_accept_rule()];
+    let mut received = vec![build_forwarder_accept_rule()];
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
         let at = |end, port| {
             let address = NftExpr::Within(end, DOCKER_DNS_IP.into());

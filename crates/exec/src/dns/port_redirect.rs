@@ -109,7 +109,10 @@ fn build_set_match(stem: &str, family: IpFamily, ends: &[PacketSide]) -> NftExpr
 }
 
 fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
-    let (mut keep, mut take, mut rest, mut back) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut keep = Vec::new();
+    let mut take = Vec::new();
+    let mut rest = Vec::new();
+    let mut back = Vec::new();
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
         let asks = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
         let to_agent = |rule: &Vec<NftExpr>| {

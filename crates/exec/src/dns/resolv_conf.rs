@@ -75,7 +75,8 @@ impl ResolvConf {
     }
 
     fn parse(text: &str) -> Self {
-        let (mut listed, mut engines) = (None, String::new());
+        let mut listed = None;
+        let mut engines = String::new();
         let mut lines = text.split_inclusive('\n').peekable();
         while let Some(line) = lines.next() {
             let Some(note) = line.strip_prefix(NETPIPE_MARKER_COMMENT) else {

@@ -84,10 +84,8 @@ fn file_name_str(path: &Path) -> &str {
 
 /// The daily backups of this fabric, oldest first. Those of a fabric that the host was in earlier are left alone.
 fn list_backups(state_dir: &Path, own: &FabricMembership) -> Vec<PathBuf> {
-    let (mut all, infix) = (
-        membership::list_daily_backups(state_dir),
-        fabric_id_infix(own),
-    );
+    let mut all = membership::list_daily_backups(state_dir);
+    let infix = fabric_id_infix(own);
     all.retain(|path| file_name_str(path).contains(&infix));
     all
 }

@@ -141,7 +141,8 @@ fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
         .iter()
         .position(|byte| *byte == b'\n')
         .ok_or_else(damaged)?;
-    let (line, body) = (String::from_utf8_lossy(&rest[..end]), &rest[end + 1..]);
+    let line = String::from_utf8_lossy(&rest[..end]);
+    let body = &rest[end + 1..];
     match line.split_once(' ') {
         Some((FORMAT_VERSION, digest)) if digest == HexBytes32::sha256(body).to_string() => {
             Ok(body)

@@ -107,10 +107,8 @@ fn fetch_host_list_from_host(
     let to = SocketAddr::new(ip, fabric.control_port);
     let mut channel =
         ControlChannel::connect_unverified(to, &protocol::read_tls_identity(stage).ok()?).ok()?;
-    let (chain, trusted) = (
-        channel.peer_certificate_chain(),
-        pki::pem_to_der(&ca.certificate).ok()?,
-    );
+    let chain = channel.peer_certificate_chain();
+    let trusted = pki::pem_to_der(&ca.certificate).ok()?;
     let (certificate, issuers) = chain.split_first()?;
     pki::verify_certificate(certificate, issuers, &trusted, unix_now_secs(), None).ok()?;
     if issuers.first() != Some(&trusted) {
@@ -198,7 +196,8 @@ fn are_name_number_and_key_unused(hosts: &FabricHosts, name: &str, node: &NodeRe
 
 /// The records of a host without the role that it had in the earlier store.
 fn without_manager_role(node: &NodeRecord, vtep: &VtepRecord) -> (NodeRecord, VtepRecord) {
-    let (mut node, mut vtep) = (node.clone(), vtep.clone());
+    let mut node = node.clone();
+    let mut vtep = vtep.clone();
     (node.manager, node.member) = (false, None);
     (vtep.leaving, vtep.member_fails) = (false, false);
     (node, vtep)
@@ -237,7 +236,8 @@ impl FabricAdminClient {
         name: &str,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {
-        let (hosts, ca) = (self.read_hosts()?, pki::pem_to_der(ca)?);
+        let hosts = self.read_hosts()?;
+        let ca = pki::pem_to_der(ca)?;
         let certificate = chain
             .first()
             .ok_or_else(removed_hosts::host_removed_error)?;

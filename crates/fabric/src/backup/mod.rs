@@ -55,7 +55,9 @@ pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSumma
         }
     })?;
     backup.write(path)?;
-    let (version, at, ca) = (RECORD_VERSION, backup.taken, backup.ca.digest()?);
+    let version = RECORD_VERSION;
+    let at = backup.taken;
+    let ca = backup.ca.digest()?;
     let record = encode(&LastBackupRecord { version, at, ca })?;
     if let Err(error) = admin.kv.put(&keys::last_backup_key(), &record) {
         ctx.warn(format!(
@@ -97,7 +99,9 @@ fn read_store_into_backup(
             service_announcement::SERVICES_KEY_PREFIX.into(),
         ]
     };
-    let (taken, mut revision, mut pairs) = (unix_now_secs(), 0, Vec::new());
+    let taken = unix_now_secs();
+    let mut revision = 0;
+    let mut pairs = Vec::new();
     for prefix in prefixes {
         let mut request = RangeRequest::for_prefix(prefix).with_limit(KEYS_PER_PAGE);
         loop {

@@ -112,10 +112,8 @@ impl Drop for RestoreStagingDir<'_> {
 
 impl<'a> RestoreStagingDir<'a> {
     fn create(host: &'a LockedLocalHost<'a>, backup: &'a FabricBackup) -> Result<Self> {
-        let (ca, directory) = (
-            choose_backup_or_newer_local_ca(host, backup)?,
-            host.state_dir().join("restore"),
-        );
+        let ca = choose_backup_or_newer_local_ca(host, backup)?;
+        let directory = host.state_dir().join("restore");
         membership::remove_dir_with_retries(&directory)?;
         let made = std::fs::DirBuilder::new().mode(0o700).create(&directory);
         made.or_file_error("create", &directory)?;
@@ -128,7 +126,8 @@ impl<'a> RestoreStagingDir<'a> {
         };
         let no_key = || Error::failed("the backup is damaged: it does not have the CA's key");
         let authority = stage.ca.signer()?.ok_or_else(no_key)?;
-        let (directory, key) = (&stage.directory, PublicKey::from_pair(&stage.key));
+        let directory = &stage.directory;
+        let key = PublicKey::from_pair(&stage.key);
         FabricFileName::Key.write(directory, stage.key.serialize_pem())?;
         stage.ca.install(directory)?;
         FabricFileName::ManagerCertificate.write(
@@ -146,7 +145,9 @@ impl<'a> RestoreStagingDir<'a> {
     }
 
     fn import_backup_into_store(&self, asked: UnderlayOptions) -> Result<StagedStore> {
-        let (host, backup, state_dir) = (self.host, self.backup, self.host.state_dir());
+        let host = self.host;
+        let backup = self.backup;
+        let state_dir = self.host.state_dir();
         let known = HostListSnapshot {
             fabric: backup.fabric.clone(),
             moment: backup.restore_time_and_revision(),
@@ -227,7 +228,8 @@ impl<'a> RestoreStagingDir<'a> {
         hosts: &FabricHosts,
         asked: UnderlayOptions,
     ) -> Result<FabricMembership> {
-        let (name, fabric) = (&self.host.alone.host, &self.backup.fabric);
+        let name = &self.host.alone.host;
+        let fabric = &self.backup.fabric;
         let peers = hosts
             .0
             .iter()
@@ -292,7 +294,8 @@ impl<'a> RestoreStagingDir<'a> {
         answered: &BTreeSet<String>,
         contents: &mut BackupWithCurrentHostsAndCa<'_>,
     ) -> Result<Option<HexBytes32>> {
-        let (name, key) = (&own.name, self.host_key_digest());
+        let name = &own.name;
+        let key = self.host_key_digest();
         let node = NodeRecord {
             version: RECORD_VERSION,
             number: own.number,
@@ -378,7 +381,8 @@ impl<'a> RestoreStagingDir<'a> {
             self.host.alone.records.shared_store_config(),
         )?;
         let admin = FabricAdminClient::open(&remote, false)?;
-        let (stored, agents) = (admin.read_hosts()?, host::list_running_agents(&admin.kv)?);
+        let stored = admin.read_hosts()?;
+        let agents = host::list_running_agents(&admin.kv)?;
         // An interrupted restore leaves this host a manager without the CA's key.
         let runs = |name: &String, node: &NodeRecord| {
             if node.key == self.host_key_digest() {
@@ -445,7 +449,8 @@ impl<'a> RestoreStagingDir<'a> {
     /// Takes a new host into the fabric, as `init` does.
     fn enrol_new_host(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
         let StagedStore { own, wireguard, .. } = prepared;
-        let (host, state_dir) = (self.host, self.host.state_dir());
+        let host = self.host;
+        let state_dir = self.host.state_dir();
         let work = || {
             let setup = host.plan_setup()?;
             FabricFileName::Key.write(state_dir, self.key.serialize_pem())?;
@@ -504,10 +509,8 @@ fn choose_backup_or_newer_local_ca(
     if removed_hosts::is_this_host_removed(host.state_dir()) {
         return Err(removed_hosts::host_removed_error());
     }
-    let (ca, trusted) = (
-        FabricCa::recover_and_read(host.state_dir())?,
-        ca::read_trusted_digest(host.state_dir())?,
-    );
+    let ca = FabricCa::recover_and_read(host.state_dir())?;
+    let trusted = ca::read_trusted_digest(host.state_dir())?;
     if backup.ca.digest()? == trusted || backup.ca.is_successor_of(trusted) {
         Ok(backup.ca.clone())
     } else if ca.key.is_some() {
@@ -540,10 +543,8 @@ fn wait_for_hosts_to_reconnect(
         .retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
     let missing = || {
         let kv = ctx.records.kv()?;
-        let (hosts, agents) = (
-            FabricHosts::read(kv)?.0.into_keys(),
-            host::list_running_agents(kv)?,
-        );
+        let hosts = FabricHosts::read(kv)?.0.into_keys();
+        let agents = host::list_running_agents(kv)?;
         let missing = hosts.filter(|name| *name != ctx.host && !agents.contains_key(name));
         Ok::<Vec<_>, Error>(missing.collect())
     };

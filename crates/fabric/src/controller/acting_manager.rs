@@ -54,7 +54,8 @@ impl HostOutageAndStartupTimers {
         own: &str,
         live: &BTreeSet<String>,
     ) -> Result<bool> {
-        let (fabric, records) = (admin.read_fabric_record()?, admin.read_hosts()?);
+        let fabric = admin.read_fabric_record()?;
+        let records = admin.read_hosts()?;
         self.unreachable_since
             .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
         let members = admin
@@ -111,7 +112,8 @@ impl HostOutageAndStartupTimers {
     ) -> Vec<HostRoleState> {
         self.starts
             .retain_hosts(|key| records.find_by_key_digest(key).is_some());
-        let (mut hosts, now) = (Vec::new(), Instant::now());
+        let mut hosts = Vec::new();
+        let now = Instant::now();
         let voters = members.into_iter().flatten().filter(|it| it.votes).count();
         for (name, (node, vtep)) in &records.0 {
             let is_live = name == own || live.contains(name);
@@ -221,7 +223,8 @@ fn clear_manager_flag_if_unchanged(
     name: &str,
     seen: &FabricHosts,
 ) -> Result<()> {
-    let (mut unchanged, mut dismissal) = (Vec::new(), None);
+    let mut unchanged = Vec::new();
+    let mut dismissal = None;
     for (host, (node, _)) in seen.0.iter().filter(|(_, (node, _))| node.manager) {
         let key = keys::node_enrolment_key(host);
         let Some(pair) = admin.kv.get(&key)? else {

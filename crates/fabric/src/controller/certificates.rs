@@ -60,7 +60,8 @@ impl Controller {
             RemovedHosts::from_key_values(all.iter_prefix(&keys::removed_hosts_prefix()))
         });
         removed_hosts::add_to_removed_hosts_file(state_dir, &news)?;
-        let (trusted, key) = (ca::read_trusted_digest(state_dir)?, keys::ca_record_key());
+        let trusted = ca::read_trusted_digest(state_dir)?;
+        let key = keys::ca_record_key();
         let record = cache.read_contents(|all| decode::<CaRecord>(&key, &all.get(&key)?).ok());
         if !cache.is_current() || record.is_some_and(|record| record.digest != trusted) {
             self.inquirer.resume_polling(own, managers);

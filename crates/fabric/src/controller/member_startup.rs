@@ -82,7 +82,8 @@ mod tests {
 
     /// Each row has the seconds, the host's key, whether it manages, and whether its member has started.
     fn assert_startup_states(rows: &[(u64, u8, bool, Option<bool>, NewRaftMemberStartupLateness)]) {
-        let (mut starts, begin) = (MemberStartupTimers::default(), Instant::now());
+        let mut starts = MemberStartupTimers::default();
+        let begin = Instant::now();
         for &(seconds, key, is_manager, has_started, wanted) in rows {
             let member = has_started.map(|has_started| RaftMemberStatus {
                 id: 1,
@@ -90,10 +91,8 @@ mod tests {
                 votes: false,
                 has_started,
             });
-            let (host, now) = (
-                HexBytes32::sha256(&[key]),
-                begin + Duration::from_secs(seconds),
-            );
+            let host = HexBytes32::sha256(&[key]);
+            let now = begin + Duration::from_secs(seconds);
             let start = starts.update_and_classify(host, is_manager, member.as_ref(), now);
             assert_eq!(start, wanted, "after {seconds} s");
         }

@@ -232,7 +232,8 @@ impl Controller {
     fn start_member(&mut self, own: &FabricMembership, others: &[String]) -> Result<()> {
         let member = MemberProcess::start(&self.state_dir, own, others, Stdio::inherit())?;
         let pid = member.0.id();
-        let (ended, wake) = (watch::open_pidfd(pid), self.wake.clone());
+        let ended = watch::open_pidfd(pid);
+        let wake = self.wake.clone();
         std::thread::spawn(move || {
             let _ = ended.map(|ended| watchdog::watch_process_and_kill_if_hung(pid, &ended));
             std::thread::sleep(FAILURE_RETRY_INTERVAL);
@@ -271,7 +272,8 @@ mod tests {
 
     #[test]
     fn a_member_is_stopped_only_while_the_store_works_without_it() {
-        let (mut health, start) = (LocalMemberHealth::default(), Instant::now());
+        let mut health = LocalMemberHealth::default();
+        let start = Instant::now();
         for (seconds, answering, is_held) in [
             (0, OnlyOthers, false),
             (15, Own, false),

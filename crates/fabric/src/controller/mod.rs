@@ -494,7 +494,8 @@ impl Controller {
         };
         // A backup waits until the voters have settled.
         let remote = admin::store_client_config_as_manager(&state_dir, own, self.etcd.as_ref())?;
-        let (etcd, daily) = (Some(&remote), &mut self.daily);
+        let etcd = Some(&remote);
+        let daily = &mut self.daily;
         if !is_busy
             && let Err(error) = daily.back_up_and_prune(&admin, etcd, &state_dir, own, &self.hosts)
         {

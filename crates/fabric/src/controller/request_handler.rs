@@ -117,10 +117,8 @@ impl ControlRequestHandler {
                 channel.reply(manager.handle_leave(keeps_records))
             }
             ControlRequest::Return(name, records) => {
-                let (chain, ca) = (
-                    channel.peer_certificate_chain(),
-                    &manager.authority.certificate,
-                );
+                let chain = channel.peer_certificate_chain();
+                let ca = &manager.authority.certificate;
                 channel.reply(
                     manager
                         .admin
@@ -228,7 +226,8 @@ impl ManagerSession {
     }
 
     fn handle_join(&self, channel: &mut ControlChannel, hello: &JoinHello) -> Result<()> {
-        let (key, seen) = (self.caller.digest(), channel.remote.ip());
+        let key = self.caller.digest();
+        let seen = channel.remote.ip();
         let offer = self
             .admin
             .validate_join_hello(hello, key, unix_now_secs())
@@ -261,10 +260,8 @@ impl ManagerSession {
         let mut welcome = || {
             let etcd =
                 (!self.admin.has_members).then(|| EtcdCredentials::from_store_config(&self.remote));
-            let (etcd, certificate) = (
-                etcd.transpose()?,
-                self.authority.issue_host_certificate(&self.caller)?,
-            );
+            let etcd = etcd.transpose()?;
+            let certificate = self.authority.issue_host_certificate(&self.caller)?;
             let number = admitted
                 .insert(self.admin.add_joining_host(&applicant, &application)?)
                 .number;

@@ -174,7 +174,10 @@ mod tests {
 
     impl SimulatedFabric {
         fn new(count: u16) -> Self {
-            let (id, url, votes, has_started) = (1, "1".into(), true, true);
+            let id = 1;
+            let url = "1".into();
+            let votes = true;
+            let has_started = true;
             let mut scene = Self {
                 hosts: Vec::new(),
                 members: vec![RaftMemberStatus {
@@ -255,7 +258,9 @@ mod tests {
                 RoleStep::Forget(name) => self.host_mut(&name).member = None,
                 RoleStep::AddMember(name, url) => {
                     self.last_id += 1;
-                    let (id, votes, has_started) = (self.last_id, false, true);
+                    let id = self.last_id;
+                    let votes = false;
+                    let has_started = true;
                     self.host_mut(&name).member = Some(id);
                     self.members.push(RaftMemberStatus {
                         id,

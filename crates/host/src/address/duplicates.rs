@@ -28,7 +28,8 @@ pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<Duplicat
     let registry = ctx.registry()?;
     let segments = collect_local_ip_owners_by_segment(ctx, records)?;
     let networks = registry.readable_networks()?;
-    let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut all = Vec::new();
+    let mut seen = BTreeSet::new();
     for (segment, here) in segments {
         let spaces = list_segment_address_spaces(ctx, &networks, Some(&segment), None)?;
         let ips = here.keys();
@@ -104,7 +105,8 @@ fn collect_local_ip_owners_by_segment(
         } else {
             HostLinkKind::Port
         };
-        let (holder, ip) = (HostLinkId::new(&ctx.host, kind, &name), held.ip.ip());
+        let holder = HostLinkId::new(&ctx.host, kind, &name);
+        let ip = held.ip.ip();
         let is_listed = listed
             .iter()
             .any(|one| one.ip == ip && one.holder.link == name);

@@ -42,10 +42,8 @@ pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
     let Some(registry) = ctx.records.up_to_date_registry()?.filter(|_| writes) else {
         return Ok(());
     };
-    let (note, store) = (
-        ctx.state_dir.join(DONE_MARKER_FILE),
-        format_store_identity(ctx),
-    );
+    let note = ctx.state_dir.join(DONE_MARKER_FILE);
+    let store = format_store_identity(ctx);
     let is_first = !fs::read_link(&note).is_ok_and(|noted| noted == Path::new(&store));
     registry.add_missing_host_addresses(is_first)?;
     if is_first {

@@ -34,7 +34,9 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     let mut open = ctx.probes.due.take();
     let any = !open.is_empty();
     while let Some(first) = open.first() {
-        let (link, mac, name) = (first.by.index, first.mac, first.by.name.parse()?);
+        let link = first.by.index;
+        let mac = first.mac;
+        let name = first.by.name.parse()?;
         let (here, others): (Vec<_>, _) = open.into_iter().partition(|one| one.by.index == link);
         open = others;
         let ips: Vec<IpAddr> = here.iter().map(|one| one.ip).collect();

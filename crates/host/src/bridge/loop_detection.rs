@@ -189,7 +189,8 @@ impl LiveBridge {
             all[segment_probe::probe_for_broadcast_loop(&outlets, expects_storm, interrupt)?];
         let by = port.link.as_ref().map(|it| format!(" by `{}`", it.name));
         let vlan = vlan.map(|id| format!(" in VLAN {id}")).unwrap_or_default();
-        let (name, by) = (&self.link.name, by.unwrap_or_default());
+        let name = &self.link.name;
+        let by = by.unwrap_or_default();
         Some(format!(
             "a broadcast that leaves `{name}`{by}{vlan} keeps coming back"
         ))

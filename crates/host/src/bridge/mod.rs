@@ -226,7 +226,8 @@ pub fn plan_addresses_and_link_up(
     held: &[InterfaceAddress],
     is_up: bool,
 ) -> Vec<Step> {
-    let (side, name) = (NetnsSide::Host, &wanted.name);
+    let side = NetnsSide::Host;
+    let name = &wanted.name;
     let lacks = |ip: &&IpNetwork| !held.iter().any(|held| held.ip == **ip);
     let addresses = wanted.addresses.iter().filter(lacks);
     let addresses = addresses.map(|ip| Step::new_add_address(side, name, *ip));

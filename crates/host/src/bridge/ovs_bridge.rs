@@ -41,7 +41,8 @@ fn plan_create_or_make_permanent(
     existing: Option<&OvsBridgeState>,
     wanted: &DesiredBridgeConfig,
 ) -> Result<Option<OvsStep>> {
-    let (db, name) = (ctx.ovsdb_address(), wanted.name.clone());
+    let db = ctx.ovsdb_address();
+    let name = wanted.name.clone();
     if let Some(found) = existing {
         check_matches_request(found, wanted)?;
         let before = found.bridge.owner_mark().unwrap_or_default();

@@ -46,7 +46,8 @@ pub(crate) fn plan_port_vlans(
     let Some(mut bridge) = linux_bridge::find(ctx, &record.name)? else {
         return Ok(steps);
     };
-    let (netlink, default) = (&mut ctx.open_host_netlink()?, bridge.link.default_pvid);
+    let netlink = &mut ctx.open_host_netlink()?;
+    let default = bridge.link.default_pvid;
     let members = vlan_filtering::list_vlan_memberships(netlink)?;
     let mut needs_filtering = false;
     for link in std::mem::take(&mut bridge.ports)

@@ -88,7 +88,8 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     };
     let mut lack = plan_repair(ctx, &before)?;
     lack.skip_addresses_in_use(ctx, name)?;
-    let (boot_id, host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
+    let boot_id = ctx.boot_id()?.to_owned();
+    let host_cookie = ctx.host_cookie;
     bridge_record::update_recorded_options(ctx, name, |made| {
         (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
     })?;
@@ -228,7 +229,8 @@ fn find_restorable_ports(
     name: &IfName,
     made: &RecordedBridgeConfig,
 ) -> Result<(Vec<IfName>, Vec<String>)> {
-    let (mut ports, mut lost) = (Vec::new(), Vec::new());
+    let mut ports = Vec::new();
+    let mut lost = Vec::new();
     if made.ports.is_empty() {
         return Ok((ports, lost));
     }

@@ -313,7 +313,8 @@ fn list_record_results(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> 
 
 /// The forwarding switches of single links that the routes need, each with whether they found it off.
 pub fn list_forwarding_sysctls(ctx: &Context) -> Result<BTreeMap<String, bool>> {
-    let (routes, mut all) = (list_readable_records(ctx)?, BTreeMap::new());
+    let routes = list_readable_records(ctx)?;
+    let mut all = BTreeMap::new();
     if routes.is_empty() {
         return Ok(all);
     }

@@ -133,7 +133,8 @@ pub fn apply_network_acl_and_dns_block(
     network: &NetworkSpec,
     router: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let (tenant, list) = (network.tenant.as_ref(), network.outbound.as_ref());
+    let tenant = network.tenant.as_ref();
+    let list = network.outbound.as_ref();
     preallow_resolved_ips_of_acl_domains(ctx, tenant, network.subnets.clone(), list);
     router()?;
     let mut records = ctx.registry()?.attachments()?.records;

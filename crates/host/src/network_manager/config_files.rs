@@ -62,7 +62,8 @@ impl IniFile {
     }
 
     pub fn parse(text: &str) -> Self {
-        let (mut all, mut section) = (Vec::new(), "");
+        let mut all = Vec::new();
+        let mut section = "";
         let text = text.replace("\\\n", " ");
         for line in text.lines().map(str::trim) {
             if let Some(name) = line.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {

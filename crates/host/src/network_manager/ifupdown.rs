@@ -45,7 +45,8 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     }
     let is_its = |line: &str| line.split('=').next() == Some(&link.name);
     let mut is_started = config_files::read_or_empty(state).lines().any(is_its);
-    let (mut all, mut paths) = (vec![PathBuf::from(INTERFACES_FILE)], Vec::new());
+    let mut all = vec![PathBuf::from(INTERFACES_FILE)];
+    let mut paths = Vec::new();
     let mut is_plain = true;
     for nth in 0..MAX_INCLUDED_FILES {
         let Some(path) = all.get(nth).cloned() else {
@@ -79,7 +80,8 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
 }
 
 fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
-    let (mut said, mut is_inside) = (ParsedLinkConfig::default(), false);
+    let mut said = ParsedLinkConfig::default();
+    let mut is_inside = false;
     for line in text.replace("\\\n", " ").lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["auto" | "allow-auto" | "allow-hotplug", ref names @ ..] => {

@@ -63,7 +63,8 @@ pub fn format_bridge_setup_commands(
         format!("   macaddress: \"{mac}\""),
         "   parameters: {stp: false}".to_owned(),
     ];
-    let (key, file) = (shell_join([format_ethernet_key(entry)]), shell_quote(&path));
+    let key = shell_join([format_ethernet_key(entry)]);
+    let file = shell_quote(&path);
     let keys = ADDRESSING_KEYS.join("|");
     vec![
         format!(

@@ -79,7 +79,8 @@ impl NetworkdConfig {
         let Some(start) = path_prefix_sorting_before(&self.path) else {
             return Vec::new();
         };
-        let (name, mac) = (format!("Name={bridge}"), format!("MACAddress={mac}"));
+        let name = format!("Name={bridge}");
+        let mac = format!("MACAddress={mac}");
         let own = self.settings.0.iter().filter(|one| one.section != "Match");
         let own = own.map(|one| match one.key.as_str() {
             "" => format!("[{}]", one.section),
@@ -193,7 +194,8 @@ fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
         let lists = settings
             .section_entries("Match")
             .filter(|(key, _)| *key == wanted);
-        let (mut is_listed, mut has_list) = (false, false);
+        let mut is_listed = false;
+        let mut has_list = false;
         for (_, list) in lists {
             let mut patterns = list.trim_start_matches('!').split_whitespace();
             let is_in = patterns.any(|it| glob::matches(it.trim_matches(['"', '\'']), own));

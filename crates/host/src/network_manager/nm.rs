@@ -119,7 +119,8 @@ impl NmProfile {
         &self,
         wanted: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
-        let (bridge, nic) = (wanted.bridge.as_str(), wanted.nic.as_str());
+        let bridge = wanted.bridge.as_str();
+        let nic = wanted.nic.as_str();
         let mut own = [self.nmcli_ip_args("ipv4"), self.nmcli_ip_args("ipv6")].concat();
         if let Some(zone) = self.connection_setting("zone") {
             own.extend(["connection.zone".into(), zone.into()]);
@@ -137,7 +138,9 @@ impl NmProfile {
         ];
         let file = format!("/etc/NetworkManager/conf.d/netpipe-{bridge}.conf");
         let takes_over = format_write_file_command(&file, lines);
-        let (bridge, nic, own) = (shell_join([bridge]), shell_join([nic]), shell_join(own));
+        let bridge = shell_join([bridge]);
+        let nic = shell_join([nic]);
+        let own = shell_join(own);
         vec![
             takes_over,
             "nmcli general reload conf".into(),

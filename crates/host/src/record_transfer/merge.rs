@@ -51,10 +51,12 @@ pub fn plan_merge(
     stored: &KeyValueMap,
     place: &str,
 ) -> Result<KeyValueMap> {
-    let (mut all, mut conflicts) = (decode_networks(stored), Vec::new());
+    let mut all = decode_networks(stored);
+    let mut conflicts = Vec::new();
     let spent = stored.get_key_value(&keys::tenant_numbers_key());
     let spent = spent.map(|(key, value)| decode::<UsedOrRetiredTenantNumbers>(key, value));
-    let (numbers, mut changed) = (spent.transpose()?.unwrap_or_default(), BTreeMap::new());
+    let numbers = spent.transpose()?.unwrap_or_default();
+    let mut changed = BTreeMap::new();
     for (name, record) in decode_networks(own) {
         let before = record.router;
         match merge_network_into_list(&mut all, &name, record, &numbers, place) {
@@ -67,7 +69,8 @@ pub fn plan_merge(
         // A network of an earlier release has no number yet.
         all[nth].1.segment =
             allocation::choose_layer2_segment_number(&all[nth].0, &all[nth].1.spec, &all);
-        let (key, record) = (keys::network_key(&all[nth].0), &all[nth].1);
+        let key = keys::network_key(&all[nth].0);
+        let record = &all[nth].1;
         let existing = stored
             .get(&key)
             .and_then(|value| decode::<NetworkRecord>(&key, value).ok());

@@ -144,10 +144,8 @@ mod tests {
 
     #[test]
     fn the_ports_of_both_sides_are_joined_unless_two_services_want_one() {
-        let (key, stored) = (
-            keys::fabric_ports_key(),
-            encode_fabric_ports("api:443:443 ftp:20:21"),
-        );
+        let key = keys::fabric_ports_key();
+        let stored = encode_fabric_ports("api:443:443 ftp:20:21");
         let mut conflicts = Vec::new();
         let both = merge_service_or_ports_record(
             &key,

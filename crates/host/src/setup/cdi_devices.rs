@@ -59,7 +59,8 @@ pub(super) fn render_cdi_spec(
 /// Whether a network's name can be that of a device (`ValidateDeviceName` in CDI's pkg/parser).
 /// Engines ignore a whole file that has any other, or one name twice.
 fn is_valid_device_name(name: &NetworkName) -> bool {
-    let (name, is_plain) = (name.as_str(), |c: char| c.is_ascii_alphanumeric());
+    let name = name.as_str();
+    let is_plain = |c: char| c.is_ascii_alphanumeric();
     name != LABEL_DEVICE_NAME
         && name.starts_with(is_plain)
         && name.ends_with(is_plain)

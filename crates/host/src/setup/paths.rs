@@ -70,7 +70,8 @@ impl SetupPaths {
 
     /// The file of a unit that systemd uses.
     pub fn effective_unit_file(&self, name: &str) -> PathBuf {
-        let (own, packaged) = (self.unit_file(name), self.packaged_unit_file(name));
+        let own = self.unit_file(name);
+        let packaged = self.packaged_unit_file(name);
         if !own.exists() && packaged.exists() {
             packaged
         } else {

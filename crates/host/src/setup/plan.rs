@@ -214,10 +214,8 @@ impl SetupPlan {
         interrupt: Interrupt,
     ) -> Result<Self> {
         let mut plan = Self::plan_undo(given, places, interrupt)?;
-        let (places, podman) = (
-            &plan.places,
-            PodmanNetworkDirs::detect_under_root(&plan.places.root),
-        );
+        let places = &plan.places;
+        let podman = PodmanNetworkDirs::detect_under_root(&plan.places.root);
         let mut paths = vec![places.root.join(settings_file::SETTINGS_FILE)];
         paths.extend(podman.read_netpipe_networks().into_keys());
         paths.extend(
@@ -245,7 +243,8 @@ impl SetupPlan {
     /// Runs all steps, and with `starts` has systemd start or stop the units, which it returns. A
     /// failure rolls all of it back.
     pub fn run(&self, starts: bool) -> Result<Vec<&'static str>> {
-        let (state_dir, is_host) = (&self.ctx.state_dir, self.places.is_host);
+        let state_dir = &self.ctx.state_dir;
+        let is_host = self.places.is_host;
         let fallbacks = FallbackDnsBlockSymlinkDir::new(state_dir);
         let had_dns = fallbacks.is_active();
         if is_host && !self.is_undo && agent::is_old_agent_serving_dns(state_dir) {

@@ -80,7 +80,8 @@ fn is_network_generated_by_netpipe(network: &Value) -> bool {
 
 /// Whether Podman takes a name (`NameRegex` in libnetwork/types).
 fn is_valid_network_name(name: &NetworkName) -> bool {
-    let (name, is_plain) = (name.as_str(), |c: char| c.is_ascii_alphanumeric());
+    let name = name.as_str();
+    let is_plain = |c: char| c.is_ascii_alphanumeric();
     name.starts_with(is_plain)
         && name.chars().all(|c| is_plain(c) || "_-.".contains(c))
         && RESERVED_NETWORK_NAMES.split(' ').all(|word| word != name)

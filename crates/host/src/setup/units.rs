@@ -59,7 +59,8 @@ pub(super) fn plan_unit_file_writes(
         .collect();
     let steps = UNIT_TEMPLATES.map(|(name, template)| {
         let text = template.replace(PACKAGED_PROGRAM_PATH, &words.join(" "));
-        let (own, packaged) = (places.unit_file(name), places.packaged_unit_file(name));
+        let own = places.unit_file(name);
+        let packaged = places.packaged_unit_file(name);
         if is_customized_by_admin(&own, template)? {
             return Ok(SetupFileStep::new(own, SetupFileChangeKind::Kept));
         }
@@ -173,10 +174,8 @@ mod tests {
 
     #[test]
     fn any_edit_of_a_written_unit_shows() {
-        let (template, written) = (
-            UNIT_TEMPLATES[3].1,
-            with_checksum_line("[Service]\nRestartSec=1\nGone=1\n"),
-        );
+        let template = UNIT_TEMPLATES[3].1;
+        let written = with_checksum_line("[Service]\nRestartSec=1\nGone=1\n");
         assert!(!is_edited(&written, template));
         assert!(is_edited(&written.replace("Sec=1", "Sec=7"), template));
         assert!(is_edited(&format!("{written}RestartSec=7\n"), template));

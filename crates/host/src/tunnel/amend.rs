@@ -102,8 +102,10 @@ impl PeerAndVlanChange {
         ctx: &Context,
         write_guards: WriteFirewallGuardsFn,
     ) -> Result<TunnelAddOutcome> {
-        let (before, after) = (&self.before, &self.after);
-        let (registry, steps) = (ctx.registry()?, self.plan_steps(ctx)?);
+        let before = &self.before;
+        let after = &self.after;
+        let registry = ctx.registry()?;
+        let steps = self.plan_steps(ctx)?;
         let (removals, rest) = steps.split_at(self.plan_peer_removals(ctx).len());
         let grows = after.remotes().any(|host| !before.has_remote(host))
             || !after

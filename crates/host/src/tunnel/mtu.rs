@@ -107,7 +107,8 @@ pub(super) fn fit_record_to_path_mtu(
 }
 
 fn fragmentation_warning(record: &TunnelRecord, below: &UnderlayInterface) -> String {
-    let (mtu, room) = (record.mtu, max_unfragmented_mtu(record, below));
+    let mtu = record.mtu;
+    let room = max_unfragmented_mtu(record, below);
     format!(
         "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {room} for the tunnel",
         below.link, below.mtu

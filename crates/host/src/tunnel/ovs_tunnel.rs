@@ -89,7 +89,8 @@ pub(super) fn plan_create_or_update_ports(
         .iter()
         .find_map(|(found, _)| found.as_ref()?.1.access_or_trunk_vlan());
     for (found, link) in all {
-        let (db, mut port) = (bridge.db.clone(), build_port_config(&link, name));
+        let db = bridge.db.clone();
+        let mut port = build_port_config(&link, name);
         let vlan = found
             .as_ref()
             .map_or(of_any.clone(), |(_, it)| it.access_or_trunk_vlan());
@@ -119,7 +120,8 @@ pub(super) fn plan_create_or_update_ports(
                     protected: found.protected,
                     ..port.clone()
                 };
-                let (port, before) = (Box::new(port), Box::new(before));
+                let port = Box::new(port);
+                let before = Box::new(before);
                 steps.extend((port != before).then_some(Step::Ovs(OvsStep::SetPort {
                     db,
                     port,
@@ -325,7 +327,8 @@ pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
 
 /// The tunnels that have only netpipe's mark, as releases up to 0.4.0 made them, as if they were recorded.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
-    let (recorded, mut all) = (ctx.registry()?.tunnels()?, Vec::new());
+    let recorded = ctx.registry()?.tunnels()?;
+    let mut all = Vec::new();
     for mut port in list(ctx)? {
         let is_unrecorded = port.owned
             && !recorded

@@ -40,7 +40,8 @@ pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
         let Err(error) = set_attachment_mtu(ctx, record, mtu) else {
             continue;
         };
-        let (target, ifname) = (&record.owner.target, &record.owner.ifname);
+        let target = &record.owner.target;
+        let ifname = &record.owner.ifname;
         ctx.warn(format!(
             "`{ifname}` of `{target}` keeps its MTU of {}, and the tunnel drops its packets longer \
              than {mtu}: {error}",

@@ -148,7 +148,8 @@ fn apply_and_record_port_vlan_edits(
     let mut steps: Vec<Step> = Vec::new();
     if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
         let mut draft = |record: &TunnelRecord| {
-            let (mut outdated, mut after) = (record.vlans.clone(), record.clone());
+            let mut outdated = record.vlans.clone();
+            let mut after = record.clone();
             after.vlans = derive(&mut outdated)?;
             let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
             amendment.outdated.vlans = outdated;
@@ -302,7 +303,8 @@ fn reject_access_vlan_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
 fn compute_vlans_after_add(before: &PortVlans, wanted: &VlanChangeRequest) -> Result<PortVlans> {
     let odd = wanted.vlans.ids().find(|id| before.untagged.contains(*id));
     if let Some(id) = odd.filter(|_| !wanted.untagged) {
-        let (bridge, port) = (&wanted.bridge, &wanted.port);
+        let bridge = &wanted.bridge;
+        let port = &wanted.port;
         return Err(
             Error::conflict(format!("it is in VLAN {id} already, untagged")).with_hint(format!(
                 "pass --untagged too, or take it out first: netpipe vlan del {bridge} {port} {id}"
@@ -396,7 +398,8 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
 /// The VLANs that a reboot would erase, by bridge and port: netpipe restores these ports, and has
 /// no record of the VLANs.
 pub fn list_unrecorded_port_vlans(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
-    let (registry, netlink) = (ctx.registry()?, &mut ctx.open_host_netlink()?);
+    let registry = ctx.registry()?;
+    let netlink = &mut ctx.open_host_netlink()?;
     let tunnels = registry
         .tunnels()?
         .into_iter()

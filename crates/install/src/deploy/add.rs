@@ -72,7 +72,8 @@ fn print_local_warnings(ctx: &Context) {
 
 impl FabricAddCommand<'_> {
     fn fabric_monitor(&self) -> FabricMonitor<'_> {
-        let (options, interrupt) = (self.options, self.interrupt);
+        let options = self.options;
+        let interrupt = self.interrupt;
         FabricMonitor { options, interrupt }
     }
 
@@ -144,10 +145,8 @@ impl FabricAddCommand<'_> {
             return Err(Error::failed("no agent runs on this host, so no packets would reach a new host")
                 .with_hint("run `systemctl start netpipe-agent`; without systemd, keep `netpipe agent` running"));
         }
-        let (known, mut hosts) = (
-            self.fabric_monitor().read_known_hosts()?,
-            Vec::<CheckedHost>::new(),
-        );
+        let known = self.fabric_monitor().read_known_hosts()?;
+        let mut hosts = Vec::<CheckedHost>::new();
         for destination in self.destinations {
             let check = || {
                 let label = destination.to_string();
@@ -263,7 +262,8 @@ impl FabricAddCommand<'_> {
         session: &mut InstallerSession,
         method: InstallMethod,
     ) -> Result<IpAddr> {
-        let (monitor, name) = (self.fabric_monitor(), session.facts.name.clone());
+        let monitor = self.fabric_monitor();
+        let name = session.facts.name.clone();
         // The previous host's join may still be changing the voters.
         let _ = monitor.wait_until_voters_settle();
         let token = monitor.poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
@@ -297,7 +297,8 @@ impl FabricAddCommand<'_> {
 
     /// Revokes a token, and removes the host that has used it, unless that host has left.
     fn revoke_token_or_expel_host(&self, token: &JoinToken, name: &str) -> Result<()> {
-        let (options, interrupt) = (self.options, &Interrupt::default());
+        let options = self.options;
+        let interrupt = &Interrupt::default();
         FabricMonitor { options, interrupt }.poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
             let admin = FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
             if admin

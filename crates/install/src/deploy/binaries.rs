@@ -75,7 +75,8 @@ impl BinaryInstallUndoLog {
         self.directories.extend(missing.map(Path::to_owned));
         to.parent().map_or(Ok(()), fs::create_dir_all)?;
         let name = to.file_name().unwrap_or_default().display();
-        let (earlier, had_file) = (to.with_file_name(format!(".{name}.earlier")), to.exists());
+        let earlier = to.with_file_name(format!(".{name}.earlier"));
+        let had_file = to.exists();
         let _ = fs::remove_file(&earlier);
         let mut new = AtomicFile::create(to, FileMode::Exact(0o755))?;
         std::io::copy(&mut fs::File::open(from)?, &mut new.file)?;

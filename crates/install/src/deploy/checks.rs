@@ -77,7 +77,8 @@ impl KnownFabricHosts {
         if facts.name == name && self.contains_host(facts) {
             return Ok(());
         }
-        let (name, found) = (escape_and_truncate(name), escape_and_truncate(&facts.name));
+        let name = escape_and_truncate(name);
+        let found = escape_and_truncate(&facts.name);
         Err(Error::conflict(format!(
             "the destination is another machine, named `{found}`"
         ))
@@ -245,10 +246,8 @@ mod tests {
             choose_install_method(&facts, true).unwrap(),
             InstallMethod::Package
         );
-        let (keep, copy) = (
-            InstallMethod::Keep("/p".into()),
-            InstallMethod::Copy("/p".into()),
-        );
+        let keep = InstallMethod::Keep("/p".into());
+        let copy = InstallMethod::Copy("/p".into());
         for (version, is_packaged, is_same, has_package, expected) in [
             ("0.2.0", false, false, true, Some(copy)),
             ("0.2.0", true, false, true, Some(InstallMethod::Package)),

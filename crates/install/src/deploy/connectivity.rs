@@ -99,7 +99,8 @@ pub fn check_new_hosts_can_reach_fabric(
             .for_each(|host| plan_manager_at_nat_ip_if_unreachable(needs, host));
         needs.managers().to_vec()
     };
-    let (known, is_guessed) = (all.len(), needs.managers() != planned);
+    let known = all.len();
+    let is_guessed = needs.managers() != planned;
     for host in &mut new {
         let InstallerReply::Address(address) =
             send_installer_request(host, &InstallerRequest::Check(needs.clone()))?

@@ -52,17 +52,17 @@ pub fn is_installable() -> bool {
 
 /// Builds a package from the installed files, because dpkg keeps no copy of the package itself.
 fn repack_installed_package(directory: &Path) -> Result<PathBuf> {
-    let (root, package) = (directory.join("earlier"), directory.join("earlier.deb"));
-    let (files, status) = (
-        run_dpkg_query(&["--listfiles"])?,
-        run_dpkg_query(&["--status"])?,
-    );
+    let root = directory.join("earlier");
+    let package = directory.join("earlier.deb");
+    let files = run_dpkg_query(&["--listfiles"])?;
+    let status = run_dpkg_query(&["--status"])?;
     let scripts = run_dpkg_query(&["--control-path"])?;
     let copy = || {
         let control = root.join("DEBIAN");
         fs::create_dir_all(&control)?;
         for line in files.lines().filter(|line| line.starts_with('/')) {
-            let (from, to) = (Path::new(line), root.join(line.trim_start_matches('/')));
+            let from = Path::new(line);
+            let to = root.join(line.trim_start_matches('/'));
             // Some hosts exclude documentation from their packages, so a listed file may be missing.
             if from.is_dir() {
                 fs::create_dir_all(to)?;

@@ -68,7 +68,8 @@ pub fn is_running_old_binary(pid: u32, program: &Path) -> bool {
 }
 
 fn are_files_equal(one: &Path, other: &Path) -> std::io::Result<bool> {
-    let (one, other) = (fs::File::open(one)?, fs::File::open(other)?);
+    let one = fs::File::open(one)?;
+    let other = fs::File::open(other)?;
     let part = |file| file::read_stream_truncated(file, 1 << 20);
     loop {
         match (part(&one)?, part(&other)?) {

@@ -148,10 +148,8 @@ impl Installer<'_> {
             self.send_progress("leaving the fabric, which has removed it");
             rollback_snapshot::leave_fabric_without_drain(self.options, false)?;
         }
-        let (baseline, programs) = (
-            PreInstallSnapshot::capture(self.options)?,
-            BinaryInstallUndoLog::default(),
-        );
+        let baseline = PreInstallSnapshot::capture(self.options)?;
+        let programs = BinaryInstallUndoLog::default();
         if !matches!(method, InstallMethod::Keep(_)) {
             self.send_progress("installing the programs");
         }

@@ -103,7 +103,8 @@ impl FabricMonitor<'_> {
         steady: Duration,
         mut look: impl FnMut(&Context) -> Result<T>,
     ) -> Result<T> {
-        let (deadline, mut since) = (self.interrupt.retry_timer(timeout, POLL_INTERVAL), None);
+        let deadline = self.interrupt.retry_timer(timeout, POLL_INTERVAL);
+        let mut since = None;
         loop {
             match self.open_context().and_then(|ctx| look(&ctx)) {
                 Ok(found) if since.get_or_insert_with(Instant::now).elapsed() >= steady => {
@@ -147,7 +148,8 @@ impl FabricMonitor<'_> {
                 .unwrap_or((Instant::now(), ProblemDebouncer::default()));
             let health =
                 HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::Full);
-            let (mut new, mut known) = (health.findings, known.to_vec());
+            let mut new = health.findings;
+            let mut known = known.to_vec();
             new.retain(|it| it.host.as_ref().is_none_or(|host| host == name) || it.subject == name);
             // Several problems may share an id, and each known one excuses only one.
             new.retain(|one| {

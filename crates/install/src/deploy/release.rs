@@ -64,7 +64,8 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
 /// One file of an archive or a package; none if it is missing or the archive is damaged.
 fn read_file_from_archive(path: &Path, is_package: bool, name: &str) -> Result<Option<Vec<u8>>> {
     let file = fs::File::open(path).or_file_error("read", path)?;
-    let (mut tar, mut unpacker) = (Command::new("tar"), None);
+    let mut tar = Command::new("tar");
+    let mut unpacker = None;
     if is_package {
         let mut command = Command::new("dpkg-deb");
         command.args(["--fsys-tarfile", "/dev/stdin"]).stdin(file);
@@ -160,10 +161,8 @@ impl AvailableReleases {
 
     /// The programs for a host with this `uname -m`.
     pub(super) fn for_architecture(&self, machine: &str) -> Result<&ReleaseBinaries> {
-        let (wanted, own) = (
-            uname_to_release_arch(machine),
-            uname_to_release_arch(std::env::consts::ARCH),
-        );
+        let wanted = uname_to_release_arch(machine);
+        let own = uname_to_release_arch(std::env::consts::ARCH);
         let found = self.given.get(wanted);
         found.or((wanted == own).then_some(&self.own)).ok_or_else(|| {
             let wanted = escape_and_truncate(wanted);
@@ -204,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_given_file_comes_before_the_own_programs() {
-        let (own, given) = (sample_release("own", false), BTreeMap::new());
+        let own = sample_release("own", false);
+        let given = BTreeMap::new();
         let mut all = AvailableReleases { own, given };
         let machine = std::env::consts::ARCH;
         assert_eq!(all.for_architecture(machine).unwrap().source, "own");

@@ -39,7 +39,8 @@ fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf>
 
 /// Leaves the fabric without waiting for connections to end.
 pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> Result<()> {
-    let (timeout, progress) = (Duration::ZERO, &|_: &str| ());
+    let timeout = Duration::ZERO;
+    let progress = &|_: &str| ();
     let wait = DrainWaitOptions { timeout, progress };
     netpipe_fabric::leave(options, force, wait, &Interrupt::default()).map(drop)
 }
@@ -77,8 +78,10 @@ impl PreInstallSnapshot {
 
     /// Runs every step even if one fails. `restore_programs` is called when netpipe's new services have stopped.
     pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
-        let (options, interrupt) = (&self.options, Interrupt::default());
-        let (mut outcome, mut _suspended) = (Ok(()), None);
+        let options = &self.options;
+        let interrupt = Interrupt::default();
+        let mut outcome = Ok(());
+        let mut _suspended = None;
         if !self.was_in_fabric
             && membership::fabric_dir_path(&options.state_dir_or_default()).exists()
         {

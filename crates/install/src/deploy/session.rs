@@ -210,7 +210,8 @@ impl RemoteShell {
         print(&format!("{label}: copying the programs ({size})"));
         self.expect_message("total")?;
         self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
-        let (mut sent, mut told) = (0, Instant::now());
+        let mut sent = 0;
+        let mut told = Instant::now();
         for file in files {
             if self.receive_message()? == "no-room" {
                 let why = format!(
@@ -231,7 +232,8 @@ impl RemoteShell {
                 }
             }
         }
-        let (source, message) = (&release.source, self.receive_message()?);
+        let source = &release.source;
+        let message = self.receive_message()?;
         let hint = format!("pass a release archive of netpipe {VERSION} with --from");
         let why = match message.strip_prefix("version netpipe ") {
             Some(VERSION) => {
@@ -391,7 +393,8 @@ impl InstallerSession {
                 }
             }
         };
-        let (outcome, label) = (outcome(), &self.label);
+        let outcome = outcome();
+        let label = &self.label;
         error.with_hint(match outcome {
             Ok(None) => undone.into(),
             Ok(Some(why)) => format!("not all changes on `{label}` were undone: {why}"),

@@ -67,7 +67,8 @@ fn choose_ssh_destination(
 
 impl FabricUpgradeCommand<'_> {
     fn fabric_monitor(&self) -> FabricMonitor<'_> {
-        let (options, interrupt) = (self.options, self.interrupt);
+        let options = self.options;
+        let interrupt = self.interrupt;
         FabricMonitor { options, interrupt }
     }
 
@@ -132,7 +133,8 @@ impl FabricUpgradeCommand<'_> {
                 return Ok((host.name, None));
             }
             // The address of a host behind NAT is its router's.
-            let (name, address) = (&host.name, (!host.behind_nat).then_some(host.address));
+            let name = &host.name;
+            let address = (!host.behind_nat).then_some(host.address);
             let given = self.destinations.get(name);
             match choose_ssh_destination(given, saved.get(name), address, self.user)? {
                 None => Err(
@@ -149,10 +151,8 @@ impl FabricUpgradeCommand<'_> {
     }
 
     fn connect_and_check_hosts(&self) -> Result<Vec<CheckedHost>> {
-        let (all, known) = (
-            self.list_hosts_in_upgrade_order()?,
-            self.fabric_monitor().read_known_hosts()?,
-        );
+        let all = self.list_hosts_in_upgrade_order()?;
+        let known = self.fabric_monitor().read_known_hosts()?;
         let agents =
             host::list_running_agents(self.fabric_monitor().open_context()?.records.kv()?)?;
         for (name, agent) in &agents {

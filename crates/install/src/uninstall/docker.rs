@@ -88,10 +88,8 @@ pub(super) fn list_networks_or_fail_if_daemon_down(
 
 pub(super) fn remove_netpipe_networks(ctx: &Context) -> Result<()> {
     for network in list_netpipe_networks(ctx)? {
-        let (mut engine, name) = (
-            mirrored_network::connect_to_engine(&network.socket)?,
-            &network.name,
-        );
+        let mut engine = mirrored_network::connect_to_engine(&network.socket)?;
+        let name = &network.name;
         for container in &network.containers {
             // The container may have gone meanwhile. If it is still connected, the removal says so.
             let _ = engine.disconnect_container(name, container, &ctx.interrupt);

@@ -50,7 +50,8 @@ impl fmt::Display for ObjectToRemove {
 
 /// All objects, each before those that it needs. The networks of a shared store are left to the other hosts.
 pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>> {
-    let (registry, mut all) = (ctx.registry()?, Vec::new());
+    let registry = ctx.registry()?;
+    let mut all = Vec::new();
     let attachments = registry.attachments()?.records.into_iter();
     all.extend(attachments.map(|record| ObjectToRemove::Attachment(record.into())));
     let routes = direct_route::list_readable_records(ctx)?.into_iter();

@@ -242,7 +242,8 @@ impl PutResults {
     }
 
     fn print_report(self, rate: u32, time: Duration, printer: ResponsePrinter<'_>) -> Result<()> {
-        let (took, errors) = (self.took.into_inner(), self.errors.into_inner());
+        let took = self.took.into_inner();
+        let errors = self.errors.into_inner();
         let rate_found = took.len() as f64 / time.as_secs_f64();
         let slowest = took.iter().copied().fold(0.0, f64::max);
         let deviation = standard_deviation(&took);

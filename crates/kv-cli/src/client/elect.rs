@@ -46,7 +46,9 @@ impl ElectArgs {
             return print_leader_changes(&remote, name, printer).await;
         };
         let ask = |lease| {
-            let (name, value, remote) = (name.clone(), value.clone(), &remote);
+            let name = name.clone();
+            let value = value.clone();
+            let remote = &remote;
             let request = CampaignRequest { name, lease, value };
             // Without a timeout: another client may be the leader.
             async move { call_rpc!(remote.call_at_most_once(election.campaign(request))) }

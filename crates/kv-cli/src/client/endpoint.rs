@@ -85,7 +85,8 @@ async fn query_and_print_endpoints<T>(
 where
     Vec<(String, T)>: PrintableResponse,
 {
-    let (mut found, mut failed) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut failed = 0;
     for EndpointConnectResult { name, remote } in all {
         let told = match remote {
             Ok(remote) => ask(remote).await,

@@ -61,7 +61,8 @@ impl<'a> KeyRangeWatcher<'a> {
             mark: WRITE_MARKER_PREFIX.to_vec(),
         };
         let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
-        let (cache, changed) = (KvCache::start(location, [range])?, Arc::new(Notify::new()));
+        let cache = KvCache::start(location, [range])?;
+        let changed = Arc::new(Notify::new());
         let tell = Arc::clone(&changed);
         cache.subscribe(move |change, _| {
             if matches!(change, KvCacheEvent::Key { .. } | KvCacheEvent::Listed) {

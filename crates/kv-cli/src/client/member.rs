@@ -218,7 +218,9 @@ struct MemberChangeOutput {
 
 impl PrintableResponse for MemberChangeOutput {
     fn write_simple_format(&self, page: &mut OutputBuffer) {
-        let (id, what, cluster) = (self.id, self.what, header_cluster_id(self.list.header));
+        let id = self.id;
+        let what = self.what;
+        let cluster = header_cluster_id(self.list.header);
         page.push_line(format!("Member {id:16x} {what} cluster {cluster:16x}"));
     }
 

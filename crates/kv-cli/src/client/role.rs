@@ -250,10 +250,8 @@ impl PrintableResponse for RoleWithPermissions {
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         let permissions = self.response.perm.iter().map(|permission| {
-            let (key, end) = (
-                encode_base64(&permission.key),
-                encode_base64(&permission.range_end),
-            );
+            let key = encode_base64(&permission.key);
+            let end = encode_base64(&permission.range_end);
             let kind = i64::from(permission.perm_type);
             json_object! { "permType": kind, "key": key, "range_end": end }.without_default_fields()
         });

@@ -293,7 +293,8 @@ impl ServiceListArgs {
         printer: ResponsePrinter<'_>,
         tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
-        let (out, tenant) = (printer.out, self.tenant.as_ref());
+        let out = printer.out;
+        let tenant = self.tenant.as_ref();
         let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default());
         let found = ctx.and_then(|ctx| {
             ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {
@@ -343,7 +344,8 @@ impl ServiceListArgs {
 
 impl ServiceRegisterArgs {
     async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
-        let (lease, announced) = (Cell::new(0), Notify::new());
+        let lease = Cell::new(0);
+        let announced = Notify::new();
         let mut signals = TerminationSignals::install_handlers()?;
         let mut program = None;
         let announce = self.keep_address_announced(remote, &lease, &announced);
@@ -521,10 +523,8 @@ async fn claim_least_used_address(
 ) -> Result<String> {
     let turn = format!("{USAGE_KEY_PREFIX}{name}");
     loop {
-        let (key, range_end) = (
-            turn.clone().into_bytes(),
-            prefix_to_key_range(format!("{turn}/")).1,
-        );
+        let key = turn.clone().into_bytes();
+        let range_end = prefix_to_key_range(format!("{turn}/")).1;
         let request = pb::RangeRequest::from(RangeRequest::for_range(key, range_end));
         let uses = call_rpc!(remote.call_with_failover(kv.range(request)))?.kvs;
         let used = |place: &&AnnouncedAddress| {

@@ -87,7 +87,9 @@ struct SnapshotSaveOutput {
 
 async fn save_to_file(remote: &KvServerConnection, path: &Path) -> Result<SnapshotSaveOutput> {
     let mut new = AtomicFile::create(path, FileMode::Private).or_file_error("write", path)?;
-    let (mut sum, mut size, mut version) = (SnapshotChecksumVerifier::default(), 0, String::new());
+    let mut sum = SnapshotChecksumVerifier::default();
+    let mut size = 0;
+    let mut version = String::new();
     let receive = async {
         let mut pieces =
             call_rpc!(remote.call_at_most_once(maintenance.snapshot(pb::SnapshotRequest {})))?;
@@ -183,7 +185,9 @@ impl SnapshotFileStatus {
         let database = BoltReader::open(path)?;
         bolt::verify_snapshot_sha256_if_present(path)?;
         let mut hash = !0;
-        let (mut revision, mut keys, mut is_history) = (0, 0, false);
+        let mut revision = 0;
+        let mut keys = 0;
+        let mut is_history = false;
         database.for_each_row(&mut |found| {
             match found {
                 BucketNameOrKeyValue::Bucket(name) => {

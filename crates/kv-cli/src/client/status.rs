@@ -257,7 +257,8 @@ impl ClusterHealthReport {
     fn add_member_findings(&mut self) {
         let newest = self.max_applied_index();
         for row in &self.rows {
-            let (name, id) = (row.name_or_id(), row.member.id);
+            let name = row.name_or_id();
+            let id = row.member.id;
             match &row.told {
                 Err(_) if row.member.name.is_empty() => self.wrong.push(format!(
                     "member {name} has not started: start it as `member add` printed, or `netpipe kv member remove {id:x}`"

@@ -148,7 +148,8 @@ impl UserSubcommand {
     ) -> Result<()> {
         let (header, text, json) = match self {
             Self::Delete { name } => {
-                let (text, json) = (format!("User {name} deleted"), user_name_to_json(&name));
+                let text = format!("User {name} deleted");
+                let json = user_name_to_json(&name);
                 let request = pb::AuthUserDeleteRequest { name };
                 let header = call_rpc!(remote.call_at_most_once(auth.user_delete(request)))?.header;
                 (header, text, json)

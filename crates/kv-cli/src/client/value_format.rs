@@ -46,7 +46,8 @@ pub fn format_go_duration(time: Duration) -> String {
         1_000..1_000_000 => format!("{}µs", decimal(1_000)),
         1_000_000..1_000_000_000 => format!("{}ms", decimal(1_000_000)),
         _ => {
-            let (minutes, seconds) = (time.as_secs() / 60, time.as_secs() % 60);
+            let minutes = time.as_secs() / 60;
+            let seconds = time.as_secs() % 60;
             let whole = decimal(1_000_000_000);
             let fraction = whole.split_once('.').map_or("", |(_, fraction)| fraction);
             let point = if fraction.is_empty() { "" } else { "." };

@@ -113,7 +113,8 @@ fn encode_revision_key(revision: i64) -> Vec<u8> {
 
 /// The buckets after some puts and deletes, and the keys that are left.
 fn generate_random_etcd_buckets(draw: &mut ValueGenerator<'_>) -> (Buckets, BucketRows) {
-    let (mut changes, mut left) = (BucketRows::new(), BucketRows::new());
+    let mut changes = BucketRows::new();
+    let mut left = BucketRows::new();
     let last = 1 + draw.gen_below(12) as i64;
     for revision in 2..=last {
         let mut row = KeyValue {
@@ -150,7 +151,8 @@ fn generate_random_etcd_buckets(draw: &mut ValueGenerator<'_>) -> (Buckets, Buck
 /// The keys of the member that a snapshot becomes. If it is restored, the member starts.
 fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
     let directory = create_tmpfs_dir();
-    let (path, file) = (directory.path(), write_bolt_file(buckets, directory.path()));
+    let path = directory.path();
+    let file = write_bolt_file(buckets, directory.path());
     let done = state_machine::restore_from_snapshot(
         &BoltReader::open(file.path())?,
         path,

@@ -246,7 +246,8 @@ impl KvProxyArgs {
             auto: self.auto_tls.then_some(days),
             ..MemberTlsConfig::default()
         };
-        let (least, most) = (&self.tls_min_version, &self.tls_max_version);
+        let least = &self.tls_min_version;
+        let most = &self.tls_max_version;
         Ok((
             files,
             TlsVersionsAndCiphers::new(least, most, &self.listen_cipher_suites)?,

@@ -44,10 +44,8 @@ pub(super) struct ClusterCa {
 
 impl ClusterCa {
     pub(super) fn load_or_create(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
-        let (cert, key) = (
-            directory.cert_path(CA_FILE_STEM),
-            directory.key_path(CA_FILE_STEM),
-        );
+        let cert = directory.cert_path(CA_FILE_STEM);
+        let key = directory.key_path(CA_FILE_STEM);
         let there = [&cert, &key].map(|path| path.symlink_metadata().is_ok());
         match there {
             [true, true] => Self::load(directory),
@@ -86,10 +84,8 @@ impl ClusterCa {
     }
 
     fn load(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
-        let (path, key) = (
-            directory.cert_path(CA_FILE_STEM),
-            directory.key_path(CA_FILE_STEM),
-        );
+        let path = directory.cert_path(CA_FILE_STEM);
+        let key = directory.key_path(CA_FILE_STEM);
         let unusable = |path: &std::path::Path, cause: anyhow::Error| {
             Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
         };

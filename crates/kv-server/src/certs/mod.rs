@@ -262,10 +262,8 @@ pub fn ensure_self_signed(
 ) -> Result<(PathBuf, PathBuf)> {
     const CERT_FILE_STEM: &str = "cert";
     let directory = CertDirectory::open_or_create(directory)?;
-    let (cert, key) = (
-        directory.cert_path(CERT_FILE_STEM),
-        directory.key_path(CERT_FILE_STEM),
-    );
+    let cert = directory.cert_path(CERT_FILE_STEM);
+    let key = directory.key_path(CERT_FILE_STEM);
     if cert.exists() && key.exists() {
         return Ok((cert, key));
     }

@@ -33,7 +33,8 @@ fn read_file(directory: &Path, file: &str) -> Vec<u8> {
 /// Has openssl verify a certificate in the directory of its authority.
 fn verify_with_openssl(cert: &Path, more: &[&str]) -> (bool, String) {
     let ca = cert.with_file_name("ca.crt");
-    let (ca, cert) = (ca.to_str().unwrap(), cert.to_str().unwrap());
+    let ca = ca.to_str().unwrap();
+    let cert = cert.to_str().unwrap();
     run_openssl(&[&["verify", "-x509_strict", "-CAfile", ca], more, &[cert]].concat())
 }
 
@@ -117,7 +118,8 @@ fn they_are_good_for_so_many_days() {
         ])
         .0
     };
-    let (ca, server) = (root.path().join("ca.crt"), root.path().join("server.crt"));
+    let ca = root.path().join("ca.crt");
+    let server = root.path().join("server.crt");
     assert!(!ends(&server, 29) && ends(&server, 31));
     assert!(!ends(&ca, 3649) && ends(&ca, 3651));
 }
@@ -215,7 +217,8 @@ fn what_makes_no_sense_makes_nothing() {
 #[test]
 #[ignore = "needs openssl; scripts/test runs it"]
 fn only_a_whole_ca_of_netpipe_is_used() {
-    let (root, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let root = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let directory = root.path();
     create_certificates(&sample_cert_options(directory)).unwrap();
     create_certificates(&sample_cert_options(other.path())).unwrap();
@@ -235,7 +238,8 @@ fn only_a_whole_ca_of_netpipe_is_used() {
     std::fs::remove_file(directory.join("ca.key")).unwrap();
     refused("but not its key");
     // One with a longer name, which netpipe would not write in the same way.
-    let (key, cert) = (directory.join("ca.key"), directory.join("ca.crt"));
+    let key = directory.join("ca.key");
+    let cert = directory.join("ca.crt");
     let how = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=Example/CN=CA";
     let mut arguments: Vec<_> = how.split(' ').collect();
     arguments.extend(["-days", "9", "-keyout", key.to_str().unwrap()]);

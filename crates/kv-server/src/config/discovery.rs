@@ -45,10 +45,8 @@ impl RawFlagValueParser<'_> {
         own: &[MemberUrl],
         data: &Path,
     ) -> Result<Option<PeerUrlsByName>> {
-        let (domain, at) = (
-            self.value_or_default("discovery-srv"),
-            self.parse_discovery_flags()?,
-        );
+        let domain = self.value_or_default("discovery-srv");
+        let at = self.parse_discovery_flags()?;
         if domain.is_empty() && at.is_none() || MemberBootstrapRecord::read(data)?.is_some() {
             return Ok(None);
         }

@@ -149,10 +149,8 @@ impl RawFlagValueParser<'_> {
     }
 
     pub(super) fn parse_tls_policy(&self) -> Result<TlsVersionsAndCiphers> {
-        let (least, most) = (
-            self.value_or_default("tls-min-version"),
-            self.value_or_default("tls-max-version"),
-        );
+        let least = self.value_or_default("tls-min-version");
+        let most = self.value_or_default("tls-max-version");
         TlsVersionsAndCiphers::new(least, most, &self.parse_list("cipher-suites"))
     }
 

@@ -255,7 +255,8 @@ impl MemberConfig {
     }
 
     fn validate(self) -> Result<Self> {
-        let (beat, election) = (self.heartbeat.as_millis(), self.election.as_millis());
+        let beat = self.heartbeat.as_millis();
+        let election = self.election.as_millis();
         // etcd's own bounds (`Config.Validate`): it wants five heartbeats in a time-out.
         if beat == 0 || election < 5 * beat || election > 50_000 {
             return Err(Error::usage(format!(

@@ -298,7 +298,8 @@ impl LogWriteBatch {
 impl SegmentWrite {
     /// Fills in the checksums of its records, chained to `chain`; returns the last one.
     fn fill_checksums(&mut self, mut chain: u64, durable: u64) -> io::Result<u64> {
-        let (segment, mut offset) = (&self.segment, self.offset);
+        let segment = &self.segment;
+        let mut offset = self.offset;
         let mut rest = self.bytes.as_mut_slice();
         while !rest.is_empty() {
             let seed = segment.checksum_seed(offset);

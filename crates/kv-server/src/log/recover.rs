@@ -284,7 +284,8 @@ impl<'f> ReplayState<'f> {
         if self.known.committed > last_id {
             self.known.committed = last_id;
         }
-        let (last, tail) = (last.clone(), self.tail as u64);
+        let last = last.clone();
+        let tail = self.tail as u64;
         let chain = self.chain.unwrap_or_default();
         let appender = Appender::new(self.segments, last, tail, chain, size);
         Ok(RaftLogState::new(self.known, self.entries, appender, spare))

@@ -189,7 +189,8 @@ impl RaftNode {
 
     /// Ends this member if most of the others that answer know it no more.
     async fn stop_if_removed(&self) {
-        let (mut gone, mut there) = (0, 0);
+        let mut gone = 0;
+        let mut there = 0;
         for (id, member) in self.members() {
             if id == self.inner.id {
                 continue;

@@ -33,7 +33,8 @@ impl RaftNode {
 
     async fn raise_alarm_on_hash_mismatch(&self) -> EtcdResult {
         let machine = self.wait_for_linearizable_state().await?;
-        let (links, own) = (&self.inner.links, self.inner.id);
+        let links = &self.inner.links;
+        let own = self.inner.id;
         let revision = machine.revision();
         for member in
             find_hash_mismatches(machine, links, own, revision, self.request_timeout()).await?

@@ -32,7 +32,8 @@ pub(super) fn migrate_store_to_first_member(
     };
     let failed = || cannot_take_over_message(state_dir);
     let taken = state_dir.join(MIGRATED_STORE_DIR);
-    let (new, store) = (taken.join("note"), taken.join(STORE_FILE_NAME));
+    let new = taken.join("note");
+    let store = taken.join(STORE_FILE_NAME);
     if !is_taken_over_by_member(state_dir) {
         let alone = config.bootstrap == InitialClusterState::New && identity.begins.len() == 1;
         replace_store_with_marker(state_dir, &new, alone)?;
@@ -106,7 +107,8 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
     }
     let lock = DataDirLock::acquire(data_dir)?;
     replay_member_raft_log_and_checkpoint(data_dir, failed).await?;
-    let (here, back) = (state_dir.join(STORE_FILE_NAME), state_dir.join("kv.back"));
+    let here = state_dir.join(STORE_FILE_NAME);
+    let back = state_dir.join("kv.back");
     let taken = is_taken_over_by_member(state_dir);
     if here.exists() && !taken {
         return Err(

@@ -26,7 +26,8 @@ pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
     let Ok(elsewhere) = fs::read_link(&log) else {
         return Ok(log);
     };
-    let (shown, link) = (elsewhere.display(), log.display());
+    let shown = elsewhere.display();
+    let link = log.display();
     if !elsewhere.is_dir() {
         return Err(
             Error::failed(format!("the log of this member is missing: {shown}"))

@@ -60,7 +60,8 @@ impl RaftNode {
         lock: DataDirLock,
         reads: ReadIndexQueue,
     ) -> Result<Self> {
-        let (id, cluster) = (identity.member, identity.cluster);
+        let id = identity.member;
+        let cluster = identity.cluster;
         let links = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
         let (machine, log) = open_state_and_log_or_force_new_cluster(config, identity).await?;
         if config.initial_corrupt_check {

@@ -107,7 +107,8 @@ impl RaftNode {
             let mut others: Vec<_> = self.members().into_iter().map(|(id, _)| id).collect();
             others.retain(|id| *id != self.inner.id && self.is_connected(*id));
             if self.transfer_leadership_to_any().await {
-                let (links, leaving) = (&self.inner.links, PeerRequest::Leaving);
+                let links = &self.inner.links;
+                let leaving = PeerRequest::Leaving;
                 let asked = others
                     .iter()
                     .map(|id| links.send_request(*id, &leaving, SHUTDOWN_HANDOVER_TIMEOUT));

@@ -135,7 +135,9 @@ pub(super) async fn receive(
         let bytes = head[at..at + 4].first_chunk().copied();
         u32::from_le_bytes(bytes.unwrap_or_default())
     };
-    let (length, id, sum) = (number(0) as usize, number(8), number(12));
+    let length = number(0) as usize;
+    let id = number(8);
+    let sum = number(12);
     let wrong = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
     let kind = PeerFrameKind::from_byte(head[4])
         .ok_or_else(|| wrong("not a frame of netpipe's members"))?;

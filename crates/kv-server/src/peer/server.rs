@@ -323,7 +323,8 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         if self.joins && !matches!(question, PeerRequest::Who) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let (handler, from) = (self.handler.clone(), self.from);
+        let handler = self.handler.clone();
+        let from = self.from;
         self.spawn_and_respond(frame.id, async move {
             Ok::<_, io::Error>(handler.handle_request(from, question).await)
         })
@@ -369,7 +370,8 @@ impl<D: PeerRequestHandler> PeerSession<D> {
             self.snapshot = Some((id, begin, incoming));
             return Ok(());
         }
-        let (raft, out) = (self.handler.raft().clone(), self.out.clone());
+        let raft = self.handler.raft().clone();
+        let out = self.out.clone();
         tokio::spawn(async move {
             let snapshot = Snapshot {
                 meta: begin.meta,

@@ -83,7 +83,8 @@ fn create_peer_certs(directory: &Path) -> TlsPathsAndPolicy {
 #[tokio::test]
 async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
     let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (files, next) = (create_peer_certs(old.path()), create_peer_certs(new.path()));
+    let files = create_peer_certs(old.path());
+    let next = create_peer_certs(new.path());
     let member = CaRotatingHandler {
         tls: ReloadingTls::load(files.clone()).unwrap(),
         trusted: files.trusted_ca.clone().unwrap(),

@@ -146,7 +146,8 @@ pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     let mut serving = JoinSet::new();
     for (front, listeners) in [(front.clone_for_metrics_port(), monitors), (front, clients)] {
         for listener in listeners {
-            let (server, front) = (config.build_grpc_server(), front.clone());
+            let server = config.build_grpc_server();
+            let front = front.clone();
             let incoming = listener
                 .start_accepting()
                 .map(|one| one.map(WriteCoalescingStream::new));

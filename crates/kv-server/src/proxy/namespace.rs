@@ -111,7 +111,9 @@ fn prefix_request_keys(
     message: &mut DynamicMessage,
 ) -> Result<(), Status> {
     let bytes = |name| Some(message.get_field_by_name(name)?.as_bytes()?.to_vec());
-    let (name, key, end) = (bytes("name"), bytes("key"), bytes("range_end"));
+    let name = bytes("name");
+    let key = bytes("key");
+    let end = bytes("range_end");
     let is_watch = message.descriptor().name() == "WatchCreateRequest";
     let mut set = |name, to: Vec<u8>| message.set_field_by_name(name, Value::Bytes(to.into()));
     if let Some(name) = name {

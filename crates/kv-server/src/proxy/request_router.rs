@@ -145,10 +145,8 @@ impl ProxyServiceDispatcher {
     }
 
     fn format_metrics(&self) -> String {
-        let (members, (feeds, watches)) = (
-            &self.parts.way.members,
-            self.parts.feeds.count_watches_and_subscribers(),
-        );
+        let members = &self.parts.way.members;
+        let (feeds, watches) = self.parts.feeds.count_watches_and_subscribers();
         let rows = [
             (
                 "members",

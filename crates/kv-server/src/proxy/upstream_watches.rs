@@ -218,7 +218,8 @@ impl SharedUpstreamWatches {
 
     /// Reads from one member after the other, each from where the last one ended.
     async fn watch_with_failover(self: Arc<Self>, wish: Arc<UpstreamWatchSpec>, number: u64) {
-        let (mut pause, mut lost) = (MIN_RECONNECT_DELAY, ConsecutiveFailures::default());
+        let mut pause = MIN_RECONNECT_DELAY;
+        let mut lost = ConsecutiveFailures::default();
         loop {
             let position = lock_ignoring_poison(&self.all).get(&wish).and_then(|same| {
                 let own = same.iter().find(|feed| feed.number == number)?;

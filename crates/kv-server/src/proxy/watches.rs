@@ -235,7 +235,8 @@ impl ClientWatchStream {
             Ok(now) => now,
             Err(refused) => {
                 // Go's text of a status, as etcd sends it here.
-                let (code, text) = (refused.code(), refused.message());
+                let code = refused.code();
+                let text = refused.message();
                 self.send_create_rejection(format!("rpc error: code = {code:?} desc = {text}"))
                     .await;
                 return Ok(());

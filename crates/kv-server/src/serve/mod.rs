@@ -309,10 +309,8 @@ pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = (
 fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
     if config.as_etcd {
         // Scripts and tests wait for these lines.
-        let (id, cluster) = (
-            format!("{:x}", node.id()),
-            format!("{:x}", node.cluster_id()),
-        );
+        let id = format!("{:x}", node.id());
+        let cluster = format!("{:x}", node.cluster_id());
         let own = [("local-member-id", id.as_str()), ("cluster-id", &cluster)];
         print_etcd_log_line("published local member to cluster through raft", &own);
         print_plain_or_etcd_log_line(config, "ready to serve client requests");
@@ -332,7 +330,9 @@ fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
             let more = [("traffic", "grpc+http"), ("address", &url.authority())];
             print_etcd_log_line(how, &more);
         } else {
-            let (name, id, cluster) = (&config.name, node.id(), node.cluster_id());
+            let name = &config.name;
+            let id = node.id();
+            let cluster = node.cluster_id();
             print_plain_or_etcd_log_line(
                 config,
                 &format!("member {name} ({id:x}) of cluster {cluster:x} serves clients at {url}"),
@@ -355,8 +355,11 @@ fn print_plain_or_etcd_log_line(config: &MemberConfig, text: &str) {
 #[allow(clippy::print_stderr)]
 fn print_etcd_log_line(message: &str, more: &[(&str, &str)]) {
     let now = rcgen::date_time_ymd(1970, 1, 1) + since_epoch();
-    let (date, hour, minute) = (now.date(), now.hour(), now.minute());
-    let (second, micros) = (now.second(), now.microsecond());
+    let date = now.date();
+    let hour = now.hour();
+    let minute = now.minute();
+    let second = now.second();
+    let micros = now.microsecond();
     let mut line = format!(
         "{{\"level\":\"info\",\"ts\":\"{date}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z\",\"msg\":{}",
         serde_json::Value::from(message)

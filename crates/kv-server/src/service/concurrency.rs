@@ -59,7 +59,8 @@ impl Drop for CandidateKeyGuard {
             return;
         }
         let services = self.services.clone();
-        let (key, revision) = (std::mem::take(&mut self.key), self.revision);
+        let key = std::mem::take(&mut self.key);
+        let revision = self.revision;
         tokio::spawn(async move {
             let own = Compare::create_revision_equals(key.clone(), revision);
             let delete = Txn::when([own]).then([Op::delete(key)]);

@@ -66,7 +66,8 @@ impl pb::election_server::Election for EtcdServices {
         let lease = self
             .renew_or_grant_session_lease(&claim, leader.lease)
             .await?;
-        let (key, created) = (&leader.key, leader.rev);
+        let key = &leader.key;
+        let created = leader.rev;
         let revision = self
             .put_leader_value(&claim, key, created, value, lease)
             .await?;
@@ -176,7 +177,8 @@ impl ElectionObserver {
                     self.leader = None;
                     break;
                 }
-                let (header, kv) = (response.header, event.kv);
+                let header = response.header;
+                let kv = event.kv;
                 self.told.push_back(pb::LeaderResponse { header, kv });
             }
         }

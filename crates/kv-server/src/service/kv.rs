@@ -154,7 +154,8 @@ impl EtcdServices {
         if !auth.enabled() {
             return Ok(machine.read_range(range).await?);
         }
-        let (key, end) = (&range.key, &range.range_end);
+        let key = &range.key;
+        let end = &range.range_end;
         auth.state()
             .check_range(who, key, end, PermissionType::Read)?;
         let found = machine.read_range(range).await?;

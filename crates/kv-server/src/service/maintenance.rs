@@ -61,7 +61,8 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             errors.push(EtcdError::NoLeader.text().to_owned());
         }
         for alarm in machine.alarms() {
-            let (member, name) = (alarm.member, alarm_name(alarm.kind));
+            let member = alarm.member;
+            let name = alarm_name(alarm.kind);
             // Go's text of the message.
             errors.push(format!("memberID:{member} alarm:{name} "));
         }

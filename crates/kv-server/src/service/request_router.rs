@@ -229,7 +229,8 @@ impl Future for StatusCountingGrpcCall {
         let code = if answer.headers().contains_key(Status::GRPC_STATUS) {
             let status = Status::from_header_map(answer.headers());
             status.map_or(Code::Unknown, |status| {
-                let (code, worded) = (status.code(), too_large_error_to_grpc_go(&status));
+                let code = status.code();
+                let worded = too_large_error_to_grpc_go(&status);
                 if let Some(worded) = worded {
                     answer = worded.into_http();
                     return Code::ResourceExhausted;

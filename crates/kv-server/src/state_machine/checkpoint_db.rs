@@ -229,7 +229,9 @@ impl CheckpointDb {
         // redb cuts off the free pages at the end when an image is closed. Only one that was
         // closed tells after a crash, without being read whole, which pages are free.
         let open = || Self::open_redb(disk.clone(), waiting, BULK_LOAD_LIMITS);
-        let (image, mut live, mut more) = (open()?, 0, true);
+        let image = open()?;
+        let mut live = 0;
+        let mut more = true;
         while more {
             let sum = |(added, more)| (live + added, more);
             (live, more) = image.commit_with_position(position, |txn| work(txn).map(sum))?;

@@ -259,7 +259,8 @@ impl StorageBackend for ChecksummedFile {
             .map_or(BLOCK_BYTES, |last| data_block_offset(last) + BLOCK_BYTES);
         self.retry_while_disk_full(|| self.disk.set_len(end))?;
         let mut sums = lock_ignoring_poison(&self.sums);
-        let (old, new) = (sums.of.len(), usize::try_from(blocks).unwrap_or(usize::MAX));
+        let old = sums.of.len();
+        let new = usize::try_from(blocks).unwrap_or(usize::MAX);
         sums.of.resize(new, 0);
         let changed =
             old.min(new) / CHECKSUMS_PER_SECTOR..old.max(new).div_ceil(CHECKSUMS_PER_SECTOR);

@@ -190,7 +190,8 @@ fn import_alarms_and_auth(
         Ok(())
     })?;
     into.add_system_row(ALARMS_KEY, &alarms::encode_alarm_set(&alarms)?)?;
-    let (mut enabled, mut revision) = (false, 0);
+    let mut enabled = false;
+    let mut revision = 0;
     from.for_each_in_bucket(b"auth", &mut |name, value| {
         match name {
             AUTH_ENABLED_KEY => enabled = value == [1],

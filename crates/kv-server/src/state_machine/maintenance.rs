@@ -122,7 +122,8 @@ fn send_retained_rows_to_defragmenter(
     from: &ReadTransaction,
     to: &SyncSender<Vec<SnapshotRow>>,
 ) -> netpipe_store::KvResult<()> {
-    let (mut portion, mut bytes) = (Vec::new(), 0);
+    let mut portion = Vec::new();
+    let mut bytes = 0;
     for row in iter_uncompacted_rows(from)? {
         let row = row?;
         bytes += row.key.len() + row.row.len();

@@ -26,7 +26,8 @@ impl TlsListenerKind {
 
     /// The error that one flag of this side is given without another.
     fn missing_flag_error<T>(self, flag: &str, other: &str) -> Result<T> {
-        let (flag, other) = (self.flag_name(flag), self.flag_name(other));
+        let flag = self.flag_name(flag);
+        let other = self.flag_name(other);
         Err(Error::usage(format!("{flag} needs {other}")))
     }
 }

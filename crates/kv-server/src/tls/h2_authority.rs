@@ -232,7 +232,8 @@ mod tests {
     async fn read_in_two_parts(sent: &[u8], cut: usize, size: usize) -> Vec<u8> {
         let (first, second) = sent.split_at(cut);
         let mut from = first.chain(second);
-        let (mut requests, mut got) = (AuthorityRewriter::default(), Vec::new());
+        let mut requests = AuthorityRewriter::default();
+        let mut got = Vec::new();
         loop {
             let mut space = vec![0; size];
             let mut buf = ReadBuf::new(&mut space);

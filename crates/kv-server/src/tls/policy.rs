@@ -30,10 +30,8 @@ impl TlsVersionsAndCiphers {
     /// forward secrecy and authentication.
     pub fn new(least: &str, most: &str, ciphers: &[String]) -> Result<Self> {
         let all = Self::default();
-        let (least, most) = (
-            parse_tls_version(least, "TLS1.2")?,
-            parse_tls_version(most, "TLS1.3")?,
-        );
+        let least = parse_tls_version(least, "TLS1.2")?;
+        let most = parse_tls_version(most, "TLS1.3")?;
         if least > most {
             return Err(Error::usage(format!(
                 "min version ({least}) is greater than max version ({most})"

@@ -114,7 +114,8 @@ impl AccessGraphBuilder {
 
     fn add_service_node(&mut self, name: &str, members: &[&AttachmentWithAccessLists]) {
         let index = self.ensure_node(AccessNodeKind::Service, name);
-        let (node, all) = (&mut self.nodes[index], || members.iter());
+        let node = &mut self.nodes[index];
+        let all = || members.iter();
         let containers = all().map(|it| (it.host(), &it.record.owner.target));
         node.containers = BTreeSet::from_iter(containers).len();
         node.hosts = all().map(|it| it.host().to_owned()).collect();
@@ -216,8 +217,8 @@ impl CollectedDenyLogs {
         tenant: &TenantName,
         seen: &[DeniedFlowWithContainers<'_>],
     ) -> AccessGraph {
-        let (mut builder, mut services) =
-            (AccessGraphBuilder::default(), BTreeMap::<_, Vec<_>>::new());
+        let mut builder = AccessGraphBuilder::default();
+        let mut services = BTreeMap::<_, Vec<_>>::new();
         for member in self.members.all.iter().filter(|it| it.tenant == *tenant) {
             services
                 .entry((tenant, member.label.as_str()))

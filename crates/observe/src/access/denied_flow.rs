@@ -89,7 +89,8 @@ impl CollectedDenyLogs {
         host: &'s str,
         pair: &'s LoggedFlow,
     ) -> DeniedFlowWithContainers<'s> {
-        let (members, tenant) = (&self.members, &pair.tenant);
+        let members = &self.members;
+        let tenant = &pair.tenant;
         let name = |ip: IpAddr| members.name_or_address(tenant, ip);
         let (peer, peer_name) = match pair.other.clone() {
             LoggedPeer::Member(ip) => (members.client_by_address(tenant, ip), name(ip)),

@@ -49,8 +49,10 @@ pub struct DeniedTrafficRow {
 impl DeniedTrafficRow {
     /// The row that a pair belongs to, with nothing counted.
     fn empty_for_flow(seen: &DeniedFlowWithContainers<'_>) -> Self {
-        let (traffic, list) = (seen.pair.traffic, seen.peer.direction());
-        let (own, other) = (seen.owner_name.clone(), seen.peer_name.clone());
+        let traffic = seen.pair.traffic;
+        let list = seen.peer.direction();
+        let own = seen.owner_name.clone();
+        let other = seen.peer_name.clone();
         let (from, to) = match list {
             AccessDirection::In => (other, own),
             AccessDirection::Out => (own, other),

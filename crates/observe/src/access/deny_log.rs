@@ -98,10 +98,8 @@ impl HostDenyLog {
         if routers.is_empty() {
             return Ok(notes);
         }
-        let (lan, lookups) = (
-            access::read_host_lan_addresses_by_netlink()?,
-            lookup_report::query_resolved_and_refused_names(&ctx.state_dir),
-        );
+        let lan = access::read_host_lan_addresses_by_netlink()?;
+        let lookups = lookup_report::query_resolved_and_refused_names(&ctx.state_dir);
         for tenant in routers {
             let noted = access::read_deny_log(ctx, &tenant)?;
             let limits = find_log_limit_hits(&noted).into_iter();
@@ -149,7 +147,8 @@ impl HostDenyLog {
             (is_outside, Reverse(pair.packets))
         };
         self.pairs.sort_by_key(order);
-        let (mut counts, mut turns) = (BTreeMap::new(), Vec::new());
+        let mut counts = BTreeMap::new();
+        let mut turns = Vec::new();
         for pair in std::mem::take(&mut self.pairs) {
             let is_out = matches!(pair.other, LoggedPeer::Destination { .. });
             let list = (pair.tenant.clone(), pair.own, is_out);
@@ -159,7 +158,8 @@ impl HostDenyLog {
         }
         turns.sort_by_key(|(turn, _)| *turn);
         self.ended.truncate(MAX_ENDED_ATTACHMENTS);
-        let (total, mut bytes) = (turns.len(), 0);
+        let total = turns.len();
+        let mut bytes = 0;
         let fits = |pair: &LoggedFlow| {
             bytes += encode(pair).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
             bytes <= MAX_RESPONSE_BYTES
@@ -173,7 +173,8 @@ impl HostDenyLog {
 
 /// The address of each container whose list has used up its share of new pairs, and none for a set that is full.
 fn find_log_limit_hits(noted: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
-    let (mut sets, mut lists) = (BTreeMap::new(), BTreeMap::new());
+    let mut sets = BTreeMap::new();
+    let mut lists = BTreeMap::new();
     for one in noted {
         let own = match one.direction {
             AccessDirection::In => one.to,
@@ -195,7 +196,8 @@ fn log_entry_to_flow(
     lan: &HostLanAddresses,
     lookups: Option<&ClientResolvedAndRefusedNames>,
 ) -> LoggedFlow {
-    let (from, to) = (noted.from, noted.to);
+    let from = noted.from;
+    let to = noted.to;
     let (own, other) = match noted.direction {
         AccessDirection::In if noted.is_from_outside => (
             to,

@@ -93,7 +93,8 @@ fn suggest_access_lists_for_service(
     if is_repeated && !members.iter().any(|it| it.has_compose_access_labels()) {
         return None;
     }
-    let (mut clients, mut destinations) = (Vec::new(), Vec::new());
+    let mut clients = Vec::new();
+    let mut destinations = Vec::new();
     for one in seen.iter().filter(|one| should_suggest_flow(one)) {
         match &one.peer {
             FlowClientOrDestination::Client(client) => clients.push((client, one.pair.traffic)),
@@ -120,7 +121,8 @@ fn suggest_access_lists_for_service(
     }
     let host = members.iter().find(|member| member.record.is_host_target());
     let command = host.and_then(|host| {
-        let (network, list) = (host.record.network.as_ref()?, inbound.as_ref()?);
+        let network = host.record.network.as_ref()?;
+        let list = inbound.as_ref()?;
         Some(format!("netpipe attach host net:{network} --in '{list}'"))
     });
     let (project, compose_service) = first
@@ -185,7 +187,8 @@ fn format_suggestion_caveats(seen: &[DeniedFlowWithContainers<'_>]) -> Vec<Strin
         note(why, one.peer.format_allow_entry(one.pair.traffic));
     }
     for one in &taken {
-        let (list, traffic) = (one.peer.direction(), one.pair.traffic);
+        let list = one.peer.direction();
+        let traffic = one.pair.traffic;
         let is_alone = !with_ports.contains(&(list, &one.peer_name));
         let entry = || one.peer.format_allow_entry(traffic);
         match (list, traffic) {

@@ -179,7 +179,8 @@ impl AttachmentWithAccessLists {
 
     /// The words that stand for it in a list `in`, first the one that survives a new container.
     pub fn inbound_source_names(&self) -> Vec<InboundSource> {
-        let (record, all) = (&self.record, self.record.access_list_names());
+        let record = &self.record;
+        let all = self.record.access_list_names();
         let of_job = record.compose.as_ref().and_then(|role| role.job_of.first());
         let service = record.compose_service().or(of_job.map(|it| it.as_str()));
         let backed = record.services().map(|it| it.name.as_str());

@@ -22,7 +22,8 @@ pub fn run_all_checks(
     root: &Path,
     interrupt: Interrupt,
 ) -> Result<Vec<Finding>> {
-    let (file, places) = (given.read_settings_file()?, SetupPaths::under_root(root));
+    let file = given.read_settings_file()?;
+    let places = SetupPaths::under_root(root);
     let settings = given
         .with_defaults_from(&file.options)
         .to_settings_with_fabric()?;

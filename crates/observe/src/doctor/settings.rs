@@ -14,7 +14,8 @@ pub fn setting_and_permission_findings(
     file: &SettingsFile,
     places: &SetupPaths,
 ) -> Vec<Finding> {
-    let (name, path) = ("settings", file.path.display());
+    let name = "settings";
+    let path = file.path.display();
     let mut all = vec![match (&file.text, file.path.exists()) {
         (Some(_), _) => Finding::ok(name, path.to_string()),
         (None, true) => {

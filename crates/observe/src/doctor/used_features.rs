@@ -18,7 +18,8 @@ pub struct UsedKernelFeatures {
 
 impl UsedKernelFeatures {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let (registry, served) = (ctx.registry()?, lookup::read_managed_networks(ctx)?);
+        let registry = ctx.registry()?;
+        let served = lookup::read_managed_networks(ctx)?;
         let tunnels = registry.tunnels()?.into_iter().filter(|it| !it.ovs);
         let of_fabric = ctx.fabric_overlay().map(|overlay| match overlay.transport {
             FabricTransport::Gre => KernelLinkFeature::Gretap.link_kind(),

@@ -199,7 +199,8 @@ fn diagnose_store_outage(
         return (FindingCode::CertificateRefused, what, fix);
     }
 
-    let (port, peer_port) = (own.fabric.client_port(), own.fabric.peer_port());
+    let port = own.fabric.client_port();
+    let peer_port = own.fabric.peer_port();
     let try_manager = |ip: IpAddr| {
         let host = (hosts.iter()).find(|it| it.address == ip || it.this_host && ip.is_loopback());
         let is_up = host.and_then(|it| it.probe).map(|it| it.small);
@@ -215,7 +216,8 @@ fn diagnose_store_outage(
     let error = crash.clone().or_else(read).unwrap_or_default();
     // Only the text of an error passes gRPC and the member's exit.
     let has = |texts: &str| texts.split('|').any(|it| error.to_lowercase().contains(it));
-    let (names, is_alone) = (join_with_commas(all.iter().map(|it| it.1)), all.len() == 1);
+    let names = join_with_commas(all.iter().map(|it| it.1));
+    let is_alone = all.len() == 1;
     let restore = format_restore_hint(state_dir, "only if no intact copy is left");
     let recover = if is_alone { "" } else { RECOVER_HINT };
     #[rustfmt::skip]
@@ -330,7 +332,8 @@ pub fn explain_fault_in_host_status(
     own: &LocalOverlayConfig,
     host: &FabricHostStatus,
 ) -> Option<Finding> {
-    let (name, address) = (&host.name, host.address);
+    let name = &host.name;
+    let address = host.address;
     let packets = match own.port.zip(host.port) {
         None => "IP protocol 47 (GRE)".into(),
         Some((ours, theirs)) if ours == theirs => format!("UDP port {ours}"),

@@ -157,7 +157,8 @@ fn probe_hosts_in_parallel(
     let some = |some: &mut [&mut (u16, FabricHostStatus)]| {
         std::thread::scope(|scope| {
             let threads = some.iter().map(|(number, host)| {
-                let (number, mtu) = (*number, host.mtu);
+                let number = *number;
+                let mtu = host.mtu;
                 scope.spawn(move || probe_tunnel_to_host(number, mtu, measures))
             });
             for (thread, (_, host)) in Vec::from_iter(threads).into_iter().zip(some) {
@@ -187,15 +188,14 @@ fn list_recorded_hosts(
     ctx: &Context,
     own: &FabricMembership,
 ) -> Result<Vec<(u16, FabricHostStatus)>> {
-    let (all, overlay) = (mesh::read_fabric_hosts(ctx)?, own.overlay_config());
+    let all = mesh::read_fabric_hosts(ctx)?;
+    let overlay = own.overlay_config();
     let agents = (!ctx.records.is_offline())
         .then(|| host::list_running_agents(ctx.records.kv()?))
         .transpose()?;
     let drained = drain::list_drained_hosts(ctx)?;
-    let (own_records, relays) = (
-        overlay.find_own_host_records(&all),
-        relay_candidate_hosts(&all),
-    );
+    let own_records = overlay.find_own_host_records(&all);
+    let relays = relay_candidate_hosts(&all);
     let host = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
         let (node, vtep) = records;
         let ours = own_records.filter(|_| *name != own.name);

@@ -80,9 +80,11 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     let (Some(own), Some(remote)) = (own, &mut settings.remote) else {
         return;
     };
-    let (managers, (tell, accepted)) = (own.manager_addresses(), mpsc::channel());
+    let managers = own.manager_addresses();
+    let (tell, accepted) = mpsc::channel();
     for &ip in &managers {
-        let (to, tell) = (SocketAddr::new(ip, own.fabric.client_port()), tell.clone());
+        let to = SocketAddr::new(ip, own.fabric.client_port());
+        let tell = tell.clone();
         std::thread::spawn(move || {
             TcpStream::connect_timeout(&to, MANAGER_CONNECT_TIMEOUT)
                 .is_ok()

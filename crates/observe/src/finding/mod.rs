@@ -66,7 +66,8 @@ impl FindingCode {
         subject: impl std::fmt::Display,
         text: impl Into<String>,
     ) -> Finding {
-        let (rule, subject) = (self.definition(), subject.to_string());
+        let rule = self.definition();
+        let subject = subject.to_string();
         let check = Some(rule.check).filter(|it| !it.is_empty());
         Finding {
             code: Some(self),

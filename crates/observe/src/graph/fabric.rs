@@ -29,7 +29,8 @@ pub(super) fn probe_hosts_and_add_to_graph(
             None => GraphElementState::Recorded,
         };
         let node = draft.ensure_node_on_host(NodeKind::Tunnel, &host.name, "fabric", state);
-        let (transport, role) = (overlay.transport, host.role.as_str());
+        let transport = overlay.transport;
+        let role = host.role.as_str();
         node.about = Some(format!("{transport} at {}, {role}", host.address));
         let id = node.id.clone();
         let is_silent = host.agent == Some(false) && host.probe.is_some_and(|it| !it.small);

@@ -13,7 +13,8 @@ use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 
 /// Adds the served networks of this host, also those without containers.
 pub(super) fn add_routers_and_uplinks(ctx: &Context, draft: &mut GraphBuilder<'_>) {
-    let (here, served) = (draft.here, draft.served);
+    let here = draft.here;
+    let served = draft.served;
     for tenant in served.tenants() {
         let state = match open_router_netns(ctx, tenant) {
             Ok(Some(_)) => GraphElementState::Up,
@@ -70,7 +71,8 @@ impl GraphBuilder<'_> {
         network: &TenantOrNatNetwork,
         state: GraphElementState,
     ) -> Option<String> {
-        let (name, spec) = (network.name.as_str(), &network.spec);
+        let name = network.name.as_str();
+        let spec = &network.spec;
         let tenant = spec.tenant.as_ref()?;
         let router = self.ensure_node_on_host(NodeKind::Router, host, tenant.as_str(), state);
         (router.state, router.about) = (state, Some("router".into()));
@@ -103,10 +105,8 @@ impl GraphBuilder<'_> {
         let (Some(bridge), Some(vlan)) = (&network.spec.bridge, network.spec.vlan) else {
             return;
         };
-        let (name, leg) = (
-            network.name.as_str(),
-            names::vlan_link_ifname(&network.name),
-        );
+        let name = network.name.as_str();
+        let leg = names::vlan_link_ifname(&network.name);
         let bridge = self.ensure_network_bridge_node(ctx, bridge.as_str());
         let to = self.ensure_vlan_node(&bridge, self.here, &vlan.to_string(), Some(name));
         let state = self.link_state(leg.as_str());

@@ -149,7 +149,8 @@ pub(super) fn add_tunnel_nodes_and_edges(draft: &mut GraphBuilder<'_>, ends: &[G
                 draft.add_edge(EdgeKind::Tunnel, &end.node_id(), &other.node_id(), state);
             }
             if reached.is_empty() {
-                let (kind, name) = (NodeKind::Peer, remote.to_string());
+                let kind = NodeKind::Peer;
+                let name = remote.to_string();
                 let id = format!("{}:{name}", kind.as_str());
                 draft.insert_node_if_absent(GraphNode {
                     about: remote.is_multicast().then(|| "multicast group".to_owned()),

@@ -70,7 +70,10 @@ fn warnings_to_findings(
 pub fn find_recent_intra_tenant_denials(ctx: &Context) -> Result<Vec<Finding>> {
     let rows = CollectedDenyLogs::recent_intra_tenant_denials(ctx, RECENT_DENIAL_SECS)?.into_iter();
     let all = rows.take(8).map(|row| {
-        let (of, from, traffic, entry) = (row.of, row.from, row.traffic, row.entry);
+        let of = row.of;
+        let from = row.from;
+        let traffic = row.traffic;
+        let entry = row.entry;
         let detail = format!("the list `in` of `{of}` has just denied {traffic} from `{from}`");
         let fix = format!("correct the port that `{from}` uses, or add `{entry}` to that list");
         FindingCode::TrafficDenied.finding(of, detail).with_fix(fix)

@@ -28,7 +28,8 @@ pub fn run_in_thread_with_timeout<T: Send + 'static>(
 }
 
 pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) -> Vec<Finding> {
-    let (name, state_dir) = ("agent", &ctx.state_dir);
+    let name = "agent";
+    let state_dir = &ctx.state_dir;
     let has_tenants = || lookup::read_managed_networks(ctx).is_ok_and(|it| !it.tenants.is_empty());
     let mut status = match agent::query_status_with_timeout(state_dir, QUERY_TIMEOUT) {
         Ok(status) => status,
@@ -60,7 +61,8 @@ pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) 
             ];
         }
     };
-    let (process, store) = (format!("process {}", status.pid), status.store);
+    let process = format!("process {}", status.pid);
+    let store = status.store;
     let mut all = vec![
         if store.is_empty() || store == ctx.settings.describe_store() {
             Finding::ok(name, process).always_shown()

@@ -84,7 +84,8 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
         let has_client = projects
             .iter()
             .any(|project| members[&(network, *project)].len() > 1);
-        let (hosts, owners) = (hosts.remove(&key).unwrap_or_default(), quoted(&projects));
+        let hosts = hosts.remove(&key).unwrap_or_default();
+        let owners = quoted(&projects);
         if projects.len() > 1 && has_client {
             let detail = format!(
                 "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"

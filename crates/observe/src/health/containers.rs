@@ -17,7 +17,8 @@ const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker com
                          docker compose up -d --force-recreate netpipe";
 
 pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding>> {
-    let (mut engine, interrupt) = (ctx.connect_engine()?, &ctx.interrupt);
+    let mut engine = ctx.connect_engine()?;
+    let interrupt = &ctx.interrupt;
     let records = ctx.registry()?.attachments()?.records;
     let mut networks = engine
         .list_networks_using_plugin(DRIVER_NAME, interrupt)
@@ -25,7 +26,8 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     let served = lookup::read_managed_networks(ctx)?.networks;
     networks.extend(served.keys().map(ToString::to_string));
     let unhealthy = engine.list_containers(&[("health", &["unhealthy"])], interrupt)?;
-    let (mut all, mut stopped) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut stopped = Vec::new();
     let containers = engine.list_containers(&[], interrupt)?;
     let hooked = list_hook_target_containers(ctx, &containers)?;
     all.extend(find_failed_or_unfinished_hooks(ctx, &containers)?);

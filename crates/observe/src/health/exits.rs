@@ -10,7 +10,8 @@ const CHECK_NAME: &str = "exit";
 pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
     for report in diagnose::diagnose_exits_on_this_host(ctx, None)? {
-        let (tenant, ways) = (report.tenant, report.ways.join(", and "));
+        let tenant = report.tenant;
+        let ways = report.ways.join(", and ");
         if !ways.is_empty() {
             all.push(
                 Finding::ok(CHECK_NAME, format!("tenant `{tenant}` leaves {ways}")).always_shown(),

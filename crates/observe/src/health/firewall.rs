@@ -15,7 +15,8 @@ use netpipe_tenants::{firewall_check, lookup, mesh};
 
 /// The records are read only if the store `answers`.
 pub fn find_blocked_traffic(ctx: &Context, answers: bool) -> Result<Vec<Finding>> {
-    let (mut survey, mut bridges) = (FirewallBlockerCollector::new(ctx)?, BTreeMap::new());
+    let mut survey = FirewallBlockerCollector::new(ctx)?;
+    let mut bridges = BTreeMap::new();
     let own = bridge::list(ctx)?.into_iter();
     bridges.extend(
         own.filter(bridge::LinuxBridge::is_owned_by_netpipe)

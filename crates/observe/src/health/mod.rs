@@ -60,7 +60,9 @@ impl HealthReport {
     /// Examines this host, probes the other hosts and asks their agents, all at the same time, so that a dead host
     /// costs one timeout.
     pub fn collect(ctx: &Context, places: &SetupPaths, extent: HealthCheckScope) -> Self {
-        let (settings, interrupt, silent) = (&*ctx.settings, &ctx.interrupt, &OnceLock::new());
+        let settings = &*ctx.settings;
+        let interrupt = &ctx.interrupt;
+        let silent = &OnceLock::new();
         let open = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
         let probe = |own| {
             let found = probe_hosts_and_collect_status(&open()?, own, None, Duration::ZERO)?;
@@ -116,7 +118,8 @@ impl HealthReport {
             }
         }
         // One source may have several findings about a subject. A later source only repeats them.
-        let (fabric, mut findings) = (probed, Vec::new());
+        let fabric = probed;
+        let mut findings = Vec::new();
         for mut found in sources {
             let known = BTreeSet::from_iter(findings.iter().map(Finding::id));
             found.retain(|it| it.code.is_none() || !known.contains(&it.id()));
@@ -159,7 +162,8 @@ impl HealthReport {
         ctx: &mut Context,
         extent: HealthCheckScope,
     ) -> Result<Self> {
-        let (began, mut ages) = (Instant::now(), ProblemDebouncer::default());
+        let began = Instant::now();
+        let mut ages = ProblemDebouncer::default();
         while let Some(pause) = ages.record_check_round(&mut self.findings, began.elapsed()) {
             ctx.interrupt.sleep_for(pause)?;
             *ctx = (ctx.settings).build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
@@ -204,10 +208,8 @@ impl HealthReport {
         let mut all = self.findings.clone();
         all.retain(|one| !self.findings.iter().any(|it| it.is_cause_of(one)));
         // The lists of all replicas on all hosts name the same missing client.
-        let (lists, mut seen) = (
-            [FindingCode::ListMistake, FindingCode::ListDoubtful],
-            BTreeSet::new(),
-        );
+        let lists = [FindingCode::ListMistake, FindingCode::ListDoubtful];
+        let mut seen = BTreeSet::new();
         all.retain(|it| {
             !lists.map(Some).contains(&it.code) || seen.insert((it.code, it.subject.clone()))
         });
@@ -221,7 +223,8 @@ fn check_host_and_shared_state(
     places: &SetupPaths,
     extent: HealthCheckScope,
 ) -> (Vec<Finding>, AllServicesStatus) {
-    let (failure, mut read) = (ctx.records.kv().err(), AllServicesStatus::default());
+    let failure = ctx.records.kv().err();
+    let mut read = AllServicesStatus::default();
     let mut all = this_host::run_all_checks(ctx, places, failure.is_none(), extent);
     match (failure, ctx.records.outage_error()) {
         // The faults of the fabric have the remedy.

@@ -23,7 +23,8 @@ pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
 
 fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
     let registry = ctx.registry()?;
-    let (mut all, mut with_addresses) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut with_addresses = Vec::new();
     let ports = registry.list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
     for record in ports.into_iter().flatten() {
         all.extend(port::build_network_manager_advice(ctx, &record)?);

@@ -44,7 +44,8 @@ pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Findi
         return Ok(found);
     }
     let family = |ipv6| links::list_addresses_and_routes(&mut ctx.open_host_netlink()?, ipv6);
-    let ((_, ipv4), (own, ipv6)) = (family(false)?, family(true).unwrap_or_default());
+    let (_, ipv4) = family(false)?;
+    let (own, ipv6) = family(true).unwrap_or_default();
     let has_ipv4 = ipv4.iter().any(Route::is_default);
     if ipv6.iter().any(Route::is_default) {
         found.extend(find_ports_of_ipv4_only_containers(
@@ -67,7 +68,8 @@ pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Findi
             .iter()
             .flat_map(|it| std::iter::repeat(it).zip(&it.publish))
         {
-            let (port, target) = (one.host, &record.owner.target);
+            let port = one.host;
+            let target = &record.owner.target;
             let is_translated = translated.contains(&(to_l4_protocol(by) as u8, port, port));
             if one.protocol == by && one.address.is_none() && is_translated {
                 let detail = format!("another NAT rule may take port {port}/{by} from `{target}`");

@@ -42,7 +42,8 @@ pub(super) fn join_thread<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) ->
 
 /// Writes this host's findings to the store, for the hosts that have asked.
 pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
-    let (settings, interrupt) = (&*ctx.settings, &ctx.interrupt);
+    let settings = &*ctx.settings;
+    let interrupt = &ctx.interrupt;
     let probe = || {
         fabric::find_tunnel_faults(
             &settings.build_context(StoreAccessMode::Report, interrupt.clone())?,

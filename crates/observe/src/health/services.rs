@@ -58,7 +58,9 @@ pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
 /// The service if it has no healthy backend, or else each backend that has failed. If a backend has stopped, only its own
 /// host can tell whether a person has done that.
 fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
-    let (name, tenant, backends) = (&service.name, &service.tenant, &service.backends);
+    let name = &service.name;
+    let tenant = &service.tenant;
+    let backends = &service.backends;
     let advise = |one: &BackendView| match (escape_and_truncate(&one.host), &one.target, one.state)
     {
         (host, it, BackendState::Unhealthy) => {
@@ -69,7 +71,8 @@ fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
         _ => None,
     };
     let failed = |one: &BackendView| {
-        let (target, state) = (&one.target, one.state.as_str());
+        let target = &one.target;
+        let state = one.state.as_str();
         let detail = format!("backend `{target}` of service `{name}` is {state}");
         let code = FindingCode::ServiceIdle.replaced_if(
             one.state == BackendState::Unhealthy,

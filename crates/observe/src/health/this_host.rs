@@ -147,11 +147,9 @@ fn check_records_against_kernel(
 ) -> Result<Vec<Finding>> {
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
     for one in netpipe_reconcile::check_or_repair_scope(ctx, scope, false, |_, _| {})? {
-        let (is_passing, label, diff) = (
-            one.is_docker_starting_or_stopping(),
-            one.object.label(),
-            one.diff,
-        );
+        let is_passing = one.is_docker_starting_or_stopping();
+        let label = one.object.label();
+        let diff = one.diff;
         let target = one.object.attachment_record().map(|it| &it.owner.target);
         // A container that has failed is known, so a person has stopped or removed this one.
         let is_unused = match diff.remedy {
@@ -177,7 +175,8 @@ fn check_records_against_kernel(
         }
     }
     let all = kinds.into_iter().map(|((_, code), all)| {
-        let ((label, diff, fix), more) = (&all[0], all.len() - 1);
+        let (label, diff, fix) = &all[0];
+        let more = all.len() - 1;
         let more = (more > 0).then(|| format!(" (and {more} more: see `netpipe check`)"));
         let detail = format!("{label}: {}{}", diff.lines[0], more.unwrap_or_default());
         let fix = fix.as_deref().unwrap_or("netpipe check");

@@ -81,7 +81,8 @@ fn probe_for_loops_and_broken_tunnels(
         Some((_, port)) => port.link.iter().all(|link| link.up),
         None => it.ours.record.bridge.is_none(),
     });
-    let (bridges, interrupt) = (Vec::from_iter(seen.bridges.values()), &ctx.interrupt);
+    let bridges = Vec::from_iter(seen.bridges.values());
+    let interrupt = &ctx.interrupt;
     let (mut all, loops) = thread::scope(|scope| {
         let loops = scope
             .spawn(|| run_fault_probes_in_threads(&bridges, |it| probe_for_loop(it, interrupt)));

@@ -25,7 +25,8 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     if !served.nat_config().has_ipv4_tenant_uplinks() {
         return Ok(Vec::new());
     }
-    let (range, mut host) = (served.uplinks, ctx.open_host_netlink()?);
+    let range = served.uplinks;
+    let mut host = ctx.open_host_netlink()?;
     let rules = policy_routing::list_rules_except_tenant_exits(&mut host)
         .or_fail_with(|| "cannot read the routing rules".into())?;
     let own = Vec::from_iter(
@@ -98,7 +99,8 @@ fn find_ip_rules_on_pre_nat_subnets(
             let Some(from) = rule.from.filter(is_meant) else {
                 continue;
             };
-            let (uplink, ipv6) = (names::host_uplink_ifname(number), from.is_ipv6());
+            let uplink = names::host_uplink_ifname(number);
+            let ipv6 = from.is_ipv6();
             let seen = served.uplinks.tenant_address(number, ipv6);
             let applies = |other: &RoutingRule| {
                 (other.ipv6, other.table) == (ipv6, rule.table)

@@ -59,7 +59,8 @@ pub(super) fn append_access_list_metrics(
     let help = "Containers of this host that have an access list, their own or their network's.";
     let name = "netpipe_access_containers";
     text.write_metric_family(MetricKind::Gauge, name, help, &counts, |count| Some(*count));
-    let (mut packets, mut watched) = (Vec::new(), Vec::new());
+    let mut packets = Vec::new();
+    let mut watched = Vec::new();
     for tenant in BTreeSet::from_iter(containers.keys().map(|(tenant, ..)| *tenant)) {
         if let Ok(Some(denied)) = access::read_deny_counters(ctx, tenant) {
             packets.push((of_list(tenant, AccessDirection::In), denied.inbound));

@@ -15,7 +15,8 @@ pub(super) fn probe_hosts_and_append_metrics(
         return Ok(());
     }
     let peer = |host: &FabricHostStatus| MetricLabels::from_pairs(&[("peer", &host.name)]);
-    let (name, help) = ("netpipe_fabric_host_info", "A host of the fabric.");
+    let name = "netpipe_fabric_host_info";
+    let help = "A host of the fabric.";
     text.write_header(MetricKind::Gauge, name, help);
     for host in &all {
         let labels = peer(host).with_label("address", &host.address.to_string());

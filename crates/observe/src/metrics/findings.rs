@@ -6,14 +6,16 @@ use crate::finding::Finding;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 
 pub fn render_finding_metrics(all: &[Finding]) -> String {
-    let (mut text, mut counts) = (MetricsTextBuilder::default(), BTreeMap::<_, u32>::new());
+    let mut text = MetricsTextBuilder::default();
+    let mut counts = BTreeMap::<_, u32>::new();
     let problems = all.iter().filter(|it| it.is_problem()).count();
     let help = "The problems that this host sees.";
     text.write_gauge("netpipe_problems", help, problems);
     for one in all.iter().filter(|it| it.is_problem_or_warning()) {
         *counts.entry((one.id(), one.is_risk)).or_default() += 1;
     }
-    let (name, help) = ("netpipe_findings", "The findings of netpipe status.");
+    let name = "netpipe_findings";
+    let help = "The findings of netpipe status.";
     text.write_header(MetricKind::Gauge, name, help);
     for (((code, host, subject), is_risk), count) in counts {
         let labels = MetricLabels::from_pairs(&[

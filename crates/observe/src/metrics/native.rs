@@ -189,7 +189,8 @@ fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
     let subnets = spec.subnets.iter();
     let subnets = subnets.filter(|subnet| subnet.is_ipv4() == is_v4);
     merge_overlapping_ranges(subnets.flat_map(|subnet| {
-        let (first, last) = (ip_to_u128(subnet.network()), ip_to_u128(subnet.broadcast()));
+        let first = ip_to_u128(subnet.network());
+        let last = ip_to_u128(subnet.broadcast());
         // Exclude IPv4's network and broadcast addresses.
         let whole = if is_v4 && subnet.prefix() < 31 {
             (first + 1, last - 1)

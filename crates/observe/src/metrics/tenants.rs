@@ -114,10 +114,8 @@ fn collect_tenant_metrics<'a>(
     stats: &'a StatsReport,
     attachments: &[(MetricLabels, &ListedAttachment)],
 ) -> Result<Vec<(MetricLabels, TenantMetrics<'a>)>> {
-    let (limits, too_fast) = (
-        lookup::read_managed_networks(ctx)?,
-        connection_rate_limit::read_drops_by_uplink().unwrap_or_default(),
-    );
+    let limits = lookup::read_managed_networks(ctx)?;
+    let too_fast = connection_rate_limit::read_drops_by_uplink().unwrap_or_default();
     let mut targets: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
     for (_, ListedAttachment { record, .. }) in attachments {
         if let Some(tenant) = &record.tenant {

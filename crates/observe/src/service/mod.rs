@@ -76,7 +76,8 @@ impl AllServicesStatus {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
         let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
         let backends = catalog.services.values().flat_map(|it| &it.backends);
-        let (mut states, mut own) = (BTreeMap::new(), Vec::new());
+        let mut states = BTreeMap::new();
+        let mut own = Vec::new();
         for record in backends {
             let state = catalog.backend_state(record, &unreachable);
             let is_new = states.insert(record.owner.clone(), state).is_none();
@@ -300,7 +301,8 @@ impl ServiceView {
 
     /// The command that shows it.
     pub fn show_command_hint(&self) -> String {
-        let (name, tenant) = (&self.name, &self.tenant);
+        let name = &self.name;
+        let tenant = &self.tenant;
         format!("netpipe service show {name} --tenant {tenant}")
     }
 }

@@ -355,7 +355,8 @@ fn parallel_map<T: Sync, U: Send, V>(
         .skip(1);
     std::thread::scope(|scope| {
         let others: Vec<_> = others.map(|_| scope.spawn(share)).collect();
-        let (first, mut done) = (first(), share());
+        let first = first();
+        let mut done = share();
         done.extend(
             others
                 .into_iter()

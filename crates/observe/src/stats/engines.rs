@@ -94,7 +94,8 @@ pub(super) fn spawn_fetch_and_cache_containers<'scope>(
     with_images: bool,
 ) -> Result<Vec<EngineQueryHandle<'scope>>> {
     let asked = list_engine_sockets(ctx)?.into_iter().map(|socket| {
-        let (interrupt, directory) = (ctx.interrupt.clone(), ctx.state_dir.clone());
+        let interrupt = ctx.interrupt.clone();
+        let directory = ctx.state_dir.clone();
         let engine = socket.display().to_string();
         scope.spawn(move || {
             EngineContainersAndImages::fetch_with_cache(engine, with_images, &directory, &interrupt)

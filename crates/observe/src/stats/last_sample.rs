@@ -51,7 +51,8 @@ fn time_since_boot() -> Option<Duration> {
 
 fn counters_to_saved(all: &[InterfaceCounters]) -> Vec<SavedInterfaceCounters> {
     let numbers = |one: &InterfaceCounters| {
-        let (received, sent) = (one.received, one.sent);
+        let received = one.received;
+        let sent = one.sent;
         [received.bytes, received.packets, sent.bytes, sent.packets]
     };
     let all = all.iter().map(|one| (one.name.clone(), numbers(one)));

@@ -310,7 +310,8 @@ impl<'a> StatsSampler<'a> {
             };
             wanted.is_none_or(is_wanted)
         };
-        let (controllers, purpose) = (&self.controllers, self.purpose);
+        let controllers = &self.controllers;
+        let purpose = self.purpose;
         Ok(CounterSnapshot::read(
             &known.spots,
             controllers,

@@ -58,13 +58,13 @@ impl AccessListCheck<'_> {
     }
 
     fn describe_list(&self) -> String {
-        let (member, direction) = (self.member, self.peer.direction());
+        let member = self.member;
+        let direction = self.peer.direction();
         let record = &member.record;
-        let (inbound, outbound) = (member.inbound.clone(), member.outbound.clone());
-        let (own, now) = (
-            record.own_access_lists().text_by_direction(),
-            AccessLists { inbound, outbound }.text_by_direction(),
-        );
+        let inbound = member.inbound.clone();
+        let outbound = member.outbound.clone();
+        let own = record.own_access_lists().text_by_direction();
+        let now = AccessLists { inbound, outbound }.text_by_direction();
         let (is_own, is_in_force) = match direction {
             AccessDirection::In => (record.inbound.is_some(), own[0] == now[0]),
             AccessDirection::Out => (record.outbound.is_some(), own[1] == now[1]),
@@ -98,7 +98,8 @@ impl AccessListCheck<'_> {
             TrafficProtocolPort::Ping => "pings".to_owned(),
             port => format!("port {port}"),
         };
-        let (list, other) = (self.describe_list(), self.describe_peer());
+        let list = self.describe_list();
+        let other = self.describe_peer();
         format!("{list} has no entry for {what} {other}")
     }
 
@@ -125,7 +126,8 @@ impl AccessListCheck<'_> {
 
     /// The facts that the outcome of the probes does not show.
     fn explanatory_note(&self, has_passed: bool) -> Option<String> {
-        let (list, other) = (self.describe_list(), self.describe_peer());
+        let list = self.describe_list();
+        let other = self.describe_peer();
         let is_named =
             matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
         let ports = self
@@ -247,10 +249,8 @@ impl<'a> AccessListsOnPath<'a> {
 
     /// Writes down the probes, so that `denied` tells them from the containers' own traffic.
     pub fn append_to_probe_log(&self, wiring: &HostTopology<'_>) {
-        let (mut all, is_denied) = (
-            Vec::new(),
-            self.first_with_verdict(AccessVerdict::Denied).is_some(),
-        );
+        let mut all = Vec::new();
+        let is_denied = self.first_with_verdict(AccessVerdict::Denied).is_some();
         for gate in &self.0 {
             all.extend(gate.probe_log_entries(is_denied));
             if gate.verdict() == AccessVerdict::Denied {
@@ -270,7 +270,8 @@ impl<'a> PathWalker<'a> {
         name: Option<&str>,
         port: Option<u16>,
     ) -> AccessListsOnPath<'a> {
-        let (wiring, ip) = (self.wiring, self.address);
+        let wiring = self.wiring;
+        let ip = self.address;
         let members = &wiring.members;
         if members.tenants_with_access_lists().is_empty() {
             return AccessListsOnPath::default();
@@ -288,10 +289,8 @@ impl<'a> PathWalker<'a> {
             ends: (source, ip),
             traffic,
         };
-        let (mut gates, lan) = (
-            Vec::new(),
-            access::read_host_lan_addresses_by_netlink().unwrap_or_default(),
-        );
+        let mut gates = Vec::new();
+        let lan = access::read_host_lan_addresses_by_netlink().unwrap_or_default();
         if let Some(tenant) = self
             .source_attachment_via_router(&leaving)
             .map(|own| own.tenant)
@@ -357,7 +356,8 @@ impl<'a> PathWalker<'a> {
 
     /// The list behind a port that another host of the fabric publishes. That host sees this host as the client.
     fn find_list_behind_remote_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
-        let (wiring, ip) = (self.wiring, self.address);
+        let wiring = self.wiring;
+        let ip = self.address;
         self.ctx.fabric_overlay()?;
         let mut hosts = mesh::read_fabric_hosts(self.ctx).ok()?.0.into_iter();
         let (host, (_, vtep)) = hosts.find(|(name, (_, vtep))| {

@@ -110,7 +110,8 @@ impl PathWalker<'_> {
         inner: &Link,
         parent: &Link,
     ) -> Blockage {
-        let (name, kind) = (&end.name, inner.kind.as_deref().unwrap_or_default());
+        let name = &end.name;
+        let kind = inner.kind.as_deref().unwrap_or_default();
         let why = format!(
             "`{name}` has a {kind} on `{}`, and the kernel passes nothing between that and the host",
             parent.name
@@ -120,7 +121,9 @@ impl PathWalker<'_> {
     }
 
     pub(super) fn check_port_forwards(&self, port: &TracedBridgePort) -> Option<Blockage> {
-        let (own, end, bridge) = (&self.ctx.host, &port.end, &port.bridge);
+        let own = &self.ctx.host;
+        let end = &port.end;
+        let bridge = &port.bridge;
         // Open vSwitch forwards whatever the state of its own interface is.
         let mut needed = [end].into_iter().chain((!port.is_ovs).then_some(bridge));
         if let Some(link) = needed.find(|link| !link.up) {
@@ -182,7 +185,9 @@ impl PathWalker<'_> {
         if ours.can_reach(theirs) {
             return None;
         }
-        let (from, name, link) = (&self.from.name, &to.name, &ours.link);
+        let from = &self.from.name;
+        let name = &to.name;
+        let link = &ours.link;
         let vlans = |one: &TracedL2Segment| {
             one.vlans
                 .as_ref()

@@ -94,7 +94,8 @@ mod tests {
         for (is_alone, hides_fallback, count) in
             [(false, false, 2), (true, false, 1), (false, true, 1)]
         {
-            let (server, process) = ([10, 0, 0, 1].into(), None);
+            let server = [10, 0, 0, 1].into();
+            let process = None;
             let conf = ResolvConf {
                 listed: Some(NetpipeNameserver { server, process }),
                 is_alone,

@@ -124,7 +124,8 @@ fn resolve_name_to_destinations(
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<TraceDestination>> {
-    let (ctx, name) = (wiring.ctx, target.to_string());
+    let ctx = wiring.ctx;
+    let name = target.to_string();
     if matches!(target, Target::Container(_)) {
         let answers = name_lookup::resolve_in_tenants_of_source(wiring, &name, from)?;
         if !answers.is_empty() {
@@ -180,7 +181,8 @@ fn addresses_to_destinations(
     ctx: &Context,
     answers: Vec<AddressWithAttachment>,
 ) -> Result<Vec<TraceDestination>> {
-    let (mut all, mut errors) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut errors = Vec::new();
     for (address, record) in answers {
         let is_here = record.owner.host == ctx.host;
         let end = is_here.then(|| TraceEndpointNetns::open_target(ctx, &record.current_target()));

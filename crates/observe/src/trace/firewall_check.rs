@@ -60,7 +60,8 @@ impl PathWalker<'_> {
         service: FlowProtocol,
     ) -> Option<Blockage> {
         let to = self.to.filter(|to| !to.is_host)?;
-        let (link, source) = (to.link_by_address(self.address)?, leaving.source?);
+        let link = to.link_by_address(self.address)?;
+        let source = leaving.source?;
         let what = format!("traffic from {source}");
         let flow = SimulatedFlow::new_to_host(what, &link.name, source, self.address, service);
         let ask = || FirewallSimulator::open()?.find_blockers(&flow, BridgeNfCallFlags::default());

@@ -155,7 +155,8 @@ impl PathWalker<'_> {
 
     /// Follows the path from the host's interface into the container.
     pub(super) fn walk_host_to_container(&mut self, leaving: &EgressRoute) -> Option<Blockage> {
-        let (to, wiring) = (self.to.filter(|to| !to.is_host)?, self.wiring);
+        let to = self.to.filter(|to| !to.is_host)?;
+        let wiring = self.wiring;
         let inner = match to.require_usable_link(self.address) {
             Ok(inner) => inner,
             Err(stop) => return Some(stop),
@@ -197,7 +198,9 @@ impl PathWalker<'_> {
         leaving: &EgressRoute,
         exit: &EgressRoute,
     ) -> Result<Option<Blockage>> {
-        let (own, to, link) = (&self.ctx.host, self.address, &exit.link);
+        let own = &self.ctx.host;
+        let to = self.address;
+        let link = &exit.link;
         if reachability::answers_ping(to, 8) {
             return Ok(self.check_missing_masquerade(leaving, exit));
         }
@@ -226,7 +229,9 @@ impl PathWalker<'_> {
         leaving: &EgressRoute,
         exit: &EgressRoute,
     ) -> Option<Blockage> {
-        let (to, source, link) = (self.address, leaving.source?, &exit.link.name);
+        let to = self.address;
+        let source = leaving.source?;
+        let link = &exit.link.name;
         if conntrack::is_ping_source_natted(source, to, reachability::own_echo_id()).ok()? {
             return None;
         }
@@ -241,14 +246,12 @@ impl PathWalker<'_> {
             "{to} answers this host, but not {source}: nothing masquerades {subnet} on `{link}`, and \
              the other side may have no route back"
         );
-        let (via, program) = (
-            exit.source?,
-            if to.is_ipv4() {
-                "iptables"
-            } else {
-                "ip6tables"
-            },
-        );
+        let via = exit.source?;
+        let program = if to.is_ipv4() {
+            "iptables"
+        } else {
+            "ip6tables"
+        };
         let hint = match self.far {
             Some(far) => format!(
                 "on `{}`: netpipe direct-route add {subnet} via {via}",

@@ -120,7 +120,8 @@ impl<'a> HostTopology<'a> {
     ) -> impl Iterator<Item = &'s AttachmentRecord> {
         // An end may be named by its id, or share the namespace of another container.
         let is_in = |record: &AttachmentRecord| {
-            let (boot, cookie) = (self.ctx.boot_id(), end.inside.cookie);
+            let boot = self.ctx.boot_id();
+            let cookie = end.inside.cookie;
             boot.is_ok_and(|boot| record.is_in_netns(boot, cookie))
         };
         let all = self.records.iter();
@@ -193,7 +194,8 @@ impl<'a> HostTopology<'a> {
     }
 
     fn read_ovs_port(&self, end: &Link, inner: &Link) -> Result<TracedBridgePort, Blockage> {
-        let (ctx, name) = (self.ctx, &end.name);
+        let ctx = self.ctx;
+        let name = &end.name;
         let mut records = self.records.iter();
         let record = records.find(|one| one.host_ifname.iter().any(|own| own.as_str() == name));
         let loose = || {
@@ -300,7 +302,8 @@ impl<'a> HostTopology<'a> {
             Some((name, _)) => format!("netpipe attach {target} net:{name} auto"),
             None => {
                 let vlan = record.vlan.as_ref().map(|vlan| format!(" --vlan {vlan}"));
-                let (link, vlan) = (&record.link, vlan.unwrap_or_default());
+                let link = &record.link;
+                let vlan = vlan.unwrap_or_default();
                 let free = record
                     .static_and_leased_addresses()
                     .first()
@@ -316,6 +319,7 @@ impl<'a> HostTopology<'a> {
 
 /// The end of a command that takes an address which only the user can choose.
 pub(super) fn free_address_placeholder(subnet: &ipnetwork::IpNetwork) -> String {
-    let (network, length) = (subnet.network(), subnet.prefix());
+    let network = subnet.network();
+    let length = subnet.prefix();
     format!("ADDRESS/{length} # a free one of {network}/{length}")
 }

@@ -127,7 +127,9 @@ impl HostTopology<'_> {
 impl PathWalker<'_> {
     /// Detects a destination that is not in the tenant in which the packets travel.
     pub(super) fn check_tenant_isolation(&self, name: &str, port: Option<u16>) -> Option<Blockage> {
-        let (wiring, from, ip) = (self.wiring, self.from, self.address);
+        let wiring = self.wiring;
+        let from = self.from;
+        let ip = self.address;
         let holder = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
             Some(to) => wiring
@@ -176,7 +178,8 @@ impl PathWalker<'_> {
     /// Explains the silence of another host of the fabric towards a tenant. That host drops the packets, so no
     /// counter here shows it.
     pub(super) fn check_fabric_host_isolation(&self) -> Option<Blockage> {
-        let (ctx, ip) = (self.ctx, self.address);
+        let ctx = self.ctx;
+        let ip = self.address;
         let tenant = self.wiring.tenant_on_route_to(self.from, ip);
         tenant.filter(|it| {
             ctx.fabric_overlay().is_some() && self.wiring.served.find_by_address(it, ip).is_none()
@@ -197,7 +200,9 @@ impl PathWalker<'_> {
 
     /// Explains packets that do not take the source's link into the destination's tenant.
     fn wrong_egress_link_blockage(&self, own: &AttachmentRecord, tenant: &TenantName) -> Blockage {
-        let (from, ip, ifname) = (self.from, self.address, &own.owner.ifname);
+        let from = self.from;
+        let ip = self.address;
+        let ifname = &own.owner.ifname;
         let link = from.link_by_name(ifname.as_str());
         link.and_then(|link| from.check_link_usable(link))
             .unwrap_or_else(|| {

@@ -307,10 +307,8 @@ impl Tracer<'_> {
     /// The traces to a destination that is no service's name or address.
     fn trace_each_address(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
         let Self { wiring, from, port } = *self;
-        let (mut all, found) = (
-            Vec::new(),
-            endpoint_lookup::resolve_destinations(wiring, to, from),
-        );
+        let mut all = Vec::new();
+        let found = endpoint_lookup::resolve_destinations(wiring, to, from);
         for mut found in
             found.map_err(|error| service::add_other_tenant_hint(wiring, from, to, error))?
         {
@@ -449,7 +447,8 @@ impl PathWalker<'_> {
 
     /// Traces to one of the source's own addresses, which never leaves the namespace.
     fn trace_to_own_address(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Blockage>> {
-        let (name, address) = (&self.from.name, self.address);
+        let name = &self.from.name;
+        let address = self.address;
         self.add_hop(name, &link.name, address.to_string());
         // Containers may share a namespace, with each other or with the host.
         let is_elsewhere =
@@ -583,7 +582,8 @@ impl PathWalker<'_> {
 
     /// Checks that the destination has a route back to the source.
     fn check_return_route(&self, leaving: &EgressRoute) -> Option<Blockage> {
-        let (to, source) = (self.to?, leaving.source?);
+        let to = self.to?;
+        let source = leaving.source?;
         let stop = to
             .look_up_route(source, Some(self.from), self.wiring)
             .err()?;

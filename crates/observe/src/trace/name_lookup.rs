@@ -50,7 +50,8 @@ fn find_tenant_dns_entries(
     if own.is_empty() {
         return Ok(Vec::new());
     }
-    let (all, mut found) = (NameTablesByTenant::read(wiring.ctx)?, Vec::new());
+    let all = NameTablesByTenant::read(wiring.ctx)?;
+    let mut found = Vec::new();
     for record in own {
         let near = record
             .static_and_leased_addresses()
@@ -141,10 +142,8 @@ pub(super) fn check_source_can_resolve(
     ) else {
         return Ok(None);
     };
-    let (mut expected, servers) = (
-        resolve_tenant_addresses(wiring, name, from)?,
-        dns_client::first_three_resolv_conf_servers(&conf),
-    );
+    let mut expected = resolve_tenant_addresses(wiring, name, from)?;
+    let servers = dns_client::first_three_resolv_conf_servers(&conf);
     if expected.is_empty() && conf.listed.is_some() {
         expected.extend(
             resolve_in_tenantless_networks(wiring, name, from)?
@@ -181,7 +180,8 @@ pub(super) fn check_source_can_resolve(
     if servers.is_empty() || expected.is_empty() && !is_outside() {
         return Ok(None);
     }
-    let (name, asked) = (name.as_str(), join_with_commas(&servers));
+    let name = name.as_str();
+    let asked = join_with_commas(&servers);
     let mut found = dns_client::resolve_name_in_source_netns(from, &servers, name);
     for domain in netpipe_exec::dns::resolv_conf::parse_search_domains(&conf.engines) {
         if found.as_ref().is_some_and(Vec::is_empty) {
@@ -237,7 +237,8 @@ pub(super) fn stopped_container_error(
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Option<Error> {
-    let (registry, asked) = (wiring.ctx.registry().ok()?, target.to_string());
+    let registry = wiring.ctx.registry().ok()?;
+    let asked = target.to_string();
     let tenants = wiring
         .attachments_of(from)
         .filter_map(|it| it.tenant.as_ref());
@@ -256,7 +257,8 @@ pub(super) fn stopped_container_error(
                 return None;
             };
             (!holder.uses && container_has_name_or_service(&holder.name, bare)).then(|| {
-                let (name, host) = (escape_and_truncate(&holder.name), escape_and_truncate(host));
+                let name = escape_and_truncate(&holder.name);
+                let host = escape_and_truncate(host);
                 Error::not_found(format!("container `{name}` is stopped, on host `{host}`"))
                     .with_hint(format!("start it on {host}: docker start {name}"))
             })

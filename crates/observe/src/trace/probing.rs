@@ -74,7 +74,8 @@ pub(super) fn probe_path_and_explain_loss(
 
 /// Explains lost packets for which the configuration gives no reason.
 fn diagnose_unexplained_loss(walk: &PathWalker<'_>, leaving: &EgressRoute) -> Result<Blockage> {
-    let (from, to) = (walk.from, walk.address);
+    let from = walk.from;
+    let to = walk.address;
     if let Some(stop) = check_conntrack_full(walk).or_else(|| walk.check_fabric_host_isolation()) {
         return Ok(stop);
     }
@@ -427,7 +428,8 @@ fn probe_for_duplicate_address(
     });
     let own = own.or(far.map(|it| it.mac));
     let expected = expected.or_else(|| {
-        let (name, network) = (&far?.owner.target, format_network_bridge_and_vlan(far?));
+        let name = &far?.owner.target;
+        let network = format_network_bridge_and_vlan(far?);
         let why =
             format!("`{name}` does not answer in this segment: it is on {network} of its host");
         let hint =

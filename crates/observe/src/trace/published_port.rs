@@ -44,7 +44,8 @@ pub(super) fn find_dnat_address(
     own: &[IpAddr],
     outer: SocketAddr,
 ) -> Option<SocketAddr> {
-    let (ip, port) = (outer.ip(), outer.port());
+    let ip = outer.ip();
+    let port = outer.port();
     let one = ports.iter().find(|one| {
         let is_at = one.address.is_none_or(|at| at == ip || at.is_unspecified());
         publishes_tcp_port(one, port) && is_at && one.covers_ip_family(ip.is_ipv6())
@@ -157,8 +158,11 @@ impl<'a> PathWalker<'a> {
         port: &TracedPortMapping<'a>,
         to: Option<&TraceEndpointNetns>,
     ) -> OkOrBlockage {
-        let (record, inner, here) = (port.record, port.inner, self.ctx.host.as_str());
-        let (name, outer) = (record.owner.target.to_string(), port.outer.port());
+        let record = port.record;
+        let inner = port.inner;
+        let here = self.ctx.host.as_str();
+        let name = record.owner.target.to_string();
+        let outer = port.outer.port();
         let nat = format!("port {outer} is published: NAT to {inner}");
         match self.to_tenant_attachment(record) {
             None => self.add_hop(here, record.link.as_str(), nat),
@@ -200,7 +204,9 @@ impl<'a> PathWalker<'a> {
         to: Option<&TraceEndpointNetns>,
         expected: Option<Blockage>,
     ) -> Result<Option<Blockage>> {
-        let (from, outer, inner) = (self.from, port.outer, port.inner);
+        let from = self.from;
+        let outer = port.outer;
+        let inner = port.inner;
         let connect = || {
             from.netns
                 .run_inside(|| reachability::probe_tcp_port(outer))
@@ -214,7 +220,8 @@ impl<'a> PathWalker<'a> {
             return Ok(expected.map(|stop| stop.with_proof(proof)));
         };
         let gateway = self.router.as_ref().unwrap_or(&self.wiring.host);
-        let (name, number) = (&to.name, inner.port());
+        let name = &to.name;
+        let number = inner.port();
         let why = match gateway
             .netns
             .run_inside(|| reachability::probe_tcp_port(inner))?

@@ -43,7 +43,8 @@ impl TraceEndpointNetns {
         let held = self.find_address(ip)?;
         let port = wiring.find_bridge_port(self.link_by_address(ip)?)?.ok()?;
         let mut own = wiring.host.inside.addresses_on_link(port.bridge.index);
-        let (bridge, free) = (&port.bridge.name, free_address_placeholder(&held.ip));
+        let bridge = &port.bridge.name;
+        let free = free_address_placeholder(&held.ip);
         let is_missing = !own.any(|own| own.ip.contains(ip));
         is_missing.then(|| format!("netpipe bridge add {bridge} --address {free}"))
     }
@@ -110,7 +111,9 @@ impl TraceEndpointNetns {
         theirs: &InterfaceAddress,
         wiring: &HostTopology<'_>,
     ) -> Blockage {
-        let (own, far, name) = (ours.ip, theirs.ip, &self.name);
+        let own = ours.ip;
+        let far = theirs.ip;
+        let name = &self.name;
         let why = format!("{own} and {far} are in different subnets, and no route connects them");
         let subnet = format!("{}/{}", far.network(), far.prefix());
         let route = self.missing_route_hint(&subnet, ours, wiring);

@@ -23,7 +23,8 @@ use netpipe_tenants::{mesh, services};
 impl Tracer<'_> {
     /// The traces to a service's name or address; none if the destination is no service of the source's tenants.
     pub(super) fn trace_service(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
-        let (wiring, from) = (self.wiring, self.from);
+        let wiring = self.wiring;
+        let from = self.from;
         if wiring.services.all.is_empty() {
             return Ok(Vec::new());
         }
@@ -102,7 +103,9 @@ pub(super) fn trace_published_service_port(
     from: &TraceEndpointNetns,
     outer: SocketAddr,
 ) -> Result<Vec<TraceResult>> {
-    let (here, ip, port) = (wiring.ctx.host.as_str(), outer.ip(), outer.port());
+    let here = wiring.ctx.host.as_str();
+    let ip = outer.ip();
+    let port = outer.port();
     if wiring.services.all.is_empty() {
         return Ok(Vec::new());
     }
@@ -197,7 +200,8 @@ pub(super) fn add_other_tenant_hint(
     let TraceEndpointArg::Target(target) = to else {
         return error;
     };
-    let (name, mut services) = (target.to_string(), wiring.services.all.iter());
+    let name = target.to_string();
+    let mut services = wiring.services.all.iter();
     let is_in = |one: &ServiceView| {
         wiring
             .attachments_of(from)
@@ -304,7 +308,8 @@ impl TracedFrontend<'_> {
             .into_iter();
         let found =
             all.find(|one| one.protocol == PortProtocol::Tcp && one.port == port && !one.is_open)?;
-        let (name, holder) = (&self.service.name, found.holder);
+        let name = &self.service.name;
+        let holder = found.holder;
         let why =
             format!("port {port} does not lead to service `{name}` here: it is taken by {holder}");
         Some(
@@ -362,7 +367,8 @@ impl TracedFrontend<'_> {
         let inner = healthy
             .iter()
             .find_map(|one| backend_dnat_address(one, outer));
-        let (name, port) = (&self.service.name, inner.unwrap_or(outer).port());
+        let name = &self.service.name;
+        let port = inner.unwrap_or(outer).port();
         let why = format!("service `{name}` has healthy backends, but {outer} does not answer");
         let hint = format!(
             "try each backend from a container of the tenant: netpipe trace CONTAINER {name}:{port}"
@@ -392,7 +398,8 @@ impl TracedFrontend<'_> {
         published: Option<(&str, u16)>,
         stop: Option<Blockage>,
     ) -> TraceResult {
-        let (from, found) = (self.from, self.to_destination());
+        let from = self.from;
+        let found = self.to_destination();
         let mut walk = PathWalker::new(self.wiring, from, &found, true);
         let leaving = from.look_up_route(self.address, None, self.wiring).ok();
         let source = leaving.as_ref().and_then(|it| it.source);

@@ -23,7 +23,9 @@ impl PathWalker<'_> {
         &mut self,
         outbound: &ResolvedExit,
     ) -> Result<Option<Blockage>> {
-        let (ip, wiring, here) = (self.address, self.wiring, self.ctx.host.as_str());
+        let ip = self.address;
+        let wiring = self.wiring;
+        let here = self.ctx.host.as_str();
         let fault = ExitFault::detect(outbound)
             .map(|it| Blockage::new(here, it.what, it.hint).without_drift_repair_hint());
         let Ok(way) = &outbound.way else {
@@ -37,7 +39,8 @@ impl PathWalker<'_> {
                 Err(stop) => return Ok(Some(stop.without_drift_repair_hint())),
             },
         };
-        let (uplink, tenant) = (outbound.uplink_name(), &outbound.tenant);
+        let uplink = outbound.uplink_name();
+        let tenant = &outbound.tenant;
         let detail = format!(
             "routed from {uplink} to {link}, NAT to {}, the exit of {tenant}",
             way.source

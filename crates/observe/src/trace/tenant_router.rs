@@ -46,7 +46,8 @@ impl<'a> PathWalker<'a> {
     ) -> Option<TenantAttachment<'a>> {
         let own =
             self.to_tenant_attachment(self.wiring.attachment_of_link(self.from, &leaving.link)?)?;
-        let (spec, next) = (&own.network.spec, leaving.gateway.unwrap_or(self.address));
+        let spec = &own.network.spec;
+        let next = leaving.gateway.unwrap_or(self.address);
         (spec.is_routed() || spec.gateways.contains(&next)).then_some(own)
     }
 
@@ -75,7 +76,8 @@ impl<'a> PathWalker<'a> {
         if let Some(stop) = self.walk_into_router(leaving, own)? {
             return Ok(Some(stop));
         }
-        let (wiring, ip) = (self.wiring, self.address);
+        let wiring = self.wiring;
+        let ip = self.address;
         let Some(network) = wiring.served.find_by_address(own.tenant, ip) else {
             return self.walk_to_external_address(own);
         };
@@ -166,7 +168,8 @@ impl<'a> PathWalker<'a> {
     pub(super) fn silent_remote_target_blockage(&self) -> Option<Blockage> {
         self.ctx.fabric_overlay()?;
         let far = &self.far.filter(|far| far.tenant.is_some())?.owner;
-        let (host, target) = (&far.host, &far.target);
+        let host = &far.host;
+        let target = &far.target;
         let why = format!("the tunnel works, but `{target}` does not answer: it may have stopped");
         Some(
             Blockage::new(host, why, format!("on {host}: netpipe check {target}"))
@@ -180,7 +183,9 @@ impl<'a> PathWalker<'a> {
         own: TenantAttachment<'a>,
         network: &'a TenantOrNatNetwork,
     ) -> OkOrBlockage {
-        let (ip, wiring, name) = (self.address, self.wiring, &network.name);
+        let ip = self.address;
+        let wiring = self.wiring;
+        let name = &network.name;
         let detail = if own.network.name == *name {
             format!("routed within {name}")
         } else {
@@ -244,7 +249,8 @@ impl<'a> PathWalker<'a> {
         &mut self,
         own: TenantAttachment<'_>,
     ) -> OkOrBlockage<(IfName, IpAddr)> {
-        let (network, ip) = (own.network, self.address);
+        let network = own.network;
+        let ip = self.address;
         let (Some(uplink), Some(number)) = (network.uplink_name(), network.router) else {
             let why = format!(
                 "network `{}` is internal: it has no outbound access",
@@ -282,7 +288,9 @@ impl<'a> PathWalker<'a> {
 
     /// Follows the path to an address that is not the tenant's.
     fn walk_to_external_address(&mut self, own: TenantAttachment<'a>) -> Result<Option<Blockage>> {
-        let (ip, wiring, here) = (self.address, self.wiring, self.ctx.host.as_str());
+        let ip = self.address;
+        let wiring = self.wiring;
+        let here = self.ctx.host.as_str();
         let is_link_local = match ip {
             IpAddr::V4(v4) => v4.is_link_local(),
             IpAddr::V6(v6) => v6.is_unicast_link_local(),

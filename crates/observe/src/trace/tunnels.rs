@@ -24,7 +24,8 @@ impl PathWalker<'_> {
         &mut self,
         near: &TracedBridgePort,
     ) -> Result<Option<Blockage>> {
-        let (ctx, seen) = (self.ctx, self.wiring.tunnels());
+        let ctx = self.ctx;
+        let seen = self.wiring.tunnels();
         let vlan = near.segment.pvid().map_or(DEFAULT_VLAN, VlanId::get);
         let mut all = seen.local_tunnels_per_remote(ctx);
         let bridge = near.bridge.name.parse::<IfName>().ok();
@@ -101,10 +102,8 @@ impl PathWalker<'_> {
 
     /// The tunnel of the destination's bridge, preferably one with its VLAN.
     fn destination_tunnel_end(&self) -> Option<&TunnelEnd> {
-        let (there, all) = (
-            attachment_host_bridge_vlan(self.far?),
-            self.wiring.tunnels().site.ends.iter(),
-        );
+        let there = attachment_host_bridge_vlan(self.far?);
+        let all = self.wiring.tunnels().site.ends.iter();
         let all = all
             .filter(|it| [there, (there.0, None, there.2)].contains(&it.host_bridge_vlan(there.2)));
         all.max_by_key(|it| (it.record.bridge.is_some(), it.carries_vlan(there.2)))
@@ -159,7 +158,8 @@ impl PathWalker<'_> {
     /// Detects a destination on another host that is in another network than the source, with the same subnet.
     pub(super) fn check_separate_networks(&self, name: &str) -> Option<Blockage> {
         let far = self.far.filter(|it| !self.is_any && it.tenant.is_none())?;
-        let (ip, from) = (self.address, &self.from.name);
+        let ip = self.address;
+        let from = &self.from.name;
         let leaving = self.from.look_up_route(ip, None, self.wiring).ok();
         let leaving = leaving.filter(|it| it.gateway.is_none())?;
         let own = self.wiring.attachment_of_link(self.from, &leaving.link)?;
@@ -175,10 +175,8 @@ impl PathWalker<'_> {
             && !attachments_likely_share_network(own, far)
             && !reached.contains(&attachment_host_bridge_vlan(far))
             && site.attachments.contains(far);
-        let (own, far) = (
-            format_network_bridge_and_vlan(own),
-            format_network_bridge_and_vlan(far),
-        );
+        let own = format_network_bridge_and_vlan(own);
+        let far = format_network_bridge_and_vlan(far);
         let why = format!("`{from}` and `{name}` are in separate networks: {own}, and {far}");
         let hint = "nothing is broken; if they are meant to meet, attach both to one more network";
         is_apart.then(|| Blockage::new(from, why, hint).without_drift_repair_hint())
@@ -186,10 +184,8 @@ impl PathWalker<'_> {
 
     /// What this host's firewall does to a tunnel's own packets.
     fn check_underlay_firewall(&self, way: &TunnelProber<'_>) -> Result<Option<Blockage>> {
-        let (mut survey, mut encap) = (
-            FirewallBlockerCollector::new(self.ctx)?,
-            way.ours.record.encap.clone(),
-        );
+        let mut survey = FirewallBlockerCollector::new(self.ctx)?;
+        let mut encap = way.ours.record.encap.clone();
         encap.remote = Some(way.remote);
         survey.check_tunnel(way.ours.record.name.as_str(), &encap, &[])?;
         Ok(survey.found.into_iter().next().map(|found| {
@@ -212,9 +208,11 @@ impl PathWalker<'_> {
         near: &TracedBridgePort,
         likely: Option<&TunnelProber<'_>>,
     ) -> Option<Blockage> {
-        let (name, vlan) = (&near.bridge.name, near.segment.pvid());
+        let name = &near.bridge.name;
+        let vlan = near.segment.pvid();
         let live = LiveBridge::read(self.ctx, name)?;
-        let (from, end) = (&self.from.name, &near.end.name);
+        let from = &self.from.name;
+        let end = &near.end.name;
         let likely_port = likely.and_then(|it| Some(it.port?.1));
         let Some(uplink) = likely_port.or_else(|| live.uplinks().next()) else {
             return self.explain_no_uplink(&name.parse().ok()?);

@@ -98,7 +98,8 @@ impl TunnelTopology {
             ((_, a, _), (_, b, _)) if a != b => ("key", format_or_none(a), format_or_none(b)),
             ((.., a), (.., b)) => ("UDP port", format_or_none(a), format_or_none(b)),
         };
-        let (name, far) = (&ours.record.name, theirs.label());
+        let name = &ours.record.name;
+        let far = theirs.label();
         let what = format!("tunnel `{name}` has {setting} {own}, and {far} has {other}");
         // An end that works with other hosts stays. Otherwise both hosts must advise the same change.
         let works = |end: &TunnelEnd| self.ends.iter().any(|it| end.pairs_with(it));
@@ -123,15 +124,12 @@ impl TunnelTopology {
         theirs: &TunnelEnd,
         vlan: u16,
     ) -> Option<TunnelFault> {
-        let (here, there) = (
-            ours.host_bridge_vlan(vlan),
-            ours.arrival_vlan_at(theirs, vlan)?,
-        );
-        let (own, other) = (
-            self.attachments_in_vlan(here),
-            self.attachments_in_vlan(there),
-        );
-        let (one, two) = (*own.first()?, *other.first()?);
+        let here = ours.host_bridge_vlan(vlan);
+        let there = ours.arrival_vlan_at(theirs, vlan)?;
+        let own = self.attachments_in_vlan(here);
+        let other = self.attachments_in_vlan(there);
+        let one = *own.first()?;
+        let two = *other.first()?;
         if own
             .iter()
             .any(|a| other.iter().any(|b| attachments_likely_share_network(a, b)))
@@ -151,11 +149,10 @@ impl TunnelTopology {
             attachment_non_default_network_name(one).zip(attachment_non_default_network_name(two));
         let differs = names.is_some_and(|(own, other)| own != other);
         let is_certain = is_certain.max().or(differs.then_some(false))?;
-        let (name, far) = (&ours.record.name, theirs.label());
-        let (one, two) = (
-            format_network_bridge_and_vlan(one),
-            format_network_bridge_and_vlan(two),
-        );
+        let name = &ours.record.name;
+        let far = theirs.label();
+        let one = format_network_bridge_and_vlan(one);
+        let two = format_network_bridge_and_vlan(two);
         let what =
             format!("tunnel `{name}` joins {one} with {two}, because its other end is {far}");
         let hint = "give each network its own key or VNI, the same on all hosts; compare `netpipe tunnel list` on both";
@@ -173,7 +170,8 @@ impl TunnelTopology {
         theirs: &TunnelEnd,
         vlan: u16,
     ) -> Option<TunnelFault> {
-        let (here, there) = (ours.host_bridge_vlan(vlan), theirs.host_bridge_vlan(vlan));
+        let here = ours.host_bridge_vlan(vlan);
+        let there = theirs.host_bridge_vlan(vlan);
         let has = |end: &TunnelEnd| end.vlan_ids().any(|id| id == vlan);
         let is_used = |place| !self.attachments_in_vlan(place).is_empty();
         let is_needed = is_used(here) && is_used(there);
@@ -187,13 +185,16 @@ impl TunnelTopology {
         {
             return None;
         }
-        let (name, far) = (&ours.record.name, theirs.label());
+        let name = &ours.record.name;
+        let far = theirs.label();
         let [own, other] = [ours, theirs].map(|end| format_or_none(end.vlans.as_ref()));
         let what = format!(
             "VLAN {vlan} does not cross tunnel `{name}`: its VLANs are {own}, and those of {far} are {other}"
         );
-        let (id, lacking) = (VlanId::new(vlan)?, if has(ours) { theirs } else { ours });
-        let (host, port) = (&lacking.record.host, &lacking.record.name);
+        let id = VlanId::new(vlan)?;
+        let lacking = if has(ours) { theirs } else { ours };
+        let host = &lacking.record.host;
+        let port = &lacking.record.name;
         // Tagging a VLAN at one end would cut off the peers that expect it untagged.
         let mut both = ours.vlans.iter().chain(&theirs.vlans);
         let hint = match (
@@ -239,10 +240,13 @@ impl TunnelTopology {
 
     /// Detects ends with different MTUs. A link accepts four bytes more, the size of a tag.
     pub fn check_mtu_mismatch(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
-        let (own, other) = (ours.record.mtu, theirs.record.mtu);
-        let (wide, mtu) = (if own > other { ours } else { theirs }, own.min(other));
+        let own = ours.record.mtu;
+        let other = theirs.record.mtu;
+        let wide = if own > other { ours } else { theirs };
+        let mtu = own.min(other);
         let fits = self.max_container_mtu(wide).is_none_or(|it| it <= mtu + 4);
-        let (name, far) = (&ours.record.name, theirs.label());
+        let name = &ours.record.name;
+        let far = theirs.label();
         let what = format!("tunnel `{name}` has the MTU {own}, and {far} has {other}");
         let fault =
             TunnelFault::new(what, mtu_change_hint(&wide.record, mtu)).warning_only_if(fits);
@@ -282,16 +286,16 @@ pub fn missing_remote_end_fault(
     host: &str,
     bridge: Option<&IfName>,
 ) -> TunnelFault {
-    let (name, command) = (
-        &ours.record.name,
-        format_add_remote_end_command(ours, bridge),
-    );
+    let name = &ours.record.name;
+    let command = format_add_remote_end_command(ours, bridge);
     let what = format!("the store has no other end of tunnel `{name}` on host `{host}`");
     TunnelFault::new(what, format!("on `{host}`: {command}"))
 }
 
 pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
-    let (record, label, peer) = (&from.record, from.label(), &to.record.host);
+    let record = &from.record;
+    let label = from.label();
+    let peer = &to.record.host;
     let address = to
         .local_address()
         .map_or("ADDRESS".into(), |ip| ip.to_string());
@@ -339,7 +343,8 @@ fn readd_tunnel_with_option_hint(
 
 /// A tunnel of Open vSwitch has no MTU of its own.
 pub fn mtu_change_hint(record: &TunnelRecord, mtu: u32) -> String {
-    let (host, option) = (&record.host, format!("--mtu {mtu}"));
+    let host = &record.host;
+    let option = format!("--mtu {mtu}");
     if record.ovs {
         format!("on `{host}`: repeat each `attach` command with {option} --exact")
     } else {

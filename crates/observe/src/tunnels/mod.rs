@@ -28,7 +28,8 @@ pub struct TunnelAndBridgeSnapshot {
 
 impl TunnelAndBridgeSnapshot {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let (mut seen, mut netlink) = (Self::default(), ctx.open_host_netlink()?);
+        let mut seen = Self::default();
+        let mut netlink = ctx.open_host_netlink()?;
         let mut own = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
         own.retain(|it| !it.is_unfinished());
         // A bridge and peers may have been added by hand.
@@ -82,7 +83,8 @@ impl TunnelAndBridgeSnapshot {
     }
 
     pub fn local_tunnels_per_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelProber<'a>> {
-        let (site, mut all) = (&self.site, Vec::new());
+        let site = &self.site;
+        let mut all = Vec::new();
         for ours in site.ends.iter().filter(|it| it.record.host == ctx.host) {
             for link in ours.record.per_link_records() {
                 all.extend(link.remotes().map(|remote| TunnelProber {
@@ -120,7 +122,8 @@ pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<Tunnel
     let mut ports = bridge
         .uplinks()
         .filter(|it| it.carries_vlan(VlanId::new(vlan)));
-    let (name, port) = (&bridge.link.name, &ports.clone().next()?.name);
+    let name = &bridge.link.name;
+    let port = &ports.clone().next()?.name;
     let what = format!(
         "the spanning tree (STP) of `{name}` blocks `{port}`, the only tunnel or uplink of VLAN {vlan}"
     );

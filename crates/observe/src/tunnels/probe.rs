@@ -101,12 +101,14 @@ impl TunnelProber<'_> {
 
     /// Detects a tunnel that carries nothing.
     pub fn probe_delivery(&self) -> Option<TunnelFault> {
-        let (record, remote) = (&self.ours.record, self.remote);
+        let record = &self.ours.record;
+        let remote = self.remote;
         let answers = (!remote.is_multicast()).then(|| self.probe_for_any_reply(None))?;
         if answers == Some(true) {
             return None;
         }
-        let (name, carrier) = (&record.name, describe_outer_protocol(&record.encap));
+        let name = &record.name;
+        let carrier = describe_outer_protocol(&record.encap);
         // Beside Open vSwitch's userspace datapath, the kernel may refuse the packets that the switch takes.
         let bridge = self.port.map(|it| &it.0.link);
         let is_userspace = bridge.is_some_and(|it| it.kind.as_deref() == Some("tun"));
@@ -157,7 +159,9 @@ impl TunnelProber<'_> {
 
     /// Detects a path that is too narrow for the tunnel's largest packets.
     pub fn probe_mtu(&self) -> Option<TunnelFault> {
-        let (ours, record, remote) = (self.ours, &self.ours.record, self.remote);
+        let ours = self.ours;
+        let record = &self.ours.record;
+        let remote = self.remote;
         let mtu = if record.ovs {
             self.site.max_container_mtu(ours)?
         } else {
@@ -172,7 +176,8 @@ impl TunnelProber<'_> {
         let overhead = MIN_IPV4_PACKET_BYTES
             - record.encap.mtu_over_underlay(MIN_IPV4_PACKET_BYTES)
             + 4 * u32::from(has_tags);
-        let (name, needed) = (&record.name, mtu + overhead);
+        let name = &record.name;
+        let needed = mtu + overhead;
         let passes = |size| reachability::measure_unfragmented_rtt(remote, size).is_some();
         if record.fragments
             || remote.is_multicast()

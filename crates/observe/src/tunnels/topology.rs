@@ -163,7 +163,8 @@ impl TunnelTopology {
         &'a self,
         start: HostBridgeVlan<'a>,
     ) -> BTreeSet<HostBridgeVlan<'a>> {
-        let (mut seen, mut left) = (BTreeSet::new(), vec![(start, None::<&TunnelRecord>)]);
+        let mut seen = BTreeSet::new();
+        let mut left = vec![(start, None::<&TunnelRecord>)];
         while let Some((place, came)) = left.pop() {
             // A bridge sends nothing back by the same port, or from one isolated port to another.
             let is_barred = |it: &TunnelRecord| {

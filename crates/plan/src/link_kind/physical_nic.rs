@@ -32,7 +32,8 @@ pub fn move_into_target_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
         before: nic.home.alias.clone(),
     }];
     let name = &record.owner.ifname;
-    let (mtu, mac) = (nic.home.mtu, nic.home.mac);
+    let mtu = nic.home.mtu;
+    let mac = nic.home.mac;
     steps.push(Step::Phys(Box::new(PhysicalNicStep::MoveIn(nic))));
     if mac != record.mac {
         steps.push(Step::SetMac {

@@ -76,7 +76,8 @@ impl NetnsConfigObject {
     }
 
     pub fn new_global_sysctl(key: &str, value: &'static str) -> Self {
-        let (link, key) = (None, format!("net/{key}"));
+        let link = None;
+        let key = format!("net/{key}");
         Self::Setting { link, key, value }
     }
 
@@ -87,7 +88,8 @@ impl NetnsConfigObject {
         name: &str,
         value: &'static str,
     ) -> Self {
-        let (key, link) = (format!("net/{directory}/{link}/{name}"), Some(link.clone()));
+        let key = format!("net/{directory}/{link}/{name}");
+        let link = Some(link.clone());
         Self::Setting { link, key, value }
     }
 

@@ -54,6 +54,7 @@ pub fn build_route_object(
     link: Option<&IfName>,
     via: Option<IpAddr>,
 ) -> NetnsConfigObject {
-    let (link, mtu) = (link.cloned(), None);
+    let link = link.cloned();
+    let mtu = None;
     NetnsConfigObject::Route(StaticRoute { via, to, link, mtu })
 }

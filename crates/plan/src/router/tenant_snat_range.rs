@@ -70,10 +70,8 @@ impl TenantSnatRange {
     /// The host's route to a tenant's private address.
     pub fn host_route_to_tenant(self, number: u16) -> Option<NetnsConfigObject> {
         let [_, router] = names::uplink_address_pair(number, false);
-        let (to, link) = (
-            self.tenant_address(number, false),
-            names::host_uplink_ifname(number),
-        );
+        let to = self.tenant_address(number, false);
+        let link = names::host_uplink_ifname(number);
         self.0
             .map(|_| port::build_route_object(to.into(), Some(&link), Some(router.ip())))
     }

@@ -132,7 +132,8 @@ fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String
         seconds => seconds.to_string(),
     };
     let verb = if *kept { "replace" } else { "add" };
-    let (valid, preferred) = (time(address.valid), time(address.preferred));
+    let valid = time(address.valid);
+    let preferred = time(address.preferred);
     let flags = ip_address_add_flags(*ip);
     format!(
         "{enter} ip address {verb} {ip} {flags} dev {dev} valid_lft {valid} \

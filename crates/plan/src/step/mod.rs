@@ -268,7 +268,8 @@ impl Step {
 
     /// Turns a switch on.
     pub fn new_enable_bridge_flag(name: &IfName, flag: BridgeOrPortFlag) -> Self {
-        let (name, on) = (name.clone(), true);
+        let name = name.clone();
+        let on = true;
         Self::SetFlag { name, flag, on }
     }
 

@@ -191,7 +191,8 @@ fn format_netns_config_command(item: &NetnsConfigObject, adds: bool) -> String {
             ip_family_flag(route.to)
         ),
         NetnsConfigObject::MarkedRoute(mark, route) => {
-            let (ip, change) = (ip_family_flag(route.to), if adds { "add" } else { "del" });
+            let ip = ip_family_flag(route.to);
+            let change = if adds { "add" } else { "del" };
             format!(
                 "ip {ip}route {verb} {route} table {mark} proto static # and: ip {ip}rule {change} fwmark {mark} table {mark}"
             )

@@ -63,7 +63,8 @@ impl Step {
                 format!("{}sysctl -w '{setting}'", nsenter_prefix(*side, enter))
             }
             Self::AddAddress { side, dev, ip } => {
-                let (prefix, flags) = (nsenter_prefix(*side, enter), ip_address_add_flags(*ip));
+                let prefix = nsenter_prefix(*side, enter);
+                let flags = ip_address_add_flags(*ip);
                 format!("{prefix}ip address add {ip} {flags} dev {dev}")
             }
             Self::DelAddress { side, dev, ip } => {

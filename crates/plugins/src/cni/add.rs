@@ -61,7 +61,8 @@ struct AddOperation<'a> {
 
 impl AddOperation<'_> {
     fn run(&mut self) -> Result<Value, CniError> {
-        let (ctx, config) = (self.ctx, self.config);
+        let ctx = self.ctx;
+        let config = self.config;
         let before = CniResult::parse_prev_result(config)?;
         for key in &self.network.keys.idle {
             ctx.warn(format!("`{key}` has no effect: it is for a bridge"));
@@ -92,7 +93,9 @@ impl AddOperation<'_> {
 
     /// Returns the record, and what came with its addresses.
     fn connect(&mut self) -> Result<(AttachmentRecord, CniResult), CniError> {
-        let (ctx, config, target) = (self.ctx, self.config, self.call.container_target()?);
+        let ctx = self.ctx;
+        let config = self.config;
+        let target = self.call.container_target()?;
         let (labels, role) =
             labels::read_container_labels(self.call, config, &|text| ctx.warn_once(text.into()))?;
         let mut args = self.network.build_attach_args(ctx, labels.lists?)?;
@@ -195,7 +198,8 @@ impl AddOperation<'_> {
         args: &AttachLinkArgs,
         given: &mut CniResult,
     ) -> Result<(NetworkName, NetworkSpec, Option<FileLock>), CniError> {
-        let (ctx, keys) = (self.ctx, &self.network.keys);
+        let ctx = self.ctx;
+        let keys = &self.network.keys;
         let is_bare = args.addresses.iter().all(|it| *it == AddressSpec::None);
         if is_bare && args.options.port_security {
             let why = "port security passes only known addresses, and this network assigns none";
@@ -241,7 +245,8 @@ impl AddOperation<'_> {
             managed_network::check_link_supports_nat(&link, &network, delegate.is_dhcp())?;
         }
         // After a refusal, DEL would free the addresses of the interface that is there.
-        let (target, ifname) = (self.call.container_target()?, self.call.parse_ifname()?);
+        let target = self.call.container_target()?;
+        let ifname = self.call.parse_ifname()?;
         if inside.link(&ifname).is_some() {
             return Err(Error::conflict(format!("`{target}` has `{ifname}` already")).into());
         }

@@ -48,7 +48,8 @@ impl IpamRange {
     }
 
     fn validate(&self) -> Result<()> {
-        let (subnet, range) = (self.subnet, self.address_range());
+        let subnet = self.subnet;
+        let range = self.address_range();
         let is_inside = subnet.contains(range.first) && subnet.contains(range.last);
         if !is_inside || range.first > range.last {
             let why = format!("`rangeStart` to `rangeEnd`, {range}, is no part of {subnet}");

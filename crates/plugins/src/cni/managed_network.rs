@@ -85,7 +85,8 @@ pub(super) fn lock_and_fill_port_and_alias_options(
             &call.container,
             &ctx.interrupt,
         )?);
-        let (target, ifname) = (call.container_target()?, call.parse_ifname()?);
+        let target = call.container_target()?;
+        let ifname = call.parse_ifname()?;
         let ports = publish::select_ports_for_network(
             ctx,
             &target,

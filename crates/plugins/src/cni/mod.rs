@@ -156,7 +156,8 @@ impl CniPlugin<'_> {
     }
 
     fn disconnect(&self) -> Result<(), CniError> {
-        let (target, ifname) = (self.call.container_target()?, self.call.parse_ifname()?);
+        let target = self.call.container_target()?;
+        let ifname = self.call.parse_ifname()?;
         // The runtime may leave out the namespace; the record has it.
         let sandbox = if self.call.netns.is_empty() {
             engine_network::find_recorded_container_netns(
@@ -182,7 +183,8 @@ impl CniPlugin<'_> {
 
     fn handle_check(&self) -> Result<(), CniError> {
         let ctx = self.build_context(StoreAccessMode::Report, Some(self.call.netns_target()?))?;
-        let (target, ifname) = (self.call.container_target()?, self.call.parse_ifname()?);
+        let target = self.call.container_target()?;
+        let ifname = self.call.parse_ifname()?;
         let listed = CniResult::parse_prev_result(self.config)?
             .map(|all| all.addresses_and_routes_of(ifname.as_str()));
         ctx.run_final_operation(self.warn, |ctx| {

@@ -83,7 +83,8 @@ impl<'a> CniNetworkOptions<'a> {
         call: &'a CniEnvParameters,
         config: &'a CniConfig,
     ) -> Result<Self, CniError> {
-        let (mut all, mut ipam) = (config.top_level_options(), config.ipam_options());
+        let mut all = config.top_level_options();
+        let mut ipam = config.ipam_options();
         let mut ranges = HostLocalConfig::default();
         if config.uses_same_plugin_for_ipam() {
             // Without `routes`, this is netpipe's option too, which makes the default route.
@@ -181,7 +182,8 @@ impl<'a> CniNetworkOptions<'a> {
                 options.sysctls.push(Sysctl::new(key, "1"));
             }
         }
-        let (link, addresses) = (self.resolve_link(ctx)?, Vec::new());
+        let link = self.resolve_link(ctx)?;
+        let addresses = Vec::new();
         Ok(AttachLinkArgs {
             link,
             addresses,

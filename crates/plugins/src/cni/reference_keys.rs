@@ -137,10 +137,8 @@ impl ReferencePluginOptions {
         let has = |keys: &[&str]| keys.iter().any(|key| all.contains_key(*key));
         // `ptp` has the keys of NAT too, and a bridge would leave its containers without their gateway.
         let tells = |key: &&str| !key.starts_with("ipMasq") && all.contains_key(*key);
-        let (was_nic, was_bridge) = (
-            has(&NIC_PLUGIN_KEYS),
-            BRIDGE_PLUGIN_KEYS.iter().any(tells) || has(&["vlan"]),
-        );
+        let was_nic = has(&NIC_PLUGIN_KEYS);
+        let was_bridge = BRIDGE_PLUGIN_KEYS.iter().any(tells) || has(&["vlan"]);
         let has_network = has(&["network"]);
         let mode = all.get("mode").and_then(Value::as_str);
         let mode = mode.and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());

@@ -91,7 +91,8 @@ impl CniResult {
     /// The result for an attachment in the namespace of that path. A Linux bridge comes first, with its
     /// MAC: the plugin `firewall` takes the first interface for the bridge.
     pub fn from_attachment(record: &AttachmentRecord, netns: &str, bridge: Option<Mac>) -> Self {
-        let (ifname, mac) = (&record.owner.ifname, record.mac);
+        let ifname = &record.owner.ifname;
+        let mac = record.mac;
         let bridge = bridge.map(|mac| (&record.link, mac));
         let on_host = bridge.into_iter().chain(record.host_end().ok());
         let on_host = on_host.map(|(name, mac)| json!({ "name": name, "mac": mac }));

@@ -118,7 +118,8 @@ pub fn merge_ipam_routes_into_options(
     options: &mut AttachLinkOptions,
 ) -> Result<Vec<RouteSpec>, CniError> {
     let mut taken = list_used_route_keys(given, inside, options);
-    let (mut seen, mut defaults) = (Vec::new(), Vec::new());
+    let mut seen = Vec::new();
+    let mut defaults = Vec::new();
     for route in &given.routes {
         let mut spec = cni_route_to_spec(route, given.gateway_for_family(route.dst.is_ipv4()))?;
         if seen.contains(&spec) {

@@ -86,10 +86,8 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         names,
         ..ContainerDnsNamesAndServers::default()
     };
-    let (has_lists, name) = (
-        !lists.is_empty(),
-        escape_and_truncate(&found.container.name),
-    );
+    let has_lists = !lists.is_empty();
+    let name = escape_and_truncate(&found.container.name);
     let known = (Some(Box::new(dns)), found.container.compose_identity());
     match access::set_access_lists_and_names(ctx, record, lists, |after| {
         (after.dns, after.compose) = known;

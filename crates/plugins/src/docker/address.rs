@@ -176,10 +176,8 @@ fn allocate_container_address(
                 );
             }
             (None, Some(ip)) => {
-                let (note, link) = (
-                    starting.to_note(&ctx.host),
-                    find_bridge_of_network_containing_ip(ctx, &spec, ip)?,
-                );
+                let note = starting.to_note(&ctx.host);
+                let link = find_bridge_of_network_containing_ip(ctx, &spec, ip)?;
                 container_addresses::ContainerAddressRequest::new_on_link(
                     ctx,
                     &pool.network,
@@ -208,11 +206,10 @@ fn probe_retained_ip_and_free_if_taken(
     if spec.is_routed() {
         return Ok(true);
     }
-    let (network, ip) = (before.network.clone(), before.ip);
-    let (note, link) = (
-        holder.to_note(&ctx.host),
-        find_bridge_of_network_containing_ip(ctx, spec, ip)?,
-    );
+    let network = before.network.clone();
+    let ip = before.ip;
+    let note = holder.to_note(&ctx.host);
+    let link = find_bridge_of_network_containing_ip(ctx, spec, ip)?;
     let request = container_addresses::ContainerAddressRequest::new_on_link(
         ctx,
         &network,
@@ -316,7 +313,8 @@ fn find_ip_retained_for_container<'h>(
     starting: &DockerContainerReservation,
     asker: &RequestingContainer<'_>,
 ) -> Option<(&'h ContainerIpReservation, DockerContainerReservation)> {
-    let (wanted, named) = (asker.ip, asker.name);
+    let wanted = asker.ip;
+    let named = asker.name;
     let is_again = |holder: &DockerContainerReservation| {
         named.is_some() && !holder.id.is_empty() && holder.id == starting.id
     };
@@ -346,7 +344,9 @@ fn take_ip_of_remote_stopped_container(
     asked: Option<IpAddr>,
     starting: &DockerContainerReservation,
 ) -> Result<Option<IpAddr>> {
-    let (registry, network, after) = (ctx.registry()?, &pool.network, starting.to_note(&ctx.host));
+    let registry = ctx.registry()?;
+    let network = &pool.network;
+    let after = starting.to_note(&ctx.host);
     for (ip, before) in registry.remote_stopped_container_ips(network, asked, &starting.name)? {
         if pool.subnet.contains(ip)
             && registry.replace_reservation_note(network, ip, &before, &after)?
@@ -380,7 +380,8 @@ fn reserve_free_or_stopped_container_ip(
     let note = starting.to_note(&ctx.host);
     spec.subnets = vec![pool.subnet];
     if let Some(range) = pool.range {
-        let (first, last) = (range.network(), range.broadcast());
+        let first = range.network();
+        let last = range.broadcast();
         spec.ranges = vec![AddressRange { first, last }];
     }
     let mut used = Vec::new();
@@ -529,7 +530,8 @@ impl DockerDriver {
                 address_owner::record_container_as_owner(ctx, &network, ip, found)?;
             }
             // Remove only one entry, since the address may have been allocated again meanwhile.
-            let (mut left, done) = (lock_ignoring_poison(&self.allocated), (network, ip));
+            let mut left = lock_ignoring_poison(&self.allocated);
+            let done = (network, ip);
             if let Some(at) = left.iter().position(|entry| *entry == done) {
                 left.remove(at);
             }
@@ -558,14 +560,17 @@ mod tests {
             ("/web/4f", "/web/4f", true),
             ("/web/4f", "/web/9a", false),
         ] {
-            let (network, holder, new) = ("lan".parse().unwrap(), parse(before), parse(starting));
+            let network = "lan".parse().unwrap();
+            let holder = parse(before);
+            let new = parse(starting);
             let held = [ContainerIpReservation {
                 network,
                 ip,
                 holder,
             }];
             let name = Some(new.name.as_str()).filter(|name| !name.is_empty());
-            let (ip, mac) = (new.fixed.then_some(ip), None);
+            let ip = new.fixed.then_some(ip);
+            let mac = None;
             let found =
                 find_ip_retained_for_container(&held, &new, &RequestingContainer { ip, name, mac });
             assert_eq!(found.is_some(), is_returned, "{before} {starting}");

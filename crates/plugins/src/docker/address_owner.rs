@@ -31,7 +31,8 @@ impl ContainerIpReservation {
         ctx: &Context,
         to: &DockerContainerReservation,
     ) -> Result<bool> {
-        let (before, after) = (self.holder.to_note(&ctx.host), to.to_note(&ctx.host));
+        let before = self.holder.to_note(&ctx.host);
+        let after = to.to_note(&ctx.host);
         let registry = ctx.registry()?;
         registry.replace_reservation_note(&self.network, self.ip, &before, &after)
     }
@@ -47,7 +48,8 @@ impl ContainerIpReservation {
     }
 
     pub(super) fn free(&self, ctx: &Context) -> Result<()> {
-        let (registry, note) = (ctx.registry()?, self.holder.to_note(&ctx.host));
+        let registry = ctx.registry()?;
+        let note = self.holder.to_note(&ctx.host);
         registry
             .free_reservation_with_note(&self.network, self.ip, &note)
             .map(drop)
@@ -72,10 +74,8 @@ fn list_reservations_in_networks(
         let mut held = Vec::new();
         for name in networks {
             held.extend(addresses.own_reservations(name).filter_map(|(ip, note)| {
-                let (holder, network) = (
-                    DockerContainerReservation::from_note(&ctx.host, note)?,
-                    name.clone(),
-                );
+                let holder = DockerContainerReservation::from_note(&ctx.host, note)?;
+                let network = name.clone();
                 Some(ContainerIpReservation {
                     network,
                     ip,
@@ -268,7 +268,8 @@ pub fn free_or_retain_unused_addresses(
     at_once: bool,
 ) -> Result<Vec<ContainerIpReservation>> {
     // Ask Docker after reading the addresses: a container exists before it has one.
-    let (addresses, mut unused) = (list_container_ip_reservations(ctx)?, Vec::new());
+    let addresses = list_container_ip_reservations(ctx)?;
+    let mut unused = Vec::new();
     if addresses.is_empty() || !is_container_list_reliable(ctx)? {
         return Ok(unused);
     }
@@ -325,11 +326,9 @@ pub fn gc_removed_container_addresses(ctx: &Context, done: &mut Vec<String>) -> 
     ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
     for id in ids {
         for held in free_or_pass_to_successor(ctx, list_reservations_of_container(ctx, &id)?)? {
-            let (ip, network, name) = (
-                held.ip,
-                held.network,
-                escape_and_truncate(&held.holder.name),
-            );
+            let ip = held.ip;
+            let network = held.network;
+            let name = escape_and_truncate(&held.holder.name);
             done.push(format!(
                 "address {ip} of {network}: freed, its container {name} no longer exists"
             ));

@@ -126,10 +126,8 @@ pub fn set_up_after_join(
     };
     edit_resolv_conf(&file, |conf| {
         if conf.has_only_docker_nameserver() && conf.listed.is_none() {
-            let (server, process) = (
-                server::find_server_answering_in_netns(ctx, record, &netns),
-                None,
-            );
+            let server = server::find_server_answering_in_netns(ctx, record, &netns);
+            let process = None;
             conf.listed = server.map(|server| NetpipeNameserver { server, process });
         }
     })
@@ -190,10 +188,8 @@ pub fn refresh_container_nameserver(
         .registry()?
         .attachments_of_target(&Target::Container(found.name))?;
     let is_inside = |record: &AttachmentRecord| {
-        let (cookie, sandbox) = (
-            record.netns_cookie,
-            record.sandbox.as_ref().and_then(Target::netns_path),
-        );
+        let cookie = record.netns_cookie;
+        let sandbox = record.sandbox.as_ref().and_then(Target::netns_path);
         start_dns_or_block_docker_dns(
             ctx,
             &DnsControlRequest::Follow(cookie),

@@ -185,7 +185,8 @@ impl EndpointLinkRequest<'_> {
             endpoint,
             mac,
         } = *self;
-        let (link, mut options) = (network.link_arg()?, network.link_config()?);
+        let link = network.link_arg()?;
+        let mut options = network.link_config()?;
         options.ifname = Some(records::endpoint_link_name(endpoint)?);
         options.mac = mac.map(LiteralOrHashedMac).or(options.mac);
         if network.gives_addresses {

@@ -238,7 +238,8 @@ mod tests {
     fn a_gateway_is_spared_for_one_network_only() {
         let [subnet, other, first] =
             ["10.0.0.0/24", "10.1.0.0/24", "10.0.0.1/24"].map(|text| text.parse().unwrap());
-        let (spared, now) = (PlaceholderGateways::default(), Instant::now());
+        let spared = PlaceholderGateways::default();
+        let now = Instant::now();
         spared.reset(Some(now));
         assert_eq!(
             spared.allocate_for_subnet(subnet, now + NETWORK_CREATION_TIMEOUT),

@@ -58,10 +58,8 @@ fn await_sandbox_and_set_up_dns(
     })?;
     StartingContainer::find_by_netns_or_none(&netns)
         .filter(|it| !is_disabled_by_label(&it.container.labels))?;
-    let (fallbacks, cookie) = (
-        FallbackDnsBlockSymlinkDir::new(&ctx.state_dir),
-        netns.cookie().ok()?,
-    );
+    let fallbacks = FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
+    let cookie = netns.cookie().ok()?;
     fallbacks.block_docker_dns(cookie, sandbox.as_ref());
     driver.sandboxes.write_netns_path(&call.endpoint, &sandbox);
     if dns::set_up_after_join(driver, &ctx, record, sandbox.as_ref()).is_err() {

@@ -33,10 +33,8 @@ const OUTDATED_MIRROR_HINT: &str =
 /// The parts of a network that Docker is told, and cannot change later.
 fn format_subnets_and_gateways_label(spec: &NetworkSpec) -> String {
     let internal = if spec.internal { ", internal" } else { "" };
-    let (subnets, gateways) = (
-        join_with_commas(&spec.subnets),
-        join_with_commas(&spec.gateways),
-    );
+    let subnets = join_with_commas(&spec.subnets);
+    let gateways = join_with_commas(&spec.gateways);
     format!("{subnets} via {gateways}{internal}")
 }
 

@@ -181,10 +181,8 @@ impl DockerDriver {
     ) -> Result<Option<Value>> {
         let mut is_again = || std::mem::replace(&mut is_repeated, true);
         let empty = |()| json!({});
-        let (ipam, ids) = (
-            deserialize_request::<address::IpamAddressRequest>,
-            deserialize_request::<endpoint::NetworkOrEndpointRequest>,
-        );
+        let ipam = deserialize_request::<address::IpamAddressRequest>;
+        let ids = deserialize_request::<endpoint::NetworkOrEndpointRequest>;
         Ok(Some(match method.split_once('.').unwrap_or_default() {
             ("Plugin", "Activate") => {
                 json!({ "Implements": [NETWORK_DRIVER_API, IPAM_DRIVER_API] })
@@ -279,7 +277,8 @@ impl DockerDriver {
             ));
             let mut engines = mirrored_network::running_docker_sockets(&sockets)
                 .flat_map(|it| mirrored_network::connect_to_engine(it));
-            let (none, stop) = (["0".repeat(64)], &ctx.interrupt);
+            let none = ["0".repeat(64)];
+            let stop = &ctx.interrupt;
             let responds =
                 engines.any(|mut it| it.try_list_matching_containers("id", &none, stop).is_some());
             self.api_responds.fetch_or(responds, Ordering::Relaxed);
@@ -356,7 +355,8 @@ impl DockerDriver {
         interrupt: Interrupt,
         work: impl FnOnce(&Context) -> Result<T>,
     ) -> Result<T> {
-        let (state_dir, (class, name)) = (&self.settings.state_dir, STORE_SWITCH_LOCK);
+        let state_dir = &self.settings.state_dir;
+        let (class, name) = STORE_SWITCH_LOCK;
         let in_fabric = self.settings.membership.as_ref();
         let switch = in_fabric.map(|_| lock::acquire_shared(state_dir, class, name, &interrupt));
         let switch = switch.transpose()?;

@@ -108,7 +108,8 @@ pub fn handle_request_pool(
             }
         }
     }
-    let (own, range) = (subnet(&wanted.pool)?, subnet(&wanted.sub_pool)?);
+    let own = subnet(&wanted.pool)?;
+    let range = subnet(&wanted.sub_pool)?;
     let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
     let answer = |network: NetworkName, subnet: IpNetwork| {
         let pool = DockerPool {
@@ -293,7 +294,8 @@ impl DockerPool {
     /// Lifts the exclusions that only this pool needed, and removes the network with its last user.
     pub fn unregister(&self, ctx: &Context) -> Result<()> {
         update_network_record(ctx, &self.network, |record| {
-            let (spec, users) = (&mut record.spec, &mut record.users);
+            let spec = &mut record.spec;
+            let users = &mut record.users;
             let is_own = |kept: &mut IpExcludedForEngineNetwork| kept.user == self.token;
             for IpExcludedForEngineNetwork { ip, .. } in
                 Vec::from_iter(record.kept_off.extract_if(.., is_own))

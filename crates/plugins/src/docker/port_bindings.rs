@@ -27,7 +27,8 @@ pub(super) struct RequestedPort {
 
 impl RequestedPort {
     fn parse(binding: &DockerPortBinding) -> Result<Self> {
-        let (port, host) = (binding.port, binding.host_port);
+        let port = binding.port;
+        let host = binding.host_port;
         let protocol = match binding.proto {
             6 => PortProtocol::Tcp,
             17 => PortProtocol::Udp,
@@ -127,7 +128,8 @@ pub(super) fn choose_host_ports_and_publish(
     if open.is_empty() {
         return publish::replace_published_ports(ctx, record, fixed);
     }
-    let (mut earlier, mut left) = (record.publish.as_slice(), MAX_PUBLISH_ATTEMPTS);
+    let mut earlier = record.publish.as_slice();
+    let mut left = MAX_PUBLISH_ATTEMPTS;
     loop {
         let mut free = HostPortAllocator::load(ctx)?;
         let mut all = fixed.clone();

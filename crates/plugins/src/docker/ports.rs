@@ -35,7 +35,8 @@ pub(super) fn program_external_connectivity(
     ctx: &Context,
     call: NetworkOrEndpointRequest,
 ) -> Result<()> {
-    let (endpoint, mut options) = (&call.endpoint, call.options.unwrap_or_default());
+    let endpoint = &call.endpoint;
+    let mut options = call.options.unwrap_or_default();
     let asked: Option<Vec<DockerPortBinding>> =
         deserialize_request(&options.remove(PORTMAP_OPTION).unwrap_or_default())?;
     let asked = asked.unwrap_or_default();

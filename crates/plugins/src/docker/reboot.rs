@@ -30,7 +30,8 @@ impl PostRebootIpRetentionFlags {
         if *is_done {
             return Ok(());
         }
-        let (file, now) = (ctx.state_dir.join(LAST_BOOT_ID_FILE), ctx.boot_id()?);
+        let file = ctx.state_dir.join(LAST_BOOT_ID_FILE);
+        let now = ctx.boot_id()?;
         // Without the file, an earlier release has served Docker, perhaps in this boot.
         let last = fs::read_link(&file).ok();
         if last.as_deref() != Some(Path::new(now)) {

@@ -137,7 +137,8 @@ pub fn start_plugin_server_thread(
         boot: Default::default(),
     });
     let Some((listener, path)) = found else {
-        let (path, end) = (None, None);
+        let path = None;
+        let end = None;
         return Ok(DockerPluginServer { driver, path, end });
     };
     let path = path.map(Into::into);

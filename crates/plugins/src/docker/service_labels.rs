@@ -47,10 +47,8 @@ fn list_other_attachments(
     id: &str,
     cookie: u64,
 ) -> Result<Vec<AttachmentRecord>> {
-    let (short, boot_id) = (
-        id.get(..runc_init::SHORT_ID_LEN).unwrap_or(id),
-        ctx.boot_id()?,
-    );
+    let short = id.get(..runc_init::SHORT_ID_LEN).unwrap_or(id);
+    let boot_id = ctx.boot_id()?;
     let mut links = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::ShortId(short)])?;
@@ -103,7 +101,8 @@ pub(super) fn apply_at_join(
     joining: JoiningContainer,
     delete_ended: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let (found, cookie) = (&joining.starting, joining.cookie);
+    let found = &joining.starting;
+    let cookie = joining.cookie;
     let is_everywhere = |offer: &ServicesAndPorts| offer.ports.iter().any(|port| port.fabric);
     let is_binding = joining.is_backend || joining.offer.as_ref().is_ok_and(is_everywhere);
     let joined = joining.offer.and_then(|offer| {
@@ -161,7 +160,8 @@ pub(super) fn apply_at_join(
 }
 
 fn warn_labels_not_applied(ctx: &Context, container: &str, error: &Error) {
-    let (name, why) = (escape_and_truncate(container), format_error_line(error));
+    let name = escape_and_truncate(container);
+    let why = format_error_line(error);
     ctx.warn_once(format!(
         "container `{name}` is running, but some of its labels were not applied: {why}"
     ));
@@ -266,7 +266,8 @@ fn add_reply_and_service_routes(
         .iter()
         .filter(|it| multihomed::is_host_route_to_service_ip(it))
     {
-        let (dev, route) = (moved.owner.ifname.clone(), (*spec).into());
+        let dev = moved.owner.ifname.clone();
+        let route = (*spec).into();
         if !site.inside.has_route(&dev, &route) {
             steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
         }
@@ -299,7 +300,8 @@ pub(super) fn remove_service_routes_during_join(
             && own.any(|own| own.contains(route.destination.ip()))
             && let Some(name) = site.inside.link_name(route.link)
         {
-            let (dev, route) = (name.parse()?, route.clone());
+            let dev = name.parse()?;
+            let route = route.clone();
             lifted.push(RouteWithIfName { dev, route });
         }
     }

@@ -70,17 +70,16 @@ fn diff_records_and_containers(
     records: &[AttachmentRecord],
     listed: &[ListedContainer],
 ) -> UnsyncedContainersAndEndpoints {
-    let (mut by_endpoint, mut by_name) = (HashMap::new(), HashMap::new());
+    let mut by_endpoint = HashMap::new();
+    let mut by_name = HashMap::new();
     for container in listed {
         by_name.insert(container.name.as_str(), container);
         by_endpoint.extend(container.endpoints.iter().map(|it| (&*it.id, container)));
     }
     let mut found = UnsyncedContainersAndEndpoints::default();
     for record in records {
-        let (name, endpoint) = (
-            record.owner.target.to_string(),
-            endpoint_id_of_attachment(record),
-        );
+        let name = record.owner.target.to_string();
+        let endpoint = endpoint_id_of_attachment(record);
         let stale = match by_endpoint.get(endpoint) {
             Some(container)
                 if has_container_details_filled_in(record) && container.name == name =>

@@ -259,7 +259,8 @@ fn connect_container(
     offer: &ServicesAndPorts,
     warn: WarningPrinter<'_>,
 ) -> Result<AttachmentRecord> {
-    let (network, own) = (&call.network, &call.network_options);
+    let network = &call.network;
+    let own = &call.network_options;
     let ips = own.static_ips.as_deref().unwrap_or_default();
     let (_, mut args) = network.build_attach_args(ips, &own.interface_name)?;
     own.merge_into_link_config(&mut args.options, container.labels.parse().lists?, warn)?;

@@ -126,10 +126,8 @@ fn recount_networks_without_own_links(
     }
     let target = starting.container.name.parse()?;
     let pid = starting.container.pid.unwrap_or_default();
-    let (boot, cookie) = (
-        ctx.boot_id()?,
-        PinnedProcDir::open(pid)?.open_netns()?.cookie()?,
-    );
+    let boot = ctx.boot_id()?;
+    let cookie = PinnedProcDir::open(pid)?.open_netns()?.cookie()?;
     let mut own = ctx.registry()?.attachments_of_target(&target)?;
     own.retain(|it| it.engine_network.is_none() && it.is_in_netns(boot, cookie));
     starting.recount_networks_excluding(&Vec::from_iter(

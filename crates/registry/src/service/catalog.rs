@@ -98,7 +98,8 @@ impl ServiceCatalog {
     /// From the keys behind [`keys::services_ports_and_drains_prefix`] and [`keys::all_attachments_prefix`]. Unreadable records are
     /// left out.
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
-        let (mut all, attachments) = (Self::default(), keys::all_attachments_prefix());
+        let mut all = Self::default();
+        let attachments = keys::all_attachments_prefix();
         for (key, value) in pairs {
             let value = value.as_ref();
             if key.starts_with(&attachments) {

@@ -41,7 +41,8 @@ impl FabricPortClaims {
     /// A record that something else has written may have any size, so its entries count only up to a bound.
     pub fn from_record(record: &FabricPortsRecord) -> Self {
         let each = |one: &FabricServicePortRange| {
-            let (protocol, service) = (one.protocol, (one.tenant.clone(), one.service.clone()));
+            let protocol = one.protocol;
+            let service = (one.tenant.clone(), one.service.clone());
             let ports = one.ports.clone();
             ports.map(move |port| ((protocol, port), service.clone()))
         };

@@ -285,7 +285,8 @@ impl Registry<'_> {
     /// returned yet, and no container may get their addresses meanwhile. Returns the number of changes.
     pub fn republish_services(&self, known: &LocalRecordSnapshot<'_>) -> Result<usize> {
         let knows_all = known.restored.map_or(known.is_whole, |it| it.is_outdated);
-        let (mut own, mut others) = (BTreeMap::new(), BTreeMap::new());
+        let mut own = BTreeMap::new();
+        let mut others = BTreeMap::new();
         for (key, value) in known.pairs {
             if let Some(id) = keys::parse_tenant_and_service_name(key).filter(|_| knows_all) {
                 others.extend(decode(key, value).map(|it: ServiceRecord| (id, it.addresses)));
@@ -311,7 +312,8 @@ impl Registry<'_> {
         if own.is_empty() && others.is_empty() {
             return Ok(count);
         }
-        let (networks, stored) = (self.readable_networks()?, self.services()?);
+        let networks = self.readable_networks()?;
+        let stored = self.services()?;
         let wanted = own.into_iter().chain(others);
         for (id, addresses) in wanted.filter(|(id, _)| !stored.contains_key(id)) {
             if let Some(record) = ServiceRecord::from_addresses(&networks, &id.0, &addresses) {
@@ -323,7 +325,8 @@ impl Registry<'_> {
 
     /// Gives back this host's drain or its end, and the drains of the hosts that cannot speak for themselves yet.
     fn republish_drains(&self, known: &LocalRecordSnapshot<'_>) -> Result<usize> {
-        let (own, mut ops) = (keys::drained_host_key(known.host), Vec::new());
+        let own = keys::drained_host_key(known.host);
+        let mut ops = Vec::new();
         for (key, value) in known.pairs {
             if let Some(host) = keys::parse_drained_host(key)
                 && (*key == own
@@ -359,7 +362,8 @@ impl Registry<'_> {
         let taken: BTreeMap<_, _> = taken.map(|(name, ip, held)| ((name, ip), held)).collect();
         let mut count = 0;
         for one in all {
-            let ((tenant, name), record) = (&one.id, &one.record);
+            let (tenant, name) = &one.id;
+            let record = &one.record;
             let is_its = |ip: &IpAddr| {
                 let held = taken.get(&(record.network.clone(), *ip));
                 held.is_some_and(|it| {
@@ -420,7 +424,8 @@ mod tests {
     #[test]
     fn a_backend_that_is_written_during_a_removal_keeps_its_service() {
         let (_directory, kv) = open_temp_store();
-        let (registry, backend) = (Registry::new(&kv, "h"), sample_backend());
+        let registry = Registry::new(&kv, "h");
+        let backend = sample_backend();
         assert!(
             registry
                 .add_service(&service_id("api"), &sample_service())

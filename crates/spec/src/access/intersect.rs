@@ -38,7 +38,8 @@ impl<E: AccessEntryGrammar> AccessList<E> {
 }
 
 fn intersect_port_ranges(one: PortRange, other: PortRange) -> Option<PortRange> {
-    let (first, last) = (one.first.max(other.first), one.last.min(other.last));
+    let first = one.first.max(other.first);
+    let last = one.last.min(other.last);
     (one.protocol == other.protocol && first <= last).then_some(PortRange { first, last, ..one })
 }
 

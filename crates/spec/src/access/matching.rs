@@ -121,7 +121,8 @@ impl OutboundPeer {
     /// The words that entries should use for it: its names, or else its address.
     pub fn preferred_destinations(&self) -> Vec<OutboundDestination> {
         let exact = |name: &DnsAlias| {
-            let (name, is_wildcard) = (name.clone(), false);
+            let name = name.clone();
+            let is_wildcard = false;
             OutboundDestination::Domain(DomainPattern { name, is_wildcard })
         };
         match self.address.filter(|_| self.names.is_empty()) {

@@ -164,7 +164,8 @@ impl<'de, E: AccessEntryGrammar> Deserialize<'de> for AccessList<E> {
 }
 
 fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
-    let (mut list, mut has_none) = (AccessList::NONE, false);
+    let mut list = AccessList::NONE;
+    let mut has_none = false;
     for written in E::split_entries(text) {
         match written.to_ascii_lowercase().as_str() {
             "watch" => list.watch = true,

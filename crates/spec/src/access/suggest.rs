@@ -40,7 +40,9 @@ fn push_corrected_inbound_entries(
     carried: &mut Vec<String>,
     all: &mut Vec<String>,
 ) -> Option<()> {
-    let (mut ports, mut clients, mut has_from) = (std::mem::take(carried), Vec::new(), false);
+    let mut ports = std::mem::take(carried);
+    let mut clients = Vec::new();
+    let mut has_from = false;
     let words = Vec::from_iter(
         text.split_ascii_whitespace()
             .map(correct_keyword_subnet_or_port),
@@ -91,7 +93,8 @@ fn push_corrected_inbound_entries(
 }
 
 pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
-    let (mut all, mut carried) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut carried = Vec::new();
     for text in entries.iter().flat_map(|entry| entry.split(';')) {
         push_corrected_inbound_entries(text, &mut carried, &mut all)?;
     }

@@ -349,7 +349,8 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
     ];
     let count = std::sync::atomic::AtomicUsize::new(0);
     netpipe_fuzz::fuzz_generated(20_000, &|draw| {
-        let (mut text, mut meant) = (String::new(), Vec::new());
+        let mut text = String::new();
+        let mut meant = Vec::new();
         for _ in 0..=draw.gen_below(3) {
             let (form, allows) = draw.pick_one(&ENTRY_TEMPLATES);
             let port = draw.pick_one(&["22", "443", "5432"]);
@@ -405,7 +406,8 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
         ("!D", false),
     ];
     netpipe_fuzz::fuzz_generated(20_000, &|draw| {
-        let (mut text, mut meant) = (Vec::new(), Vec::new());
+        let mut text = Vec::new();
+        let mut meant = Vec::new();
         for _ in 0..=draw.gen_below(3) {
             let (form, allows) = draw.pick_one(&ENTRY_TEMPLATES);
             let port = draw.pick_one(&["22", "443"]);
@@ -487,10 +489,8 @@ fn containers_that_start_together_get_no_client_and_lose_no_destination() {
         .map(Option::unwrap_or_default)
         .join(" | ")
     };
-    let (db, api) = (
-        lists("5432 from api", "none"),
-        lists("80 from proxy", "a.example:443"),
-    );
+    let db = lists("5432 from api", "none");
+    let api = lists("80 from proxy", "a.example:443");
     assert_eq!(text(std::slice::from_ref(&db)), "5432 from api | none");
     assert_eq!(text(&[db.clone(), api]), "none | any:443, any:53/udp");
     assert_eq!(text(&[db, lists("", "")]), "5432 from api | ");

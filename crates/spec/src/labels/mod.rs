@@ -137,7 +137,8 @@ pub fn remove_unsupported_and_warn(
     entry: AttachEntryPointKind,
     warn: &dyn Fn(&str),
 ) {
-    let (is_backend, is_job) = (declares_service_backend(all), is_one_off(all));
+    let is_backend = declares_service_backend(all);
+    let is_job = is_one_off(all);
     all.retain(|name, value| {
         let rule = LabelDefinition::find(name);
         let mistake = match rule.map(|it| it.grammar) {
@@ -409,7 +410,8 @@ mod tests {
                 0,
             ),
         ] {
-            let (mut all, count) = (labels_from_text(text), std::cell::Cell::new(0));
+            let mut all = labels_from_text(text);
+            let count = std::cell::Cell::new(0);
             remove_unsupported_and_warn(&mut all, AttachEntryPointKind::Cni, &|_| {
                 count.set(count.get() + 1);
             });

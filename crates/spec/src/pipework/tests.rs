@@ -203,11 +203,9 @@ fn summarize_dhcp_arg(word: &str) -> String {
     let br1 = "br1".parse().unwrap();
     let meaning = plug.into_attach_request(&br1, |_| Ok(Bridge)).unwrap();
     let told = meaning.request.dhcp_options();
-    let (hostname, id, seconds) = (
-        text_or_dash(told.hostname),
-        text_or_dash(told.client_id),
-        text_or_dash(told.timeout),
-    );
+    let hostname = text_or_dash(told.hostname);
+    let id = text_or_dash(told.client_id);
+    let seconds = text_or_dash(told.timeout);
     let stays = if meaning.stays { "stays" } else { "leaves" };
     let mut said = format!("{hostname} {id} {seconds} {stays}");
     for warning in parsed.warnings {

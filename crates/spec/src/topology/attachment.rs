@@ -127,7 +127,8 @@ fn parse_attachment(
     let wait = found
         .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
         .flatten();
-    let (target, link) = (target?, link?);
+    let target = target?;
+    let link = link?;
     let is_host_word = target == TargetArg::HostWord;
     let mut request =
         build_attach_request(target.into_target_as_container(), &link, addresses, config);
@@ -187,7 +188,8 @@ fn build_attach_request(
     addresses: Vec<AddressSpec>,
     config: AttachLinkOptions,
 ) -> AttachRequest {
-    let (kind, name) = (None, IfName::eth_numbered(0));
+    let kind = None;
+    let name = IfName::eth_numbered(0);
     let mut request = AttachRequest::new(target, LinkSpec { kind, name }, addresses);
     request.config = config;
     match link {

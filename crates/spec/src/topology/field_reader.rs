@@ -219,7 +219,8 @@ impl<'n> MappingFields<'n> {
         problems: &mut FileProblems,
         grammar: impl Fn(&str) -> Result<T>,
     ) -> Option<T> {
-        let (node, before) = (self.value_node(key)?, problems.count());
+        let node = self.value_node(key)?;
+        let before = problems.count();
         let entries = self.parse_list_with(key, problems, |text| Ok(text.to_owned()));
         if problems.count() > before {
             return None;

@@ -152,11 +152,9 @@ fn written_option_values_parse_back() {
         attachment.add_value("ifname", &name);
         attachment.add_optional("dhcp-client-id", id.as_ref());
         attachment.add_values("sysctl", &setting);
-        let (mut file, mut bridges, mut targets) = (
-            MappingBuilder::new(),
-            MappingBuilder::new(),
-            MappingBuilder::new(),
-        );
+        let mut file = MappingBuilder::new();
+        let mut bridges = MappingBuilder::new();
+        let mut targets = MappingBuilder::new();
         bridges.add_node(format!("bridge:{name}"), MappingBuilder::new().into());
         targets.add_node(&target, YamlOutputNode::List(vec![attachment.into()]));
         file.add_value("version", 1);

@@ -56,7 +56,8 @@ pub fn verify_snapshot_sha256_if_present(path: &Path) -> Result<bool> {
     if !has_checksum_trailer(file.metadata().or_fail_with(cannot)?.len()) {
         return Ok(false);
     }
-    let (mut sum, mut buffer) = (SnapshotChecksumVerifier::default(), vec![0; 1 << 16]);
+    let mut sum = SnapshotChecksumVerifier::default();
+    let mut buffer = vec![0; 1 << 16];
     loop {
         match file.read(&mut buffer) {
             Ok(0) => break,

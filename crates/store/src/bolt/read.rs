@@ -176,7 +176,9 @@ fn visit_entries_of_leaf_page(
     for index in 0..usize::from(u16_at(page, 10)?) {
         let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
         let at = |offset| u32_at(page, element + offset).map(|number| number as usize);
-        let (begin, key, value) = (element + at(4)?, at(8)?, at(12)?);
+        let begin = element + at(4)?;
+        let key = at(8)?;
+        let value = at(12)?;
         let pair = begin
             .checked_add(key)
             .and_then(|middle| Some((middle, middle.checked_add(value)?)))

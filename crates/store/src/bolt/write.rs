@@ -229,7 +229,8 @@ fn encode_branch_or_leaf_page(
     // From the element itself to its key.
     let mut place = elements.len() * PAGE_ELEMENT_BYTES;
     for element in elements {
-        let (at, key) = (number(place)?, number(element.key.len())?);
+        let at = number(place)?;
+        let key = number(element.key.len())?;
         match &element.body {
             ElementPayload::Child(id) => {
                 out.extend([at, key].map(u32::to_le_bytes).concat());

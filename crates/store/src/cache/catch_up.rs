@@ -45,7 +45,8 @@ impl CacheInner {
         {
             return Ok(());
         }
-        let (end, mut wait) = (Instant::now() + CATCH_UP_TIMEOUT, INITIAL_PROGRESS_WAIT);
+        let end = Instant::now() + CATCH_UP_TIMEOUT;
+        let mut wait = INITIAL_PROGRESS_WAIT;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             self.waker.wake();
             let waited = self.advanced.wait_timeout_while(

@@ -21,7 +21,8 @@ const RECONNECT_BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(10), Durat
 pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
     let mut pause = RECONNECT_BACKOFF_RANGE[0];
     loop {
-        let (began, mut was_connected) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut was_connected = false;
         let Err(error) = cache.list_and_watch(&mut was_connected);
         if lock_ignoring_poison(&cache.progress).stopped {
             return;

@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn last_words_leave_without_a_flush() {
-        let (mut cx, mut sent) = (Context::from_waker(Waker::noop()), Vec::new());
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut sent = Vec::new();
         let mut stream = WriteCoalescingStream::new(&mut sent);
         assert!(
             Pin::new(&mut stream)

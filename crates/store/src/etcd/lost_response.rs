@@ -231,7 +231,8 @@ impl EtcdKv {
         delete: &DeleteRequest,
         revision: Revision,
     ) -> KvResult<DeleteResponse> {
-        let (key, end) = (delete.key.clone(), delete.range_end.clone());
+        let key = delete.key.clone();
+        let end = delete.range_end.clone();
         let mut before = RangeRequest::for_range(key, end).at_revision(revision - 1);
         before.count_only = !delete.prev_kv;
         let before = self.read_range(&before).await?;

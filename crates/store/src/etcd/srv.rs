@@ -52,7 +52,8 @@ pub fn lookup_service_urls(service: &str, name: &str, domain: &str) -> Result<Ve
 fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
     let servers =
         parse_nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
-    let (mut failed, mut refused) = (None, false);
+    let mut failed = None;
+    let mut refused = false;
     for server in servers
         .iter()
         .cycle()
@@ -96,7 +97,8 @@ fn query_srv_records(server: SocketAddr, name: &str) -> io::Result<Vec<String>> 
     let mut question = Packet::new_query(id);
     question.set_flags(PacketFlag::RECURSION_DESIRED);
     let asked = Name::new(name).map_err(invalid_data_error)?;
-    let (kind, class) = (QTYPE::TYPE(TYPE::SRV), QCLASS::CLASS(CLASS::IN));
+    let kind = QTYPE::TYPE(TYPE::SRV);
+    let class = QCLASS::CLASS(CLASS::IN);
     question
         .questions
         .push(Question::new(asked, kind, class, false));

@@ -150,8 +150,10 @@ fn wrap_union_in_watch_request(request: RequestUnion) -> pb::WatchRequest {
 
 impl KvWatch for EtcdWatch {
     fn next_batch(&mut self) -> KvResult<WatchBatch> {
-        let (kv, (requests, answers)) = (&*self.kv, &mut self.stream);
-        let (woken, asks_progress) = (&self.woken, self.asks_progress);
+        let kv = &*self.kv;
+        let (requests, answers) = &mut self.stream;
+        let woken = &self.woken;
+        let asks_progress = self.asks_progress;
         kv.block_on(async {
             let mut batch = WatchBatch::default();
             let mut byte = [0];

@@ -39,7 +39,8 @@ impl StorageFile for FileOrMemory {
         match self {
             Self::File(file) => file.read(offset, out),
             Self::Copy(copy) => {
-                let (start, copy) = (offset_to_usize(offset)?, lock_ignoring_poison(copy));
+                let start = offset_to_usize(offset)?;
+                let copy = lock_ignoring_poison(copy);
                 let found = copy.get(start..start + out.len());
                 out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
                 Ok(())
@@ -51,7 +52,8 @@ impl StorageFile for FileOrMemory {
         match self {
             Self::File(file) => file.write(offset, data),
             Self::Copy(copy) => {
-                let (start, mut copy) = (offset_to_usize(offset)?, lock_ignoring_poison(copy));
+                let start = offset_to_usize(offset)?;
+                let mut copy = lock_ignoring_poison(copy);
                 let end = start + data.len();
                 if copy.len() < end {
                     copy.resize(end, 0);

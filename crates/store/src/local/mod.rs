@@ -196,7 +196,8 @@ impl LocalKv {
         {
             return Ok(Some((lock, kept)));
         }
-        let (file, inode) = (lock.file().clone(), lock.inode());
+        let file = lock.file().clone();
+        let inode = lock.inode();
         let engine = match share {
             FlockMode::Exclusive => Some(self.open_engine(&lock)?),
             FlockMode::Shared => {

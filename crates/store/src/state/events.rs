@@ -102,7 +102,8 @@ impl MvccReader<'_> {
             next: request.from.max(self.revision() + 1),
             revision: self.revision(),
         };
-        let (mut last, mut seen) = (0, 0);
+        let mut last = 0;
+        let mut seen = 0;
         for entry in self.tables().changes.range(bounds)? {
             let (place, row) = entry?;
             let (revision, _) = split_leading_i64(place.value())?;

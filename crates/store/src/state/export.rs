@@ -56,7 +56,9 @@ impl MvccReader<'_> {
         most: usize,
         visit: &mut dyn FnMut(u32, KvEvent) -> KvResult<()>,
     ) -> KvResult<()> {
-        let (mut last, mut sub, mut more) = ((0, Vec::new()), 0, self.compacted_revision() > 0);
+        let mut last = (0, Vec::new());
+        let mut sub = 0;
+        let mut more = self.compacted_revision() > 0;
         while more {
             let places;
             (places, more) = self.next_pre_compaction_batch(&last, most)?;
@@ -79,7 +81,8 @@ impl MvccReader<'_> {
         most: usize,
     ) -> KvResult<(BTreeSet<RevisionAndKey>, bool)> {
         let all = (Bound::Unbounded, Bound::Unbounded);
-        let (mut found, mut size) = (BTreeSet::new(), 0);
+        let mut found = BTreeSet::new();
+        let mut size = 0;
         // The first that was left for later, and with it all behind it.
         let mut end: Option<RevisionAndKey> = None;
         let mut note = |place: RevisionAndKey| {

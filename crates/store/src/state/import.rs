@@ -51,7 +51,8 @@ impl<'t> HistoryImporter<'t> {
     /// Adds the next change, with its place among those of its revision.
     pub fn add_change(&mut self, sub: u32, event: &KvEvent) -> KvResult<()> {
         let kv = &event.kv;
-        let (key, revision) = (kv.key.as_slice(), kv.mod_revision);
+        let key = kv.key.as_slice();
+        let revision = kv.mod_revision;
         if (revision, sub) <= self.last {
             return Err(damaged_store_error("its revisions are not in order"));
         }

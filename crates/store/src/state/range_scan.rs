@@ -158,7 +158,8 @@ impl<'a> RangeScan<'a> {
         if let Some(from) = self.key.take() {
             for entry in tables.current.range((Bound::Included(&from), end))? {
                 let (key, row) = entry?;
-                let (key, row) = (key.value(), row.value());
+                let key = key.value();
+                let row = row.value();
                 if *left == 0 {
                     return Ok(self.set_resume_key(key));
                 }

@@ -185,7 +185,8 @@ impl<'a> RangeResponseBuilder<'a> {
     }
 
     pub(super) fn finish(mut self, revision: Revision) -> RangeResponse {
-        let (target, order) = (self.request.sort_target, self.request.sort_order);
+        let target = self.request.sort_target;
+        let order = self.request.sort_order;
         if (target, order) != (SortTarget::Key, SortOrder::None) {
             // Stable, so that equal keys stay sorted by key in both directions.
             self.kvs.sort_by(|a, b| match order {

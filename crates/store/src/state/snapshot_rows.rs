@@ -57,7 +57,8 @@ pub fn encode_next_rows(
         let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         for entry in table.range::<&[u8]>((from, Bound::Unbounded))? {
             let (key, row) = entry?;
-            let (key, row) = (key.value(), row.value());
+            let key = key.value();
+            let row = row.value();
             if *name == META_TABLE && key != REVISIONS_ROW_KEY {
                 // The other rows of this table belong to the copy itself.
                 continue;
@@ -141,7 +142,8 @@ fn insert_table_rows(
     table: &mut Table<'_, &[u8], &[u8]>,
     rows: impl Iterator<Item = KvResult<SnapshotRow>>,
 ) -> KvResult<i64> {
-    let (mut bytes, mut others) = (0, Vec::new());
+    let mut bytes = 0;
+    let mut others = Vec::new();
     let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
     for row in rows {
         let row = row?;
@@ -163,7 +165,9 @@ pub fn iter_rows_of_all_tables(
 ) -> impl Iterator<Item = KvResult<SnapshotRow>> {
     const READ_CHUNK_BYTES: usize = 256 << 10;
     let mut place = SnapshotCursor::default();
-    let (mut bytes, mut done, mut more) = (Vec::new(), 0, true);
+    let mut bytes = Vec::new();
+    let mut done = 0;
+    let mut more = true;
     std::iter::from_fn(move || {
         while done >= bytes.len() {
             if !more {
@@ -213,7 +217,8 @@ impl MvccTables {
                     key: key.to_vec(),
                     row: row.to_vec(),
                 };
-                let (key, row) = (key.value(), row.value());
+                let key = key.value();
+                let row = row.value();
                 let name = TABLE_NAMES
                     .get(usize::from(table))
                     .copied()

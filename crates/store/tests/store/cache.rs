@@ -10,7 +10,8 @@ use netpipe_store::{Kv, KvCacheEvent, LocalKv, StoreLocation};
 use crate::conformance::cache::{self, ObservedCache};
 
 fn embedded_location(state_dir: &Path) -> StoreLocation {
-    let (state_dir, mark) = (state_dir.to_owned(), Vec::new());
+    let state_dir = state_dir.to_owned();
+    let mark = Vec::new();
     StoreLocation::Host { state_dir, mark }
 }
 
@@ -66,11 +67,10 @@ fn a_cache_lists_again_after_a_compaction() {
 fn a_cache_follows_a_store_from_a_backup() {
     // The backup is behind the cache, or has passed it with other changes.
     for later in [0, 5] {
-        let (dir, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (file, saved) = (
-            dir.path().join(STORE_FILE_NAME),
-            backup.path().join(STORE_FILE_NAME),
-        );
+        let dir = tempfile::tempdir().unwrap();
+        let backup = tempfile::tempdir().unwrap();
+        let file = dir.path().join(STORE_FILE_NAME);
+        let saved = backup.path().join(STORE_FILE_NAME);
         let store = LocalKv::open(dir.path()).unwrap();
         store.put(b"a/1", b"saved").unwrap();
         fs::copy(&file, &saved).unwrap();

@@ -428,10 +428,8 @@ fn a_disk_that_is_full_in_a_checkpoint_is_called_full() {
         let whole = FaultDisk::with_contents(start.page_cache_contents());
         let to = from + 80;
         commit_until_failure(&whole, from, to);
-        let (least, most) = (
-            start.page_cache_contents().len(),
-            whole.page_cache_contents().len(),
-        );
+        let least = start.page_cache_contents().len();
+        let most = whole.page_cache_contents().len();
         for room in (least..most).step_by(32 << 10) {
             let disk = FaultDisk::with_contents(start.page_cache_contents());
             disk.set_capacity(Some(room));

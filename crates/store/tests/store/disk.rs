@@ -138,7 +138,8 @@ impl StorageFile for FaultDisk {
     fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
         let mut state = self.0.lock().unwrap();
         state.count_op_or_fail()?;
-        let (start, end) = (offset as usize, offset as usize + data.len());
+        let start = offset as usize;
+        let end = offset as usize + data.len();
         state.check_capacity(end)?;
         if state.cached.len() < end {
             resize_zeroed(&mut state.cached, end);

@@ -37,10 +37,8 @@ fn job() {
         return;
     };
     let mut words = job.splitn(3, ' ');
-    let (job, argument) = (
-        words.next().unwrap(),
-        words.next().unwrap().parse().unwrap(),
-    );
+    let job = words.next().unwrap();
+    let argument = words.next().unwrap().parse().unwrap();
     let store = LocalKv::open(Path::new(words.next().unwrap())).unwrap();
     let store = store.with_lock_timeout(Duration::from_secs(30));
     match job {
@@ -104,7 +102,8 @@ fn no_increment_is_lost_between_threads() {
     let shared = LocalKv::open(dir.path()).unwrap();
     std::thread::scope(|scope| {
         for own in [false, false, true, true] {
-            let (dir, shared) = (dir.path(), &shared);
+            let dir = dir.path();
+            let shared = &shared;
             scope.spawn(move || {
                 let own = own.then(|| LocalKv::open(dir).unwrap());
                 (0..25).for_each(|_| increment_counter(own.as_ref().unwrap_or(shared)));

@@ -16,9 +16,12 @@ const SAMPLE_IPV4: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 5);
 const SAMPLE_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 5);
 
 fn sample_reply_frames() -> [Vec<u8>; 2] {
-    let (mut arp, mut advertisement) = (Vec::new(), Vec::new());
-    let (ethernet, ipv4) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
-    let (own, reply) = (SAMPLE_IPV4.octets(), ArpOperation::REPLY);
+    let mut arp = Vec::new();
+    let mut advertisement = Vec::new();
+    let ethernet = ArpHardwareId::ETHERNET;
+    let ipv4 = EtherType::IPV4;
+    let own = SAMPLE_IPV4.octets();
+    let reply = ArpOperation::REPLY;
     let body = ArpPacket::new(ethernet, ipv4, reply, &SAMPLE_MAC.0, &own, &[4; 6], &[0; 4]);
     let head = || PacketBuilder::ethernet2(SAMPLE_MAC.0, [4; 6]);
     head().arp(body.unwrap()).write(&mut arp).unwrap();

@@ -20,7 +20,8 @@ fn gen_lease(draw: &mut ValueGenerator<'_>) -> Dhcp4Lease {
         labels.join(".")
     };
     let route = |draw: &mut ValueGenerator<'_>| {
-        let (length, mut to) = (draw.gen_below(33), draw.gen_byte_array::<4>());
+        let length = draw.gen_below(33);
+        let mut to = draw.gen_byte_array::<4>();
         to[length.div_ceil(8)..].fill(0);
         (to.into(), length as u8, draw.gen_ipv4())
     };
@@ -42,7 +43,8 @@ fn gen_lease(draw: &mut ValueGenerator<'_>) -> Dhcp4Lease {
 
 /// A search list in which each end of a name is written once (RFC 3397 section 2).
 fn encode_domain_search_list(names: &[String]) -> Vec<u8> {
-    let (mut bytes, mut known) = (Vec::new(), Vec::<(&str, u16)>::new());
+    let mut bytes = Vec::new();
+    let mut known = Vec::<(&str, u16)>::new();
     for name in names {
         let mut rest = name.as_str();
         loop {
@@ -164,7 +166,9 @@ fn client_requests_round_trip() {
             id: DhcpClientId::from_opaque_bytes(&draw.gen_vec(200, ValueGenerator::gen_byte)),
             hostname: draw.gen_option(|draw| draw.gen_string(253, "a-.")),
         };
-        let (xid, own, wanted) = (draw.gen_u32(), draw.gen_ipv4(), draw.gen_ipv4());
+        let xid = draw.gen_u32();
+        let own = draw.gen_ipv4();
+        let wanted = draw.gen_ipv4();
         let message = build_client_message(
             &asking,
             DHCPREQUEST,

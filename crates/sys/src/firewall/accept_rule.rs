@@ -271,7 +271,8 @@ impl fmt::Display for ForwardAcceptRule {
             FirewallBackend::Nft => "",
             FirewallBackend::Legacy => "-legacy",
         };
-        let (program, chain) = (self.family.iptables_program(), self.chain.as_str());
+        let program = self.family.iptables_program();
+        let chain = self.chain.as_str();
         let matches = self.iptables_args(&self.subject.owner_comment()).join(" ");
         write!(f, "{program}{flavour} -A {chain} {matches}")
     }

@@ -188,7 +188,8 @@ impl<'a> AcceptRuleParser<'a> {
             return None;
         };
         let value = |kind| data.find_nested(kind)?.find(NFTA_DATA_VALUE);
-        let (found, flipped) = (value(NFTA_BITWISE_MASK)?, value(NFTA_BITWISE_XOR)?);
+        let found = value(NFTA_BITWISE_MASK)?;
+        let flipped = value(NFTA_BITWISE_XOR)?;
         *bits = found.iter().map(|byte| byte.count_ones()).sum();
         let whole = found == prefix_to_netmask(*bits as usize, *length as usize);
         (whole && flipped.iter().all(|byte| *byte == 0)).then_some(())

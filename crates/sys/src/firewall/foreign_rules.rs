@@ -98,7 +98,8 @@ pub(super) struct ForeignBlockingRule {
 
 impl ForeignBlockingRule {
     fn may_match_traffic(&self, subject: &AcceptRuleMatch) -> bool {
-        let (input, output) = (self.input.as_deref(), self.output.as_deref());
+        let input = self.input.as_deref();
+        let output = self.output.as_deref();
         match subject {
             AcceptRuleMatch::Bridge(bridge) => {
                 matches_ifname_pattern(input, bridge.as_str())
@@ -155,7 +156,8 @@ pub(super) fn is_own_rule_after_blockers(
 /// Reads somebody else's rule from the kernel; none if it stops nothing of netpipe's.
 pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<ForwardChainEntry> {
     let mut found = ForeignBlockingRule::default();
-    let (mut loaded, mut target) = (None, None);
+    let mut loaded = None;
+    let mut target = None;
     // One that only counts, logs or marks has no verdict.
     let mut decides = false;
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {

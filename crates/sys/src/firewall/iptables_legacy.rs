@@ -225,7 +225,8 @@ fn parse_own_or_blocking_rule(
 fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     let mut words = line.strip_prefix("-A ")?.splitn(6, ' ');
     let chain = IptablesChainName::from_name(words.next()?)?;
-    let (option, value) = (words.next()?, words.next()?);
+    let option = words.next()?;
+    let value = words.next()?;
     let subject = match option {
         "-i" => AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(value).ok()?),
         _ => {

@@ -70,7 +70,8 @@ impl NftFeature {
         let dnat = NftExpr::DnatMap(IpFamily::V4, map.name.clone(), key);
         let groups = NftSet::new_dynamic("groups", NftDataType::Number);
         let too_many = NftExpr::TooMany(groups.name.clone(), ConnlimitGrouping::InTurn(1), 1);
-        let (per_minute, burst) = (1, 1);
+        let per_minute = 1;
+        let burst = 1;
         let (at, is_nat, term) = match self {
             Self::Tables | Self::Arp | Self::Bridge => (NfHook::Input, false, NftExpr::Accept),
             Self::Connections => (NfHook::Input, false, too_many),

@@ -183,7 +183,8 @@ fn plan_forward_accept_rules(
     subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
     only_missing: bool,
 ) -> Result<Vec<ForwardAcceptRule>> {
-    let (mut nft, mut dropping) = (NftBackend::open()?, Vec::new());
+    let mut nft = NftBackend::open()?;
+    let mut dropping = Vec::new();
     if nft.is_forward_policy_drop(family)? {
         dropping.push((FirewallBackend::Nft, nft.list_forward_rules(family)?));
     }

@@ -69,10 +69,8 @@ fn addresses_in_nft_rule(
             }
             "cmp" => {
                 // A prefix of whole bytes is compared without the rest.
-                let (value, mut ip) = (
-                    data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?,
-                    [0; 4],
-                );
+                let value = data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
+                let mut ip = [0; 4];
                 if family == IpFamily::V6 {
                     return Some((end, <[u8; 16]>::try_from(value).ok()?.into()));
                 }
@@ -132,7 +130,9 @@ pub fn list_dnat_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
 
 /// In the engines' rules, the last value of one byte is the protocol, and those of two bytes behind it are ports.
 fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<(u8, u16, u16)> {
-    let (mut protocol, mut ports, mut is_dnat) = (0, Vec::new(), false);
+    let mut protocol = 0;
+    let mut ports = Vec::new();
+    let mut is_dnat = false;
     for (_, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
         let data = AttributeReader(element).find_nested(NFTA_EXPR_DATA)?;
         match AttributeReader(element).find_str(NFTA_EXPR_NAME)? {

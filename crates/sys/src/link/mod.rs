@@ -115,7 +115,8 @@ impl Link {
         let same_mac = mac.is_some() && self.mac == mac;
         let same_mark = mark.is_some() && self.alias.as_deref() == mark;
         let store = |text: Option<&str>| text.and_then(StoreId::from_owner_mark);
-        let (named, made) = (store(self.alias.as_deref()), store(mark));
+        let named = store(self.alias.as_deref());
+        let made = store(mark);
         let anothers = named.is_some() && made.is_some() && named != made;
         same_mark || same_mac && !anothers || self.is_unmarked_in_creation_group(mark)
     }

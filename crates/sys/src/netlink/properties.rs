@@ -22,7 +22,8 @@ fn encode_link_message(link: LinkMessage) -> Vec<u8> {
 
 /// An error or the end of a dump, with the kernel's words (netlink(7), `NETLINK_EXT_ACK`).
 fn gen_error_message(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let (kind, is_capped) = (draw.pick_one(&[NLMSG_ERROR, NLMSG_DONE]), draw.gen_bool());
+    let kind = draw.pick_one(&[NLMSG_ERROR, NLMSG_DONE]);
+    let is_capped = draw.gen_bool();
     let mut body = AttributeWriter::with_header(&(-libc::EINVAL).to_ne_bytes());
     if kind == NLMSG_ERROR {
         body.0.extend(24u32.to_ne_bytes());
@@ -87,11 +88,10 @@ fn attribute_reader_agrees_with_netlink_crate() {
 
 /// The message of a VLAN link. This and the next ones claim that theirs is read as it was meant.
 fn gen_and_round_trip_vlan_link(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let (name, alias) = (
-        draw.gen_string(15, "eth0.é"),
-        draw.gen_string(40, "ab :/\n"),
-    );
-    let (mac, id) = (Mac(draw.gen_byte_array()), draw.gen_below(4096) as u16);
+    let name = draw.gen_string(15, "eth0.é");
+    let alias = draw.gen_string(40, "ab :/\n");
+    let mac = Mac(draw.gen_byte_array());
+    let id = draw.gen_below(4096) as u16;
     let [index, mtu, master, flags] = [(); 4].map(|()| draw.gen_u32());
     let mut message = LinkMessage::default();
     message.header.index = index;
@@ -122,7 +122,8 @@ fn gen_and_round_trip_tunnel(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let kind = draw.pick_one(&TunnelKind::ALL);
     let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && draw.gen_bool();
     let mut end = || Some(draw.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
-    let (local, remote) = (end(), end());
+    let local = end();
+    let remote = end();
     let encap = TunnelEncapParams {
         kind,
         local: local.filter(|_| kind != TunnelKind::Geneve),
@@ -253,7 +254,8 @@ fn fuzz_rtnetlink_parsers() {
             assert_eq!(Some(found.link), link);
         }
         if let Some(port) = bridge_vlan::parse_port_with_vlans(body) {
-            let (tagged, untagged) = (&port.vlans.tagged, &port.vlans.untagged);
+            let tagged = &port.vlans.tagged;
+            let untagged = &port.vlans.untagged;
             assert_eq!(tagged.without(untagged), *tagged);
         }
         if let Some(queue) = qdisc::parse_qdisc_message(body) {

@@ -88,7 +88,8 @@ impl OvsBridgeConfig {
 impl OvsPortConfig {
     /// The first fails if the bridge is gone, and the second if the port is there.
     fn build_create_ops(&self) -> [Value; 5] {
-        let (name, bridge) = (self.name.as_str(), self.bridge.as_str());
+        let name = self.name.as_str();
+        let bridge = self.bridge.as_str();
         let interface = json!({
             "name": name,
             "type": self.kind.as_deref().unwrap_or_default(),
@@ -142,7 +143,8 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
 
 /// Makes a port, and waits until the switch has taken it up.
 pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
-    let (name, bridge) = (port.name.as_str(), port.bridge.as_str());
+    let name = port.name.as_str();
+    let bridge = port.bridge.as_str();
     let cannot = format!("cannot make `{name}` a port of `{bridge}`");
     let config = commit_and_bump_next_cfg(client, &port.build_create_ops())?.map_err(
         |refusal| match refusal.operation {

@@ -152,7 +152,8 @@ impl OvsdbClient {
                 .receive(Instant::now() + WATCH_IDLE_TIMEOUT)?;
             let tables = match message["method"].as_str() {
                 Some("echo") => {
-                    let (params, id) = (&message["params"], &message["id"]);
+                    let params = &message["params"];
+                    let id = &message["id"];
                     let answer = json!({ "result": params, "error": null, "id": id });
                     self.transport.send(&answer, soon())?;
                     continue;
@@ -196,7 +197,8 @@ impl OvsdbClient {
     fn receive_message(&mut self, deadline: Instant) -> Result<Option<(Value, Value)>> {
         let mut message = self.transport.receive(deadline)?;
         let mut take = |field: &str| message.get_mut(field).map(Value::take).unwrap_or_default();
-        let (id, params) = (take("id"), take("params"));
+        let id = take("id");
+        let params = take("params");
         match message.get("method").and_then(Value::as_str) {
             Some("echo") => {
                 let answer = json!({ "result": params, "error": null, "id": id });

@@ -22,7 +22,8 @@ fn json_nesting_depth(value: &Value) -> usize {
 }
 
 fn split_stream_into_messages(stream: &[u8], size: usize) -> Vec<Option<Value>> {
-    let (mut splitter, mut messages) = (JsonMessageSplitter::default(), Vec::new());
+    let mut splitter = JsonMessageSplitter::default();
+    let mut messages = Vec::new();
     for piece in stream.chunks(size) {
         splitter.push(piece);
         loop {

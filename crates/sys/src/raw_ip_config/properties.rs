@@ -26,11 +26,9 @@ fn build_sample_message(head: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
 #[test]
 fn addresses_round_trip_through_a_record() {
     const IFA_F_NODAD: u32 = 2;
-    let (own, peer, v6) = (
-        ip_text_to_bytes("10.0.0.5"),
-        ip_text_to_bytes("10.0.0.9"),
-        ip_text_to_bytes("fd00::5"),
-    );
+    let own = ip_text_to_bytes("10.0.0.5");
+    let peer = ip_text_to_bytes("10.0.0.9");
+    let v6 = ip_text_to_bytes("fd00::5");
     let samples = [
         build_sample_message(
             &[2, 24, 0x80, 0, 7, 0, 0, 0],
@@ -64,11 +62,9 @@ fn addresses_round_trip_through_a_record() {
 
 #[test]
 fn routes_round_trip_through_a_record() {
-    let (to, via, v6) = (
-        ip_text_to_bytes("10.1.0.0"),
-        ip_text_to_bytes("10.0.0.1"),
-        ip_text_to_bytes("fd00::"),
-    );
+    let to = ip_text_to_bytes("10.1.0.0");
+    let via = ip_text_to_bytes("10.0.0.1");
+    let v6 = ip_text_to_bytes("fd00::");
     let hop = [&16u16.to_ne_bytes()[..], &[4, 0, 7, 0, 0, 0]].concat();
     let hops = build_sample_message(&hop, &[(5, &via)]).repeat(2);
     let metrics = build_sample_message(&[], &[(2, &1400u32.to_ne_bytes())]);

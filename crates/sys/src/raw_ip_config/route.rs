@@ -254,7 +254,8 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
 pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, RawRoute)>> {
     let mut route = parse_route_header(body)?;
     let mut destination = route.destination.ip();
-    let (mut links, mut legs) = (Vec::new(), Vec::new());
+    let mut links = Vec::new();
+    let mut legs = Vec::new();
     for (kind, value) in AttributeReader(body.get(RTMSG_BYTES..)?) {
         match kind {
             RTA_DST => destination = parse_ip(value)?,

@@ -60,7 +60,8 @@ pub fn list_routes_and_rules(
 /// The rules whose only condition is a single source address.
 fn list_source_ip_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRoutingRule>> {
     RoutingRule::list(netlink, |mut found| {
-        let (source, table) = (found.from?.ip(), found.table.unwrap_or(0));
+        let source = found.from?.ip();
+        let table = found.table.unwrap_or(0);
         (found.priority, found.protocol) = (None, None);
         found.table = Some(table);
         let own = SourceRoutingRule { source, table };

@@ -28,7 +28,9 @@ pub struct StaticRoute<L> {
 impl<L> StaticRoute<L> {
     /// The same with its link named in another way.
     pub fn with_link<M>(&self, link: Option<M>) -> StaticRoute<M> {
-        let (to, via, mtu) = (self.to, self.via, self.mtu);
+        let to = self.to;
+        let via = self.via;
+        let mtu = self.mtu;
         StaticRoute { via, to, link, mtu }
     }
 }
@@ -133,7 +135,8 @@ pub fn delete_by_dest_and_link(
     to: IpNetwork,
     link: Option<u32>,
 ) -> KernelResult<bool> {
-    let (via, mtu) = (None, None);
+    let via = None;
+    let mtu = None;
     let mut message = build_route_message(&StaticRoute { via, to, link, mtu });
     // It stands for any scope (`fib_table_delete` in net/ipv4/fib_trie.c).
     message.header.scope = RouteScope::NoWhere;

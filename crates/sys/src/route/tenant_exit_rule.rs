@@ -26,7 +26,8 @@ pub struct TenantExitRule {
 /// As `ip rule add` takes it.
 impl fmt::Display for TenantExitRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (priority, address) = (self.priority, self.address);
+        let priority = self.priority;
+        let address = self.address;
         write!(f, "priority {priority} ")?;
         match self.table {
             Some(table) => write!(
@@ -41,7 +42,8 @@ impl fmt::Display for TenantExitRule {
 
 impl TenantExitRule {
     fn to_routing_rule(self) -> RoutingRule {
-        let (address, is_marked) = (Some(self.address.into()), self.table.is_some());
+        let address = Some(self.address.into());
+        let is_marked = self.table.is_some();
         RoutingRule {
             ipv6: self.address.is_ipv6(),
             priority: Some(self.priority),

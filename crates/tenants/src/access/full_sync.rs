@@ -25,8 +25,8 @@ pub(crate) fn plan_access_table_change(
     site: &RouterSnapshot<'_>,
     is_whole: bool,
 ) -> Result<Option<PlannedChange>> {
-    let (mut table, RouterSnapshot { served, tenant, .. }) =
-        (ACCESS_TABLE.open_in_netns(site.netns)?, site);
+    let mut table = ACCESS_TABLE.open_in_netns(site.netns)?;
+    let RouterSnapshot { served, tenant, .. } = site;
     let is_done = match &mut table {
         Some(table) => !is_whole && is_base_ruleset_intact(ctx, table, served, tenant)?,
         None => !has_access_lists(served, tenant, site.routed),
@@ -81,11 +81,14 @@ fn read_access_table_inputs<'f>(
     ctx: &Context,
     site: &RouterSnapshot<'f>,
 ) -> Result<AccessTableInputs<'f>> {
-    let (served, tenant, there) = (site.served, site.tenant, site.there);
+    let served = site.served;
+    let tenant = site.tenant;
+    let there = site.there;
     let records = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
-    let (mut far, mut is_current) = (BTreeMap::new(), true);
+    let mut far = BTreeMap::new();
+    let mut is_current = true;
     if served.overlay.is_some() {
         let mut known = mesh::read_hosts_and_container_names(ctx)?;
         far = known.mesh.members.remove(tenant).unwrap_or_default();
@@ -157,7 +160,8 @@ pub fn converge_host_address_sets(ctx: &Context) -> Result<bool> {
 /// Has all routers judge their allowed connections again. An agent of release 0.3.0 removes names without that.
 pub fn recheck_open_connections(ctx: &Context) -> Result<()> {
     for tenant in lookup::list_tenants_with_router(ctx)? {
-        let (store, _lock) = (ctx.store_id()?, ctx.lock_routes()?);
+        let store = ctx.store_id()?;
+        let _lock = ctx.lock_routes()?;
         if router_has_access_table(ctx, &tenant)? {
             let patch = NftTablePatch::new_generation_bump(
                 access::desired::build_nft_table_skeleton(store),

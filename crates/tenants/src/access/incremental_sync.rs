@@ -151,10 +151,8 @@ fn patch_table_for_attachments(
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
         return full_sync::converge_tenant_access_table(ctx, tenant);
     };
-    let (now, mut served) = (
-        read_current_attachment_records(ctx, tenant, given)?,
-        ManagedNetworks::default(),
-    );
+    let now = read_current_attachment_records(ctx, tenant, given)?;
+    let mut served = ManagedNetworks::default();
     if !now.is_empty() {
         served = lookup::read_managed_networks(ctx)?;
         if served.tenants.contains_key(tenant)
@@ -170,10 +168,8 @@ fn patch_table_for_attachments(
             addresses.insert(own.ip(), holder);
         }
     }
-    let (mut seen, mut wanted) = (
-        NftTableSnapshot::default(),
-        DesiredChainsAndElements::default(),
-    );
+    let mut seen = NftTableSnapshot::default();
+    let mut wanted = DesiredChainsAndElements::default();
     for (ip, record) in addresses {
         let (found, mut pieces) = read_nft_entries_for_ip(&mut table, ip)
             .or_fail_with(ACCESS_TABLE.read_error_message())?;
@@ -298,8 +294,9 @@ pub(crate) fn apply_remote_container_name_changes(
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
         return Ok(false);
     };
-    let (mut seen, mut holdings, mut disputed) =
-        (NftTableSnapshot::default(), BTreeMap::new(), None);
+    let mut seen = NftTableSnapshot::default();
+    let mut holdings = BTreeMap::new();
+    let mut disputed = None;
     for change in all {
         let (MeshChange::Named(ip, _) | MeshChange::Unnamed(ip, _)) = change else {
             continue;

@@ -131,7 +131,8 @@ fn restore_bridge_and_build_record(
     }
     if let Some((name, spec)) = &wanted.network {
         let claim = known.and_then(|known| known.network.as_ref());
-        let (name, spec) = (name.clone(), spec.clone());
+        let name = name.clone();
+        let spec = spec.clone();
         let made = network::find(ctx, &name)?.is_none() || claim.is_some_and(|claim| claim.made);
         record.network = Some(NetworkClaim { name, spec, made });
     }

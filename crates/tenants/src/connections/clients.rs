@@ -62,7 +62,8 @@ fn visit_drain_relevant_tcp_sockets(
     let mut askers = ctx.registry()?.attachments_with_listing()?;
     askers.retain(|it| it.listing.as_ref().is_some_and(|listing| listing.asks));
     for record in ctx.registry()?.health_tracked_attachments()? {
-        let (boot, cookie) = (ctx.boot_id()?, record.netns_cookie);
+        let boot = ctx.boot_id()?;
+        let cookie = record.netns_cookie;
         let is_its = |it: &Netns| {
             it.cookie()
                 .is_ok_and(|found| record.is_in_netns(boot, found))
@@ -90,7 +91,8 @@ pub(super) fn count_connections_blocking_host_drain(
 ) -> Result<Vec<BackendConnectionCounts>> {
     let mut all = Vec::new();
     visit_drain_relevant_tcp_sockets(ctx, |record, _, connections| {
-        let (mut clients, mut let_go) = (BTreeMap::<IpAddr, OpenAndIdleCounts>::new(), 0);
+        let mut clients = BTreeMap::<IpAddr, OpenAndIdleCounts>::new();
+        let mut let_go = 0;
         for (asks, one) in &connections {
             if *asks && is_connection_idle(one) {
                 let_go += 1;

@@ -55,7 +55,8 @@ impl HostConnectionCountsReport {
 
 /// Counts the connections of this host's backends, with one dump for each router.
 pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnectionCounts>> {
-    let (mut routers, mut all) = (BTreeMap::new(), Vec::new());
+    let mut routers = BTreeMap::new();
+    let mut all = Vec::new();
     for record in ctx.registry()?.local_backends()? {
         let Some(tenant) = &record.tenant else {
             continue;
@@ -100,7 +101,8 @@ pub fn ask_hosts_to_count_or_close_flows(
     subject: HostQueryKind,
     hosts: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, HostConnectionCountsReport>> {
-    let (mut all, mut others) = (BTreeMap::new(), hosts.clone());
+    let mut all = BTreeMap::new();
+    let mut others = hosts.clone();
     if others.remove(&ctx.host) {
         all.insert(
             ctx.host.clone(),

@@ -61,7 +61,8 @@ fn write_host_drain_and_converge(
     host: &str,
     wanted: impl Fn(Option<&HostDrainRecord>) -> Option<HostDrainRecord>,
 ) -> Result<bool> {
-    let (kv, key) = (ctx.records.kv()?, keys::drained_host_key(host));
+    let kv = ctx.records.kv()?;
+    let key = keys::drained_host_key(host);
     let write = |value: Option<Vec<u8>>| match value {
         Some(value) => Op::put(key.clone(), value),
         None => Op::delete(key.clone()),
@@ -100,10 +101,8 @@ mod tests {
 
     #[test]
     fn an_administrators_drain_outlasts_a_shutdown_and_replaces_its_drain() {
-        let (lasting, passing) = (
-            build_drain_record(None, None, 1),
-            build_drain_record(None, Some("a"), 1),
-        );
+        let lasting = build_drain_record(None, None, 1);
+        let passing = build_drain_record(None, Some("a"), 1);
         assert_eq!(build_drain_record(Some(&lasting), Some("a"), 2), lasting);
         assert_eq!(build_drain_record(Some(&passing), None, 2).boot, None);
         let later = build_drain_record(Some(&passing), Some("b"), 2);

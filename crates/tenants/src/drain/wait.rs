@@ -42,7 +42,8 @@ pub struct HostDrainImpactOnServices {
 
 impl HostDrainImpactOnServices {
     pub fn read(ctx: &Context, host: &str) -> Result<Self> {
-        let (catalog, mut impact) = (ServiceCatalog::read(ctx.records.kv()?)?, Self::default());
+        let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
+        let mut impact = Self::default();
         let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
         let state = |it: &&AttachmentRecord| catalog.backend_state(it, &unreachable);
         for (name, entry) in &catalog.services {
@@ -193,7 +194,8 @@ impl DrainWaitOptions<'_> {
         if backends.is_empty() {
             return Ok(ConnectionsLeftOnDrainedHost(Some(Vec::new())));
         }
-        let (end, mut told) = (Instant::now() + self.timeout, String::new());
+        let end = Instant::now() + self.timeout;
+        let mut told = String::new();
         let unaware = find_hosts_unaware_of_drain(ctx, host)?;
         if !unaware.is_empty() {
             let names = join_with_commas(
@@ -208,10 +210,8 @@ impl DrainWaitOptions<'_> {
         let earliest = Instant::now() + PROXY_GRACE_PERIOD;
         loop {
             ctx.interrupt.sleep_for(CONNECTION_POLL_INTERVAL)?;
-            let (left, now) = (
-                query_remaining_connections(ctx, host, backends)?,
-                Instant::now(),
-            );
+            let left = query_remaining_connections(ctx, host, backends)?;
+            let now = Instant::now();
             let text = match left.count() {
                 _ if now >= end => return Ok(left),
                 Some(0) if now >= earliest => return Ok(left),

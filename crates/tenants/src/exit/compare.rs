@@ -41,7 +41,8 @@ pub(crate) fn read_host_routing_state(
                 .link,
         )
     });
-    let (addresses, mut found) = (links::list_non_tenant_addresses(&mut host)?, Vec::new());
+    let addresses = links::list_non_tenant_addresses(&mut host)?;
+    let mut found = Vec::new();
     for name in BTreeSet::from_iter(served.exits.values().filter_map(TenantExitSelector::link)) {
         found.extend(links::find(&mut host, name)?);
     }
@@ -208,9 +209,8 @@ fn plan_exit_route_changes(
 
 /// A rule that moves is added before its old copy is deleted.
 fn plan_exit_ip_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
-    let (mut host, cannot) = (ctx.open_host_netlink()?, || {
-        "cannot read the routing rules".to_owned()
-    });
+    let mut host = ctx.open_host_netlink()?;
+    let cannot = || "cannot read the routing rules".to_owned();
     let mut surplus = BTreeSet::from_iter(tenant_exit_rule::list(&mut host).or_fail_with(cannot)?);
     let others =
         (!all.is_empty()).then(|| policy_routing::list_rules_except_tenant_exits(&mut host));

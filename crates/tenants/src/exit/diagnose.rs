@@ -25,7 +25,8 @@ impl ExitFault {
 
     /// The fault of one family, if it has any.
     pub fn detect(outbound: &ResolvedExit) -> Option<Self> {
-        let (tenant, family) = (&outbound.tenant, IpFamily::from_ip(outbound.address));
+        let tenant = &outbound.tenant;
+        let family = IpFamily::from_ip(outbound.address);
         let closed = format!("tenant `{tenant}` has no outbound access over {family}");
         let other = format!("netpipe tenant set {tenant} --exit");
         let (what, hint) = match (&outbound.way, outbound.required_egress_link()) {
@@ -90,7 +91,8 @@ pub fn diagnose_exits_on_this_host(
         return Ok(Vec::new());
     }
     let (state, _) = exit::compare::read_host_routing_state(ctx, &served)?;
-    let (all, mut reports) = (served.resolve_exits(&state), Vec::new());
+    let all = served.resolve_exits(&state);
+    let mut reports = Vec::new();
     for tenant in served.exits.keys() {
         if !only.map_or_else(
             || lookup::host_needs_router_for_networks(ctx, &served, tenant),

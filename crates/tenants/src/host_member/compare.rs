@@ -98,7 +98,8 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
     if members.is_empty() && there.is_none() {
         return Ok(Vec::new());
     }
-    let (store, mut host) = (ctx.store_id()?, ctx.open_host_netlink()?);
+    let store = ctx.store_id()?;
+    let mut host = ctx.open_host_netlink()?;
     let is_foreign = there
         .as_ref()
         .is_some_and(|found| found.has_other_owner(&table_owner_comment(store)));
@@ -121,7 +122,8 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
         build_host_filter_table(store, &members),
         Vec::new(),
     );
-    let (mut changes, served) = (Vec::from_iter(table), lookup::read_managed_networks(ctx)?);
+    let mut changes = Vec::from_iter(table);
+    let served = lookup::read_managed_networks(ctx)?;
     let mut planned = Vec::new();
     for member in &members {
         changes.extend(plan_host_routes_to_tenant_subnets(
@@ -139,11 +141,9 @@ pub fn plan_host_gateway_dnat_changes(
     ctx: &Context,
     left: &[&AttachmentRecord],
 ) -> Result<ConvergePlan> {
-    let (members, served, mut changes) = (
-        list_host_attachments(ctx)?,
-        lookup::read_managed_networks(ctx)?,
-        Vec::new(),
-    );
+    let members = list_host_attachments(ctx)?;
+    let served = lookup::read_managed_networks(ctx)?;
+    let mut changes = Vec::new();
     let all = members.iter().chain(left.iter().copied());
     for tenant in BTreeSet::from_iter(all.flat_map(|it| &it.tenant)) {
         if lookup::open_router_netns(ctx, tenant)?.is_some() {
@@ -166,7 +166,8 @@ fn plan_host_routes_to_tenant_subnets(
     member: &AttachmentRecord,
     planned: &mut Vec<IpNetwork>,
 ) -> Result<Vec<PlannedChange>> {
-    let (mut host, name) = (ctx.open_host_netlink()?, &member.owner.ifname);
+    let mut host = ctx.open_host_netlink()?;
+    let name = &member.owner.ifname;
     let Some(link) = links::find(&mut host, name)?.filter(|link| link.up) else {
         return Ok(Vec::new());
     };

@@ -76,7 +76,8 @@ pub fn find_dnat_destination(
     member: &AttachmentRecord,
     to: SocketAddr,
 ) -> Result<Option<IpAddr>> {
-    let (tcp, port) = (to_l4_protocol(PortProtocol::Tcp) as u8, to.port());
+    let tcp = to_l4_protocol(PortProtocol::Tcp) as u8;
+    let port = to.port();
     let has_port = |&(by, first, last): &_| by == tcp && (first..=last).contains(&port);
     let is_open = allowed_inbound_port_ranges(member).iter().any(has_port);
     let Some(tenant) = member
@@ -161,10 +162,8 @@ fn build_host_gateway_dnat_table(
     }
     let key = vec![SetKeyField::Protocol, SetKeyField::Port(Destination)];
     rules.push(rule!("published ports" => NftExpr::In(PUBLISHED_PORTS_SET.into(), key), Accept));
-    let (mut table, mut addresses) = (
-        build_table(TABLE_NAME, ctx.store_id()?, Vec::new()),
-        find_docker_host_gateway_ips(ctx)?,
-    );
+    let mut table = build_table(TABLE_NAME, ctx.store_id()?, Vec::new());
+    let mut addresses = find_docker_host_gateway_ips(ctx)?;
     for (_, spec) in tenant.served.networks_of_tenant(tenant.name) {
         addresses.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
         addresses.extend(&spec.gateways);
@@ -175,10 +174,8 @@ fn build_host_gateway_dnat_table(
         &[],
     )];
     for family in IpFamily::ALL {
-        let (map, kind) = (
-            NftSet::name_with_family_suffix("host", family),
-            [NftDataType::Address(family)],
-        );
+        let map = NftSet::name_with_family_suffix("host", family);
+        let kind = [NftDataType::Address(family)];
         let fits = |ip: &IpAddr| IpFamily::from_ip(*ip) == family;
         let own = member.addresses.iter().map(|own| own.ip()).find(fits);
         let value = |ip| [NftValue::Address(ip)];

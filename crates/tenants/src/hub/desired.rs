@@ -124,10 +124,8 @@ fn add_desired_wireguard_tunnel(
         // Only peers get a packet out of this link, so the hub relays for nobody else.
         NetnsConfigObject::new_link_sysctl("ipv4/conf", &link, "forwarding", "1")
     });
-    let (own, relays) = (
-        overlay.find_own_host_records(hosts),
-        relay_candidate_hosts(hosts),
-    );
+    let own = overlay.find_own_host_records(hosts);
+    let relays = relay_candidate_hosts(hosts);
     for host @ (node, vtep) in overlay.peer_hosts(hosts) {
         let Some(peer) = hub.peers.get(&node.number) else {
             continue;

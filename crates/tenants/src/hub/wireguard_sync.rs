@@ -99,10 +99,8 @@ pub(crate) fn plan_wireguard_change(
         new.push(wanted);
     }
     let gone = Vec::from_iter(there.peers.into_keys().filter(|_| known.is_current));
-    let (port, saved) = (
-        overlay.port.unwrap_or_default(),
-        read_saved_private_key(ctx),
-    );
+    let port = overlay.port.unwrap_or_default();
+    let saved = read_saved_private_key(ctx);
     let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
     let published = overlay.find_own_host_records(&known.mesh.hosts);
     let line = if saved.is_none() {
@@ -144,10 +142,8 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     let Some(own) = read_membership_if_wireguard(ctx)? else {
         return Ok(());
     };
-    let (saved, there) = (
-        read_saved_private_key(ctx),
-        read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?,
-    );
+    let saved = read_saved_private_key(ctx);
+    let there = read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?;
     if saved.is_some() && there.private_key.is_none_or(|key| Some(key) == saved) {
         return Ok(());
     }
@@ -179,7 +175,8 @@ pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
     let Some(own) = read_membership_if_wireguard(ctx)? else {
         return Ok(());
     };
-    let (kv, key) = (ctx.records.kv()?, keys::vtep_key(&own.name));
+    let kv = ctx.records.kv()?;
+    let key = keys::vtep_key(&own.name);
     let public_key =
         read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?.public_key;
     if ctx.records.is_offline() || public_key.is_none() {

@@ -120,7 +120,8 @@ impl<'a> ContainerAddressRequest<'a> {
 
     /// Refuses an address that was kept for a stopped container if the host or another machine has taken it.
     pub fn reclaim_and_probe_reserved_ip(&self, ip: IpAddr) -> Result<()> {
-        let (mut host, ips) = (self.ctx.open_host_netlink()?, [ip]);
+        let mut host = self.ctx.open_host_netlink()?;
+        let ips = [ip];
         // The records have granted it already.
         let wanted = AddressConflictQuery {
             spaces: &[],

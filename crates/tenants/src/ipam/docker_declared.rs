@@ -28,10 +28,8 @@ pub fn create_or_join_network(
     let Some(declaration) = &docker.declaration else {
         return super::get_network_spec_or_fail(ctx, name);
     };
-    let (request, user) = (
-        declaration.to_network_request(docker.internal),
-        docker.network_user_id(),
-    );
+    let request = declaration.to_network_request(docker.internal);
+    let user = docker.network_user_id();
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
         let before = registry.network_record(name)?;
@@ -114,7 +112,8 @@ fn reject_mismatched_access_lists(
     if differences.is_empty() {
         return Ok(());
     }
-    let (why, options) = (differences.join("; "), asked.to_shell_options().join(" "));
+    let why = differences.join("; ");
+    let options = asked.to_shell_options().join(" ");
     Err(
         Error::conflict(format!("network `{name}` exists, and {why}")).with_hint(format!(
             "change its lists on all hosts: netpipe network add {name} {options}"
@@ -152,7 +151,8 @@ fn network_user_exists(ctx: &Context, user: &str) -> Result<bool> {
 
 /// The networks that have neither a user nor an address left, but for those of services.
 pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
-    let (registry, mut unused) = (ctx.registry()?, Vec::new());
+    let registry = ctx.registry()?;
+    let mut unused = Vec::new();
     let mut query = ObjectUsageReader::new(ctx);
     'networks: for (name, record) in registry.network_record_results()? {
         let Some(record) = record

@@ -45,7 +45,8 @@ impl ReleasedReservationsUndoLog<'_> {
         is_lost: impl Fn(IpAddr) -> bool,
     ) -> Result<()> {
         let registry = self.ctx.registry()?;
-        let (mut kept, mut has_others) = (Vec::new(), false);
+        let mut kept = Vec::new();
+        let mut has_others = false;
         for name in names {
             let taken = registry.used_addresses(Some(name))?.into_iter();
             for (name, ip, held) in taken.filter(|(_, ip, _)| is_lost(*ip)) {
@@ -107,7 +108,8 @@ impl ReleasedReservationsUndoLog<'_> {
     }
 
     fn restore(self) -> Result<()> {
-        let (all, services) = (self.all.into_inner(), self.services.into_inner());
+        let all = self.all.into_inner();
+        let services = self.services.into_inner();
         if all.is_empty() && services.is_empty() {
             return Ok(());
         }

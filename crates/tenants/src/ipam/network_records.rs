@@ -118,11 +118,13 @@ fn recycle_and_choose_tenant_number(
             None,
         ));
     }
-    let (registry, kv) = (ctx.registry()?, ctx.records.kv()?);
+    let registry = ctx.registry()?;
+    let kv = ctx.records.kv()?;
     let used = all.iter().filter_map(|(_, one)| one.router).collect();
     let recycle = |numbers: &mut UsedOrRetiredTenantNumbers| {
         numbers.free_removed_tenant_numbers(&used, unix_now_secs(), || {
-            let (hosts, agents) = (FabricHosts::read(kv)?, host::list_running_agents(kv)?);
+            let hosts = FabricHosts::read(kv)?;
+            let agents = host::list_running_agents(kv)?;
             Ok(hosts.0.keys().all(|name| agents.contains_key(name)))
         })
     };

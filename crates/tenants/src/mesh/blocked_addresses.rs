@@ -46,10 +46,8 @@ pub(crate) fn write_reused_ip_blocklist_file(
     all: &BlockedHostsByReusedIp,
     has_changed: bool,
 ) -> Result<()> {
-    let (bytes, spare) = (
-        encode(all)?,
-        per_boot_state_dir_path(&ctx.state_dir, "blocked"),
-    );
+    let bytes = encode(all)?;
+    let spare = per_boot_state_dir_path(&ctx.state_dir, "blocked");
     let is_due = has_changed || spare.exists();
     match is_due.then(|| FabricFileName::Blocked.write(&ctx.state_dir, &bytes)) {
         Some(Err(_)) => {

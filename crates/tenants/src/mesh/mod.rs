@@ -54,7 +54,8 @@ fn decode_remote_attachment_names_by_ip<'k>(
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
     held: impl Fn(&[u8]) -> Option<AddressRecord>,
 ) -> BTreeMap<TenantName, BTreeMap<IpAddr, AttachmentIdAndAccessListNames>> {
-    let (mut all, own) = (BTreeMap::new(), keys::one_host_attachments_prefix(own));
+    let mut all = BTreeMap::new();
+    let own = keys::one_host_attachments_prefix(own);
     for (key, value) in pairs.filter(|(key, _)| !key.starts_with(&own)) {
         let Ok(record) = attachment_list::decode_attachment(key, value.as_ref()) else {
             continue;
@@ -140,7 +141,8 @@ fn read_from_store_or_cache(
     networks: &[&NetworkName],
     extra: Option<OptionalMeshData>,
 ) -> Result<MeshSnapshot> {
-    let (kv, with_members) = (ctx.records.kv()?, extra == Some(OptionalMeshData::Members));
+    let kv = ctx.records.kv()?;
+    let with_members = extra == Some(OptionalMeshData::Members);
     if ctx.records.is_offline() {
         let cache = ctx.records.config().cache.as_ref();
         let cache = cache.filter(|cache| cache.has_initial_list());
@@ -157,10 +159,8 @@ fn read_from_store_or_cache(
             is_current: false,
         });
     }
-    let (all, key) = (
-        kv.get_prefix(&keys::fabric_prefix())?,
-        keys::last_restore_key(),
-    );
+    let all = kv.get_prefix(&keys::fabric_prefix())?;
+    let key = keys::last_restore_key();
     let mut mesh = Mesh {
         hosts: FabricHosts::from_key_values(all.iter().map(|pair| (&pair.key[..], &pair.value))),
         ..Mesh::default()
@@ -252,8 +252,8 @@ impl UndecodedMesh {
                 addresses.insert(name, found);
             }
         }
-        let (services, mut attachments) =
-            (copy(keys::services_ports_and_drains_prefix()), Vec::new());
+        let services = copy(keys::services_ports_and_drains_prefix());
+        let mut attachments = Vec::new();
         if with_members || !services.is_empty() {
             attachments = copy(keys::all_attachments_prefix());
         }
@@ -280,9 +280,8 @@ impl UndecodedMesh {
 
     /// The attachments of the other hosts.
     pub fn remote_attachments(&self, own: &str) -> SavedRemoteAttachments {
-        let (own, text) = (keys::one_host_attachments_prefix(own), |it| {
-            String::from_utf8_lossy(it).into_owned()
-        });
+        let own = keys::one_host_attachments_prefix(own);
+        let text = |it| String::from_utf8_lossy(it).into_owned();
         let others = iter_key_values(&self.attachments).filter(|(key, _)| !key.starts_with(&own));
         others
             .map(|(key, value)| (text(key), text(value)))

@@ -19,7 +19,8 @@ pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
     if ctx.fabric_overlay().is_none() {
         return Ok(FabricPortClaims::default());
     }
-    let (registry, known) = (ctx.registry()?, read_saved_claims(ctx));
+    let registry = ctx.registry()?;
+    let known = read_saved_claims(ctx);
     if ctx.records.is_offline() {
         return Ok(known);
     }
@@ -72,10 +73,8 @@ fn may_store_be_incomplete(ctx: &Context) -> Result<bool> {
     let Some(restored) = restored.as_ref().and_then(RestoreRecord::from_key_value) else {
         return Ok(false);
     };
-    let (mut awaited, agents) = (
-        HostsPendingRepublish::read(&ctx.state_dir, &restored),
-        host::list_running_agents(kv)?,
-    );
+    let mut awaited = HostsPendingRepublish::read(&ctx.state_dir, &restored);
+    let agents = host::list_running_agents(kv)?;
     let is_back = |name: &str| name == ctx.host || agents.contains_key(name);
     awaited.drop_resolved_hosts(&FabricHosts::read(kv)?, is_back, unix_now_secs());
     Ok(!awaited.is_empty())
@@ -98,10 +97,8 @@ pub fn published_port_taken_error(
     port: u16,
     holder: &AttachmentRecord,
 ) -> Error {
-    let (host, holder) = (
-        escape_and_truncate(&holder.owner.host),
-        describe_attachment(holder),
-    );
+    let host = escape_and_truncate(&holder.owner.host);
+    let holder = describe_attachment(holder);
     Error::conflict(format!(
         "port {port}/{protocol} is taken on host `{host}` by {holder}"
     ))
@@ -110,7 +107,8 @@ pub fn published_port_taken_error(
 
 /// Refuses more ports than a fabric can have.
 pub fn check_fabric_port_limit(claims: &FabricPortClaims) -> Result<()> {
-    let (count, most) = (claims.0.len(), FabricPortClaims::MAX_PORTS);
+    let count = claims.0.len();
+    let most = FabricPortClaims::MAX_PORTS;
     if count <= most {
         return Ok(());
     }

@@ -17,6 +17,7 @@ pub fn read_from_state_file(state_dir: &Path) -> BTreeSet<String> {
 
 /// The file is not synced: requests fail until it is written, and the probes find the hosts again after a power cut.
 pub fn write_to_state_file(state_dir: &Path, hosts: &BTreeSet<String>) -> Result<()> {
-    let (path, text) = (FabricFileName::Unreachable.path(state_dir), encode(hosts)?);
+    let path = FabricFileName::Unreachable.path(state_dir);
+    let text = encode(hosts)?;
     file::write_atomically(&path, &text, FileMode::Public, Durability::Unsynced)
 }

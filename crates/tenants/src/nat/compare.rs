@@ -56,7 +56,8 @@ pub(crate) fn plan_nat_changes(
     served: &ManagedNetworks,
     ports: bool,
 ) -> Result<ConvergePlan> {
-    let (nat, before) = (served.nat_config(), NatUndoState::read(ctx)?);
+    let nat = served.nat_config();
+    let before = NatUndoState::read(ctx)?;
     let is_needed = nat.is_needed();
     // A host without NAT may lack the right to read tables.
     let mut there = match nft_diff::read_table(NAT_TABLE, ports) {
@@ -181,7 +182,8 @@ pub(crate) fn plan_published_port_changes(
     published: &[AttachmentRecord],
     mut forwards: BTreeSet<PortForward>,
 ) -> Result<ConvergePlan> {
-    let (nat, before) = (served.nat_config(), NatUndoState::read(ctx)?);
+    let nat = served.nat_config();
+    let before = NatUndoState::read(ctx)?;
     let Some(mut lent) = before.clone().filter(|_| nat.is_needed()) else {
         return Ok(ConvergePlan::default());
     };
@@ -321,7 +323,8 @@ fn plan_bridge_gateway_addresses(
     nat: &HostNatConfig,
     lent: &mut NatUndoState,
 ) -> Result<(Vec<PlannedChange>, BTreeSet<IfName>)> {
-    let (mut changes, mut failed) = (Vec::new(), BTreeSet::new());
+    let mut changes = Vec::new();
+    let mut failed = BTreeSet::new();
     let wanted = BTreeSet::from_iter(nat.gateways.iter().map(|(_, link, ip)| (link, ip)));
     let is_over = |(link, ip): &(IfName, IpNetwork)| !wanted.contains(&(link, ip));
     for (link, ip) in lent.addresses.extract_if(.., is_over) {

@@ -50,8 +50,10 @@ impl EngineBridgeFilter {
         nat: &HostNatConfig,
         lent: Option<&NatUndoState>,
     ) -> Result<Self> {
-        let (mut host, mut probe) = (ctx.open_host_netlink()?, FirewallSimulator::open()?);
-        let (mut subnets, mut ways_out) = (Vec::new(), Vec::new());
+        let mut host = ctx.open_host_netlink()?;
+        let mut probe = FirewallSimulator::open()?;
+        let mut subnets = Vec::new();
+        let mut ways_out = Vec::new();
         for ipv6 in [false, true] {
             let (held, routes) = links::list_addresses_and_routes(&mut host, ipv6)?;
             subnets.extend(held.iter().map(|it| (it.link, it.ip)));
@@ -81,7 +83,8 @@ impl EngineBridgeFilter {
         let mut open = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
         let podmans =
             LazyCell::new(|| PodmanNetworkDirs::detect_under_root(Path::new("/")).list_bridges());
-        let (mut closed, mut owners) = (Vec::new(), Vec::new());
+        let mut closed = Vec::new();
+        let mut owners = Vec::new();
         for link in
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?
         {
@@ -125,7 +128,8 @@ impl EngineBridgeFilter {
     }
 
     pub(super) fn build_drop_chain(&self) -> NftChain {
-        let (set, key) = (BRIDGES_SET.into(), vec![SetKeyField::Link(Destination)]);
+        let set = BRIDGES_SET.into();
+        let key = vec![SetKeyField::Link(Destination)];
         let (name, is_closed) = if self.has_unguarded_docker {
             (BRIDGE_ALLOWLIST_CHAIN, NftExpr::NotIn(set, key))
         } else {
@@ -152,10 +156,8 @@ fn identify_bridge_owner_by_rules(
     bridge: &str,
     samples: &[IpAddr],
 ) -> Result<Option<BridgeOwner>> {
-    let (to_docker, of_nftables) = (
-        NftVerdict::Jump("DOCKER".into()),
-        format!("filter-forward-in__{bridge}"),
-    );
+    let to_docker = NftVerdict::Jump("DOCKER".into());
+    let of_nftables = format!("filter-forward-in__{bridge}");
     let mut found = Vec::new();
     for ip in samples {
         let flow = SimulatedFlow::new_routed(bridge, *ip, bridge, *ip);

@@ -27,10 +27,8 @@ pub(crate) fn plan_missing_iptables_accept_rules(
 /// The same, and deletes those that are not needed. Connections from before an upgrade still need the rules for
 /// the link-local range.
 pub(crate) fn plan_iptables_accept_rule_changes(nat: &HostNatConfig) -> Result<Vec<PlannedChange>> {
-    let (flows, mut changes) = (
-        nat.flows_to_accept(),
-        Vec::from_iter(plan_missing_iptables_accept_rules(nat)?),
-    );
+    let flows = nat.flows_to_accept();
+    let mut changes = Vec::from_iter(plan_missing_iptables_accept_rules(nat)?);
     let is_needed = |flow: &LinkAndSubnetMatch| {
         flows.contains(flow)
             || nat.has_ipv4_tenant_uplinks() && flow.subnet == names::uplink_supernet(false)

@@ -111,7 +111,8 @@ pub(crate) fn plan_sysctl_changes(
     lent: &mut NatUndoState,
     is_meant: impl Fn(&str) -> bool,
 ) -> Result<Vec<PlannedChange>> {
-    let (mut changes, of_routes) = (Vec::new(), direct_route::list_forwarding_sysctls(ctx)?);
+    let mut changes = Vec::new();
+    let of_routes = direct_route::list_forwarding_sysctls(ctx)?;
     for (key, link) in needed {
         if of_routes.get(key) == Some(&true) {
             lent.switches.insert(key.clone(), link.clone());
@@ -166,10 +167,8 @@ pub(crate) fn find_links_forwarding_only_for_nat(
     nat: &HostNatConfig,
     lent: &NatUndoState,
 ) -> Result<LinksForwardingOnlyForNat> {
-    let (mut opened, of_routes) = (
-        LinksForwardingOnlyForNat::default(),
-        direct_route::list_forwarding_sysctls(ctx)?,
-    );
+    let mut opened = LinksForwardingOnlyForNat::default();
+    let of_routes = direct_route::list_forwarding_sysctls(ctx)?;
     for (key, link) in &lent.switches {
         if key.ends_with("forwarding")
             && !nat.has_gateway_on_bridge(link)
@@ -219,7 +218,8 @@ pub(crate) fn plan_global_ipv6_forwarding(
         }
         return Ok(None);
     }
-    let (links, addresses) = (links::list(host)?, links::list_addresses(host)?);
+    let links = links::list(host)?;
+    let addresses = links::list_addresses(host)?;
     let forwarding = ForwardingPlanner {
         ipv6: true,
         links: &links,

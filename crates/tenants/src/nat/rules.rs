@@ -146,7 +146,8 @@ impl HostNatConfig {
         let mut rules = Vec::new();
         for end in [Source, Destination] {
             for name in self.uplink_and_bridge_names() {
-                let (quickly, from) = (NftExpr::MayBeLoopback(end), match_ifname(Source, name));
+                let quickly = NftExpr::MayBeLoopback(end);
+                let from = match_ifname(Source, name);
                 rules.push(
                     rule!("the host's loopback" => quickly, from, Within(end, ipv4_loopback_subnet()), Drop),
                 );
@@ -192,10 +193,8 @@ impl HostNatConfig {
             }
         }
         for name in self.uplink_and_bridge_names() {
-            let (from, away) = (
-                || match_ifname(Source, name),
-                match_not_ifname(Destination, name),
-            );
+            let from = || match_ifname(Source, name);
+            let away = match_not_ifname(Destination, name);
             // NAT skips these, so they would leave with their own address.
             rules.push(rule!("no connection" => from(), away, NftExpr::Invalid, Drop));
             let is_other = |engine: &&str| !name.starts_with(engine.trim_end_matches('*'));
@@ -281,19 +280,15 @@ impl HostNatConfig {
             let own = || Within(Source, subnet);
             rules.push(rule!("way out" => match_ifname(Source, bridge), own(), Masquerade));
             // br_netfilter bridges these after their translation, so they come from no link.
-            let (to, inside) = (
-                match_ifname(Destination, bridge),
-                Within(Destination, subnet),
-            );
+            let to = match_ifname(Destination, bridge);
+            let inside = Within(Destination, subnet);
             rules.push(
                 rule!("ports on the same bridge" => to, own(), inside, Translated, Masquerade),
             );
         }
         // Containers at a published port have the uplink's address, so access lists need another one for the host.
-        let (to, own) = (
-            match_ifname(Destination, UPLINK_IFNAME_PATTERN),
-            Within(Source, ipv4_loopback_subnet()),
-        );
+        let to = match_ifname(Destination, UPLINK_IFNAME_PATTERN);
+        let own = Within(Source, ipv4_loopback_subnet());
         rules.push(rule!("ports at 127.0.0.1" => to, own, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));
         for name in self
             .uplink_and_bridge_names()

@@ -80,7 +80,8 @@ fn choose_tenant_snat_range(
     ctx: &Context,
     served: &mut ManagedNetworks,
 ) -> Result<TenantSnatRange> {
-    let (link_local, mut host) = (TenantSnatRange::default(), ctx.open_host_netlink()?);
+    let link_local = TenantSnatRange::default();
+    let mut host = ctx.open_host_netlink()?;
     if admin_rules_use_link_local_range(ctx)? {
         return Ok(link_local);
     }
@@ -110,10 +111,8 @@ fn choose_tenant_snat_range(
 /// Whether a firewall or routing rule names the link-local range. A rule for all link-local sources counts only on a
 /// host that has had NAT already, because many such rules are about forged packets from outside.
 fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
-    let (range, was_used) = (
-        names::uplink_supernet(false),
-        nat_undo::state_file_exists(ctx),
-    );
+    let range = names::uplink_supernet(false);
+    let was_used = nat_undo::state_file_exists(ctx);
     let all_link_local = IpAddr::from([169, 254, 0, 0]);
     let counts = |(end, ip): (PacketSide, IpAddr)| {
         range.contains(ip) || was_used && end == PacketSide::Source && ip == all_link_local

@@ -94,7 +94,8 @@ impl ManagedNetworks {
             let Some(spec) = spec.filter(|spec| spec.has_outbound_nat()) else {
                 continue;
             };
-            let (tenant, service) = (spec.tenant.as_ref(), record.published_ports_service());
+            let tenant = spec.tenant.as_ref();
+            let service = record.published_ports_service();
             let own = record.publish.iter().filter(|it| !it.fabric);
             let addresses = Vec::from_iter(record.addresses.iter().map(IpNetwork::ip));
             for forward in build_direct_forwards(own, &addresses) {
@@ -118,7 +119,8 @@ impl ManagedNetworks {
     /// The maps for these attachments of one host, without the ports that every host opens.
     pub fn build_port_forwards(&self, attachments: &[AttachmentRecord]) -> PortForwardMaps {
         let all = self.publishers_by_host_port(attachments);
-        let (mut given, mut forwards) = (BTreeSet::new(), PortForwardMaps::default());
+        let mut given = BTreeSet::new();
+        let mut forwards = PortForwardMaps::default();
         let asked: BTreeSet<_> = all
             .iter()
             .map(|(&(ipv6, transport, port, _), users)| (users.tenant, ipv6, transport, port))

@@ -43,7 +43,9 @@ pub struct FabricPortConflict {
 
 impl fmt::Display for FabricPortConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (port, protocol, holder) = (self.port, self.protocol, &self.holder);
+        let port = self.port;
+        let protocol = self.protocol;
+        let holder = &self.holder;
         let service = format!("service `{}` in tenant `{}`", self.service, self.tenant);
         if self.is_open {
             write!(
@@ -78,7 +80,8 @@ impl LocalFabricPorts {
         published: &[AttachmentRecord],
         nat: Option<&NftTableSnapshot>,
     ) -> Result<Self> {
-        let (mut claims, mut share) = (port_claims::read_fabric_port_claims(ctx)?, Self::default());
+        let mut claims = port_claims::read_fabric_port_claims(ctx)?;
+        let mut share = Self::default();
         claims.add_unclaimed(FabricPortClaims::from_backends(published));
         if claims.is_empty() {
             return Ok(share);
@@ -129,10 +132,8 @@ impl LocalFabricPorts {
         if !has_fabric_ports(ctx)? {
             return Ok(Self::default());
         }
-        let (served, nat) = (
-            lookup::read_managed_networks(ctx)?,
-            nft_diff::read_table(NAT_TABLE, true)?,
-        );
+        let served = lookup::read_managed_networks(ctx)?;
+        let nat = nft_diff::read_table(NAT_TABLE, true)?;
         Self::new(
             ctx,
             &served,

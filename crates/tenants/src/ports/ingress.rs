@@ -112,10 +112,8 @@ impl ManagedNetworks {
     ) -> Option<NftTable> {
         let own = self.overlay.as_ref()?;
         // An address of the tenant is never behind the uplink, not even a free one.
-        let (outside, mark) = (
-            FwmarkExpr::SourceBehind(ROUTER_UPLINK_IFNAME),
-            FwmarkExpr::Set(PUBLISHED_PORT_CONNMARK),
-        );
+        let outside = FwmarkExpr::SourceBehind(ROUTER_UPLINK_IFNAME);
+        let mark = FwmarkExpr::Set(PUBLISHED_PORT_CONNMARK);
         let source = rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(outside), NftExpr::Mark(mark));
         // The other hosts would take any further address of a container for a client's.
         let subnets = self
@@ -127,10 +125,8 @@ impl ManagedNetworks {
         let leaving = rule!("to other hosts" => match_overlay_link(Destination), match_not_ifname(Source, ROUTER_UPLINK_IFNAME), Jump(members.name));
         // The tunnel would choose the host's route by it.
         let unmark = rule!("the mark stays here" => match_overlay_link(Destination), NftExpr::Mark(FwmarkExpr::Set(0)));
-        let (senders, zones) = (
-            build_ingress_connmark_chain(own, hosts),
-            build_conntrack_zone_chain(own, hosts),
-        );
+        let senders = build_ingress_connmark_chain(own, hosts);
+        let zones = build_conntrack_zone_chain(own, hosts);
         let is_client = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));
         let apart =
             rule!("each host's clients" => match_overlay_link(Source), is_client, Jump(zones.name));

@@ -106,10 +106,8 @@ pub fn sockets_match_published_ports(
     ctx: &Context,
     published: &[AttachmentRecord],
 ) -> Result<bool> {
-    let (wanted, held) = (
-        list_ports_to_bind(ctx, published)?,
-        BOUND_SOCKETS.get().map(lock_ignoring_poison),
-    );
+    let wanted = list_ports_to_bind(ctx, published)?;
+    let held = BOUND_SOCKETS.get().map(lock_ignoring_poison);
     let open = held.iter().flat_map(|all| all.iter());
     let open = open.filter_map(|(key, socket)| socket.as_ref().and(Some(key)));
     Ok(open.eq(wanted.keys())
@@ -124,10 +122,8 @@ pub fn sync_sockets_with_published_ports(
     let Some(held) = BOUND_SOCKETS.get() else {
         return Ok(());
     };
-    let (mut wanted, mut held) = (
-        list_ports_to_bind(ctx, published)?,
-        lock_ignoring_poison(held),
-    );
+    let mut wanted = list_ports_to_bind(ctx, published)?;
+    let mut held = lock_ignoring_poison(held);
     let names = fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX).into_iter();
     let take = |name: String| fd_store::claim_inherited_fd(&name).map(|(socket, _)| (name, socket));
     let mut left = BTreeMap::from_iter(names.filter_map(take));

@@ -68,10 +68,8 @@ pub fn is_container_veth_or_lo_in_sync(
     tenant: &TenantName,
     index: u32,
 ) -> Result<bool> {
-    let (name, served) = (
-        names::router_netns_name(tenant, ctx.store_id()?),
-        lookup::read_managed_networks(ctx)?,
-    );
+    let name = names::router_netns_name(tenant, ctx.store_id()?);
+    let served = lookup::read_managed_networks(ctx)?;
     let read = |mut open: RouterNetnsHandle| Some((open.read_link_snapshot(index)?, open.netns));
     let Some((there, netns)) = RouterNetnsHandle::open(&name)?.and_then(read) else {
         return Ok(false);
@@ -128,10 +126,8 @@ pub(crate) fn plan_router_changes(
     leeway: RouterCreateOrRemovePolicy,
 ) -> Result<Vec<PlannedChange>> {
     let store = ctx.store_id()?;
-    let (name, mark) = (
-        names::router_netns_name(tenant, store),
-        names::router_owner_mark(tenant, store),
-    );
+    let name = names::router_netns_name(tenant, store);
+    let mark = names::router_owner_mark(tenant, store);
     let mut open = RouterNetnsHandle::open(&name)?;
     if open.is_none()
         && leeway != RouterCreateOrRemovePolicy::Make
@@ -305,10 +301,8 @@ fn plan_links_routes_and_tables(
         routed,
     } = *site;
     let mut host = ctx.open_host_netlink()?;
-    let (mut wanted, mut is_current) = (
-        &router.inside | &desired_container_veth_config(served, routed, there),
-        true,
-    );
+    let mut wanted = &router.inside | &desired_container_veth_config(served, routed, there);
+    let mut is_current = true;
     // The routes of service addresses are compared with the table of services.
     wanted.extend(services::existing_service_routes(there));
     // The hosts of the fabric, if they all open a port of the tenant.
@@ -497,10 +491,8 @@ fn read_port_publishing_attachments(
     number: Option<&u16>,
     router: &DesiredRouter,
 ) -> Result<Vec<AttachmentRecord>> {
-    let (registry, uplink) = (
-        ctx.registry()?,
-        number.copied().map(names::host_uplink_ifname),
-    );
+    let registry = ctx.registry()?;
+    let uplink = number.copied().map(names::host_uplink_ifname);
     for link in router.legs.iter().map(|leg| &leg.bridge).chain(&uplink) {
         if registry.link_is_used(link)? {
             return registry.attachments_publishing_ports();
@@ -551,10 +543,8 @@ fn plan_router_nft_table_change(
     let read = netns.map(|netns| netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, true))?);
     // A new router has no connections that began without NAT.
     let translated = netns.map_or(Vec::new(), |_| router.translated);
-    let (within, found) = (
-        HostOrRouterNetns::Router(router.netns),
-        read.transpose()?.flatten(),
-    );
+    let within = HostOrRouterNetns::Router(router.netns);
+    let found = read.transpose()?.flatten();
     Ok(nft_diff::plan_table_change(
         &within,
         found,

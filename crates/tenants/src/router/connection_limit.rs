@@ -34,10 +34,8 @@ impl ManagedNetworks {
     /// The chain for a tenant's new connections, and the set in which it counts.
     pub(crate) fn build_connection_limit_chain(&self, tenant: &TenantName) -> (NftChain, NftSet) {
         let most = self.max_connections(tenant);
-        let (set, (groups, each)) = (
-            NftSet::new_dynamic("groups", NftDataType::Number),
-            split_limit_into_buckets(most),
-        );
+        let set = NftSet::new_dynamic("groups", NftDataType::Number);
+        let (groups, each) = split_limit_into_buckets(most);
         let too_many = NftExpr::TooMany(set.name.clone(), ConnlimitGrouping::InTurn(groups), each);
         let rules = vec![rule!("too many connections" => too_many, NftExpr::Drop)];
         (regular_chain(CONNECTION_LIMIT_CHAIN, rules), set)

@@ -101,11 +101,10 @@ impl ManagedNetworks {
     ) -> Option<DesiredRouter> {
         let number = *self.tenants.get(tenant)?;
         let mark = names::router_owner_mark(tenant, store);
-        let (mut inside, mut legs) = (
-            BTreeSet::from([NetnsConfigObject::Up(names::lo_ifname())]),
-            Vec::new(),
-        );
-        let (mut translated, mut internal) = (Vec::new(), Vec::new());
+        let mut inside = BTreeSet::from([NetnsConfigObject::Up(names::lo_ifname())]);
+        let mut legs = Vec::new();
+        let mut translated = Vec::new();
+        let mut internal = Vec::new();
         let mut tunnels = Vec::new();
         if let Some(overlay) = &self.overlay {
             let (tunnel, state) = overlay.desired_routed_vxlan(number, store);
@@ -125,10 +124,8 @@ impl ManagedNetworks {
                 inside.extend(desired_in_router_bridge_objects(bridge, spec));
                 if let Some((overlay, segment)) = stretched {
                     // VXLAN drops frames from its own MAC, so each host has only its own gateway.
-                    let (name, vni) = (
-                        names::layer2_vxlan_ifname(network),
-                        names::tenant_segment_to_vni(number, *segment),
-                    );
+                    let name = names::layer2_vxlan_ifname(network);
+                    let vni = names::tenant_segment_to_vni(number, *segment);
                     inside.extend(port_master_and_up_objects(&name, bridge));
                     tunnels.push(overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store));
                 }

@@ -20,11 +20,14 @@ pub(crate) fn build_nft_tables<'s>(
     store: StoreId,
     routed: impl Iterator<Item = &'s NetworkSpec>,
 ) -> [NftTable; 2] {
-    let (mut inside, mut gateways, mut answers) = (Vec::new(), Vec::new(), Vec::new());
+    let mut inside = Vec::new();
+    let mut gateways = Vec::new();
+    let mut answers = Vec::new();
     for spec in routed {
         let subnets = || spec.subnets.iter().copied().filter(IpNetwork::is_ipv4);
         for (from, to) in subnets().flat_map(|from| subnets().map(move |to| (from, to))) {
-            let (from, to) = (Within(Source, from), Within(Destination, to));
+            let from = Within(Source, from);
+            let to = Within(Destination, to);
             inside.push(rule!("one network" => to, from, NftExpr::TakeAsOwn, Accept));
         }
         for gateway in &spec.gateways {

@@ -63,10 +63,8 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
         overlay,
         limit: (limit, groups),
     } = inputs;
-    let (from, to) = (
-        || match_ifname(Source, ROUTER_UPLINK_IFNAME),
-        || match_ifname(Destination, ROUTER_UPLINK_IFNAME),
-    );
+    let from = || match_ifname(Source, ROUTER_UPLINK_IFNAME);
+    let to = || match_ifname(Destination, ROUTER_UPLINK_IFNAME);
     let mut source = Vec::from_iter(
         overlay.and_then(underlay_firewall::desired::build_unverified_vxlan_drop_rule),
     );

@@ -47,7 +47,8 @@ pub(crate) fn plan_bridge_setup(
     };
     let found =
         attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
-    let (store, accept_ra) = (Some(ctx.store_id()?), linux_bridge::read_default_accept_ra);
+    let store = Some(ctx.store_id()?);
+    let accept_ra = linux_bridge::read_default_accept_ra;
     let is_down = found.host_link().is_some_and(|link| !link.up);
     let steps = match &found {
         _ if !prepared.insert(name.clone()) => Vec::new(),
@@ -103,7 +104,9 @@ pub(crate) fn plan_veth_into_bridge_vlan(
         Ok(steps)
     };
     let steps: Result<Vec<Step>> = work();
-    let (network, bridge, vlan) = (&leg.network, &leg.bridge, leg.vlan);
+    let network = &leg.network;
+    let bridge = &leg.bridge;
+    let vlan = leg.vlan;
     let line = match &steps {
         Ok(steps) if steps.iter().all(|step| matches!(step, Step::AddRules(_))) => {
             format!("a firewall rule of bridge `{bridge}` is missing")
@@ -122,8 +125,11 @@ fn linux_bridge_port_steps(
     found: &AttachPoint,
     end: Option<&Link>,
 ) -> Result<(Vec<Step>, Vec<Step>)> {
-    let (name, port, link) = (&leg.bridge, &leg.pair.outside, found.host_link());
-    let (mut before, mut after) = (Vec::new(), Vec::new());
+    let name = &leg.bridge;
+    let port = &leg.pair.outside;
+    let link = found.host_link();
+    let mut before = Vec::new();
+    let mut after = Vec::new();
     if !link.is_some_and(|link| link.vlan_filtering) {
         vlan_filtering::check_can_enable(host, found, false).map_err(|error| {
             if link.is_some_and(bridge::is_created_by_netpipe) {
@@ -185,7 +191,8 @@ fn add_veth_to_ovs_vlan_steps(
     switch: &OvsBridge,
     is_new: bool,
 ) -> Result<Vec<Step>> {
-    let (name, vlan) = (&leg.pair.outside, Some(PortVlanMode::Access(leg.vlan)));
+    let name = &leg.pair.outside;
+    let vlan = Some(PortVlanMode::Access(leg.vlan));
     let there = ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, name.as_str())?;
     let is_right = |(bridge, port): &(String, ovsdb::OvsPortRow)| {
         bridge == leg.bridge.as_str() && port.matches_vlan_config(vlan.as_ref())
@@ -266,14 +273,16 @@ pub(crate) fn plan_unused_bridge_deletion(
     if ctx.is_link_used(name)? || linux_bridge::has_attachment_ports(host, name.as_str())? {
         return Ok(steps);
     }
-    let (name, mark) = (name.clone(), auto_bridge_owner_mark(Some(ctx.store_id()?)));
+    let name = name.clone();
+    let mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
     if link.is_bridge() {
         let rules = firewall::list_own_bridge_accept_rules(Some(name.as_str()))?;
         steps.extend((!rules.is_empty()).then_some(Step::DelRules(rules)));
         let mac = Some(bridge::derive_bridge_mac(&ctx.host, &name));
         steps.push(Step::DelUnusedBridge { name, mac, mark });
     } else if ovs_bridge::name_refers_to_ovs(ctx, &name)? {
-        let (db, only_unused) = (ctx.ovsdb_address(), true);
+        let db = ctx.ovsdb_address();
+        let only_unused = true;
         steps.push(Step::Ovs(OvsStep::DelBridge {
             db,
             name,

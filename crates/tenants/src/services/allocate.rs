@@ -266,7 +266,8 @@ fn choose_service_addresses(
     used: &[IpAddr],
     lost: u32,
 ) -> Result<ServiceRecord> {
-    let (registry, mut addresses) = (ctx.registry()?, Vec::new());
+    let registry = ctx.registry()?;
+    let mut addresses = Vec::new();
     for is_ipv6 in [false, true] {
         let mut chosen = Ok(Vec::new());
         for subnet in spec.subnets.iter().filter(|it| it.is_ipv6() == is_ipv6) {

@@ -51,9 +51,8 @@ pub fn vips_have_routes_and_backends_veths(
     let Some(mut table) = SERVICES_TABLE.open_in_netns(netns)? else {
         return Ok(table::existing_service_routes(there).is_empty());
     };
-    let (ports, cannot) = (netns_diff::link_names_matching(there, |_| true), || {
-        SERVICES_TABLE.read_error_message()
-    });
+    let ports = netns_diff::link_names_matching(there, |_| true);
+    let cannot = || SERVICES_TABLE.read_error_message();
     let is_cut = |it: &&AttachmentRecord| {
         it.backend.is_some() && !it.router_port.iter().any(|port| ports.contains(port))
     };
@@ -102,10 +101,8 @@ fn desired_frontends(
     } else {
         BackendsByFrontend::from_set_elements(&seen.elements)
     };
-    let (offers, unreachable) = (
-        &known.mesh.services,
-        unreachable_hosts::read_from_state_file(&ctx.state_dir),
-    );
+    let offers = &known.mesh.services;
+    let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
     let mut fronts = offers.frontends_with_remote_backends(site.tenant, &unreachable, kept);
     let ports = netns_diff::link_names_matching(site.there, |_| true);
     let is_drained = offers.drained.contains(&ctx.host);
@@ -181,7 +178,8 @@ pub(crate) fn converge_all_routers(ctx: &Context) -> Result<bool> {
         return Ok(false);
     }
     let _lock = ctx.lock_services()?;
-    let (served, known) = (lookup::read_managed_networks(ctx)?, OnceCell::new());
+    let served = lookup::read_managed_networks(ctx)?;
+    let known = OnceCell::new();
     // The fault of one router must not keep the backends of a dead host in the others.
     let routers = lookup::list_tenants_with_router(ctx)?;
     let all = Vec::from_iter(

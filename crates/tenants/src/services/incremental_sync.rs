@@ -228,10 +228,8 @@ fn desired_attachment_frontends(
             .or_fail_with(SERVICES_TABLE.read_error_message())?;
     }
     let fronts = delta.read_frontends(offers.iter().flat_map(MeshBackend::frontends));
-    let (mut fronts, is_drained) = (
-        fronts.or_fail_with(SERVICES_TABLE.read_error_message())?,
-        is_this_host_drained(ctx)?,
-    );
+    let mut fronts = fronts.or_fail_with(SERVICES_TABLE.read_error_message())?;
+    let is_drained = is_this_host_drained(ctx)?;
     fronts.remove_backends_if(|holder| holders.contains(&holder));
     let counts = |record: &&AttachmentRecord| {
         let is_gone = given

@@ -16,10 +16,8 @@ pub fn is_healthy_record_of_old_boot(record: &AttachmentRecord, boot: &str) -> b
 /// Whether each backend that the store calls healthy is so. During an outage the store cannot be corrected, but the
 /// backends may have returned as they were. Other listed containers need not, because many never restart.
 pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
-    let (now, boot) = (
-        ctx.registry()?.health_tracked_attachments()?,
-        ctx.boot_id()?,
-    );
+    let now = ctx.registry()?.health_tracked_attachments()?;
+    let boot = ctx.boot_id()?;
     let is_back = |old: &AttachmentRecord| {
         now.iter().any(|new| {
             new.is_healthy_backend()

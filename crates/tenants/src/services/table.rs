@@ -46,7 +46,8 @@ pub(super) fn plan_table_and_route_changes(
     before: &BTreeSet<NetnsConfigObject>,
     after: &BTreeSet<NetnsConfigObject>,
 ) -> Vec<PlannedChange> {
-    let (within, is_explained) = (HostOrRouterNetns::Router(router), change.is_some());
+    let within = HostOrRouterNetns::Router(router);
+    let is_explained = change.is_some();
     let gone = before
         .difference(after)
         .map(|it| PlannedChange::for_extra_object(&within, it));

@@ -25,10 +25,8 @@ pub(crate) fn plan_host_table_change(
     let Some(own) = &ctx.membership else {
         return Ok(None);
     };
-    let (there, store) = (
-        nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, is_current)?,
-        ctx.store_id()?,
-    );
+    let there = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, is_current)?;
+    let store = ctx.store_id()?;
     let owner = table_owner_comment(store);
     if there
         .as_ref()

@@ -118,10 +118,8 @@ fn rule_for_tunnel_packets(
 
 /// A router's rule for VXLAN that arrives while the host's table is gone. GRE knows its senders without it.
 pub(crate) fn build_unverified_vxlan_drop_rule(overlay: &LocalOverlayConfig) -> Option<NftRule> {
-    let (from, unchecked) = (
-        match_ifname(Source, TUNNEL_IFNAME_PATTERN),
-        NftExpr::NotPriority(VERIFIED_SENDER_SKB_PRIORITY),
-    );
+    let from = match_ifname(Source, TUNNEL_IFNAME_PATTERN);
+    let unchecked = NftExpr::NotPriority(VERIFIED_SENDER_SKB_PRIORITY);
     let rule = rule!("the host has not checked the sender" => from, unchecked, Drop);
     (overlay.transport == FabricTransport::Vxlan).then_some(rule)
 }
@@ -166,7 +164,8 @@ pub fn build_host_nft_table(
 ) -> NftTable {
     let family = IpFamily::from_ip(overlay.local);
     let senders = build_nft_address_set("hosts", family);
-    let (forged, routed) = (build_anti_spoof_chain(), build_drop_from_containers_chain());
+    let forged = build_anti_spoof_chain();
+    let routed = build_drop_from_containers_chain();
     let services = build_tenant_to_peer_host_chain(overlay, around);
     // NAT skips what is not tracked, so these packets never get the host's address.
     let untracked = rule_for_tunnel_packets(
@@ -314,10 +313,8 @@ fn build_input_rules(
             );
             let too_many =
                 NftExpr::TooMany(set.name.clone(), ConnlimitGrouping::Client(family), most);
-            let (port, far) = (
-                NftExpr::Port(Tcp, Destination, port),
-                match_not_ifname(Source, "lo"),
-            );
+            let port = NftExpr::Port(Tcp, Destination, port);
+            let far = match_not_ifname(Source, "lo");
             rules.push(rule!("too many connections to the store" => port, far, too_many, Drop));
             sets.push(set);
         }

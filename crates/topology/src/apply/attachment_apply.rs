@@ -113,7 +113,9 @@ fn attach_batch(
     report: &mut ApplyReport,
 ) -> usize {
     // A group has only simple plans, and each of those has a place.
-    let (mut places, mut items, mut waits) = (Vec::new(), Vec::new(), Vec::new());
+    let mut places = Vec::new();
+    let mut items = Vec::new();
+    let mut waits = Vec::new();
     for plan in group {
         places.extend(plan.place);
         items.push(plan.items);

@@ -123,7 +123,8 @@ fn build_attachment_task(
         Ok(judged) => judged,
         Err(error) => (AttachmentAction::Refused(error), Vec::new()),
     };
-    let (mut lists, mut services) = (None, None);
+    let mut lists = None;
+    let mut services = None;
     match (&verdict, record) {
         (AttachmentAction::Replace, Some(record)) => {
             if survey.options.prune == PruneMode::No {
@@ -206,7 +207,8 @@ fn plan_attachments_of_target(
     target: &Target,
     items: &[&AttachmentItem],
 ) -> TargetChangePlan {
-    let (ctx, options) = (survey.ctx, survey.options);
+    let ctx = survey.ctx;
+    let options = survey.options;
     let wait = longest_container_wait(items, options);
     let place = ctx.resolve_target(target, wait);
     let asked = items.iter().map(|item| {

@@ -90,7 +90,8 @@ fn options_missing_from_record(
 }
 
 fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Result<BridgeTask> {
-    let (ctx, name) = (survey.ctx, &item.name);
+    let ctx = survey.ctx;
+    let name = &item.name;
     let record = survey.bridges.iter().find(|record| record.name == *name);
     let mut wanted = BridgeTask {
         name: name.clone(),

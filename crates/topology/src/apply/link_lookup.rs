@@ -25,7 +25,8 @@ fn bridge_or_router_of_declared_network(
     survey: &HostRecordsSnapshot<'_>,
     network: &NetworkItem,
 ) -> Result<LinkSpec> {
-    let (name, spec) = (&network.name, &network.request.spec);
+    let name = &network.name;
+    let spec = &network.request.spec;
     if spec.is_managed() && survey.are_networks_made && survey.find_network(name).is_none() {
         return Err(Error::failed(format!("network `{name}` was not made")));
     }
@@ -68,7 +69,8 @@ pub(super) fn file_item_to_attach_request(
     survey: &HostRecordsSnapshot<'_>,
     item: &AttachmentItem,
 ) -> Result<AttachRequest> {
-    let (ctx, topology) = (survey.ctx, survey.topology);
+    let ctx = survey.ctx;
+    let topology = survey.topology;
     let mut request = item.request.clone();
     let named =
         |net: &&NetworkItem| matches!(&item.link, LinkArg::Network(name) if net.name == *name);

@@ -52,7 +52,9 @@ pub(super) fn plan_changes(
     survey: &HostRecordsSnapshot<'_>,
     late: bool,
 ) -> SectionPlan<NetworkTask> {
-    let (mut tasks, mut same, mut compared) = (Vec::new(), 0, BTreeSet::new());
+    let mut tasks = Vec::new();
+    let mut same = 0;
+    let mut compared = BTreeSet::new();
     let items = survey.topology.networks.iter();
     for item in items.filter(|item| is_applied_after_bridges(survey, item) == late) {
         let name = &item.name;

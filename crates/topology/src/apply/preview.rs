@@ -65,7 +65,8 @@ pub(super) fn build_plan(
 
 /// The Linux bridges that the file's bridges and served networks will make, as they will be.
 fn predict_new_bridge_links(survey: &HostRecordsSnapshot<'_>) -> Result<HashMap<IfName, Link>> {
-    let (ctx, topology) = (survey.ctx, survey.topology);
+    let ctx = survey.ctx;
+    let topology = survey.topology;
     let bridge = |name: &IfName| Link {
         name: name.to_string(),
         kind: Some("bridge".into()),
@@ -233,10 +234,8 @@ fn predict_planned_bridge_or_router(
             link.map(|link| AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)))
         }
         Some(LinkKind::Routed) => {
-            let (spec, store) = (
-                common.network_by_name(request.network.as_ref())?,
-                ctx.store_id()?,
-            );
+            let spec = common.network_by_name(request.network.as_ref())?;
+            let store = ctx.store_id()?;
             let gateway = request.network.as_ref().zip(spec);
             let gateway = gateway.and_then(|(name, spec)| {
                 netpipe_tenants::managed_network::network_to_router_attach_point(

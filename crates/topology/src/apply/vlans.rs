@@ -61,7 +61,8 @@ pub(super) fn dry_run_commands(
 
 /// The commands for a port that is still to be created.
 pub(super) fn dry_run_for_new_port(port: &IfName, own: bool, edits: &VlanEdits) -> Vec<String> {
-    let (port, before) = (port.clone(), PortVlans::for_access_port(VlanId::DEFAULT));
+    let port = port.clone();
+    let before = PortVlans::for_access_port(VlanId::DEFAULT);
     let wanted = edits.applied_to(before.clone(), before.pvid);
     let step = VlanStep::SetPortVlans {
         port,

@@ -99,7 +99,8 @@ pub fn compute_layout(items: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLay
     for slot in &mut grid.slots {
         slot.middle -= top.unwrap_or(0);
     }
-    let (spans, mut layout) = (grid.column_x_ranges(), LayeredLayout::default());
+    let spans = grid.column_x_ranges();
+    let mut layout = LayeredLayout::default();
     layout.width = spans.last().map_or(0, |(_, right)| *right);
     let bottoms = grid.slots.iter().map(|slot| slot.middle + slot.h / 2);
     layout.height = bottoms.max().unwrap_or(0);
@@ -120,9 +121,11 @@ pub fn compute_layout(items: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLay
 
 /// The left and the right end of each arrow. One that would close a circle is turned.
 fn orient_edges_acyclic(count: usize, arrows: &[LayoutEdge]) -> Vec<[usize; 2]> {
-    let (mut next, mut all) = (vec![Vec::new(); count], Vec::new());
+    let mut next = vec![Vec::new(); count];
+    let mut all = Vec::new();
     for &LayoutEdge { from, to, .. } in arrows {
-        let (mut reached, mut open) = (vec![false; count], vec![to]);
+        let mut reached = vec![false; count];
+        let mut open = vec![to];
         while let Some(item) = open.pop() {
             if !std::mem::replace(&mut reached[item], true) {
                 open.extend(&next[item]);
@@ -169,7 +172,8 @@ fn count_to_i32(all: usize) -> i32 {
 impl ColumnGrid {
     /// Gives the slots of an arrow from its left item to its right one. The label is next to the right one.
     fn add_arrow_slots(&mut self, [left, right]: [usize; 2], w: i32) -> Vec<usize> {
-        let (mut chain, end) = (vec![left], self.slots[right].column);
+        let mut chain = vec![left];
+        let end = self.slots[right].column;
         for column in self.slots[left].column + 1..end {
             let (w, h) = if column + 1 == end {
                 (w, LABEL_HEIGHT_PX)
@@ -211,7 +215,8 @@ impl ColumnGrid {
     fn sort_to_reduce_crossings(&mut self) {
         let mut best = (usize::MAX, Vec::new());
         for pass in 0..REFINEMENT_PASSES {
-            let (side, mut columns) = (pass % 2, Vec::from_iter(0..self.columns.len()));
+            let side = pass % 2;
+            let mut columns = Vec::from_iter(0..self.columns.len());
             if side == 1 {
                 columns.reverse();
             }
@@ -294,7 +299,8 @@ impl ColumnGrid {
 
     fn count_crossings(&self) -> usize {
         let in_column = |column: &Vec<usize>| {
-            let (mut above, mut crossings) = (Vec::new(), 0);
+            let mut above = Vec::new();
+            let mut crossings = 0;
             for nth in column {
                 let next = self.slots[*nth].sides[1].iter();
                 let own = Vec::from_iter(next.map(|other| self.slots[*other].middle));
@@ -321,7 +327,9 @@ impl ColumnGrid {
     /// Puts the slots of an arrow at one height, for as many columns as have room for that.
     fn straighten_arrow(&mut self, mut slots: &[usize]) {
         while let Some(last) = slots.last() {
-            let (mut low, mut high, mut length) = (i32::MIN, i32::MAX, 0);
+            let mut low = i32::MIN;
+            let mut high = i32::MAX;
+            let mut length = 0;
             for (top, bottom) in slots.iter().rev().map(|nth| self.free_y_range(*nth)) {
                 if length > 0 && low.max(top) > high.min(bottom) {
                     break;
@@ -337,7 +345,8 @@ impl ColumnGrid {
 
     /// The highest and the lowest middle that a slot can have between its neighbours in the column.
     fn free_y_range(&self, nth: usize) -> (i32, i32) {
-        let (own, mut room) = (&self.slots[nth], (i32::MIN, i32::MAX));
+        let own = &self.slots[nth];
+        let mut room = (i32::MIN, i32::MAX);
         for other in self.columns[own.column].iter().map(|it| &self.slots[*it]) {
             let distance = own.half_height_with_margin() + other.half_height_with_margin();
             if other.middle < own.middle {
@@ -351,7 +360,8 @@ impl ColumnGrid {
 
     /// Slots that would overlap become a group, which lies at the mean of their wishes.
     fn assign_y_in_column(&mut self, column: usize) {
-        let (mut offsets, mut bottom) = (Vec::new(), 0);
+        let mut offsets = Vec::new();
+        let mut bottom = 0;
         // The sum of each group's wishes for the top of the column, and its size.
         let mut groups: Vec<(i32, usize)> = Vec::new();
         for nth in &self.columns[column] {
@@ -374,7 +384,8 @@ impl ColumnGrid {
 
     /// The left and right edge of each column. Steep curves get a wider gap.
     fn column_x_ranges(&self) -> Vec<(i32, i32)> {
-        let (mut all, mut left) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut left = 0;
         for column in &self.columns {
             let slots = || column.iter().map(|nth| &self.slots[*nth]);
             let right = left + slots().map(|slot| slot.w).max().unwrap_or(0);
@@ -390,7 +401,8 @@ impl ColumnGrid {
 
     /// The height at which an arrow meets a box. The arrows of one side are spread in the order of their next slots.
     fn arrow_end_y(&self, item: usize, side: usize, next: usize) -> i32 {
-        let (slot, height) = (&self.slots[item], self.slots[next].middle);
+        let slot = &self.slots[item];
+        let height = self.slots[next].middle;
         let all = &slot.sides[side];
         let above = all.iter().filter(|it| self.slots[**it].middle < height);
         slot.middle
@@ -408,14 +420,16 @@ impl ColumnGrid {
         let span = |nth: usize| spans[self.slots[chain[nth]].column];
         let mut points = vec![(span(0).1, self.arrow_end_y(chain[0], 1, chain[1]))];
         for (nth, slot) in chain.iter().enumerate().take(last).skip(1) {
-            let (middle, (left, right)) = (self.slots[*slot].middle, span(nth));
+            let middle = self.slots[*slot].middle;
+            let (left, right) = span(nth);
             points.extend([(left, middle), (right, middle)]);
         }
         points.push((
             span(last).0,
             self.arrow_end_y(chain[last], 0, chain[last - 1]),
         ));
-        let (middle, (left, right)) = (self.slots[chain[last - 1]].middle, span(last - 1));
+        let middle = self.slots[chain[last - 1]].middle;
+        let (left, right) = span(last - 1);
         let x = (left + right - arrow.w) / 2;
         ArrowGeometry {
             points,

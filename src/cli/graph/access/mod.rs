@@ -113,10 +113,8 @@ pub fn render_dot(all: &[AccessGraph]) -> String {
                 AccessVerdict::Watched => "dotted",
                 AccessVerdict::Denied => "dashed",
             };
-            let (text, colour) = (
-                dot::quote_string(&format_edge_label(edge)),
-                edge_colour_for_verdict(edge.state),
-            );
+            let text = dot::quote_string(&format_edge_label(edge));
+            let colour = edge_colour_for_verdict(edge.state);
             let _ = writeln!(
                 out,
                 "    t{tenant}n{} -> t{tenant}n{} [label={text}, color=\"{colour}\", \
@@ -148,11 +146,9 @@ pub fn render_mermaid(all: &[AccessGraph]) -> String {
                 AccessVerdict::Watched => "-.->",
                 AccessVerdict::Denied => "-.-x",
             };
-            let (from, to, text) = (
-                edge.from,
-                edge.to,
-                mermaid::quote_string(&format_edge_label(edge)),
-            );
+            let from = edge.from;
+            let to = edge.to;
+            let text = mermaid::quote_string(&format_edge_label(edge));
             let _ = writeln!(out, "    t{tenant}n{from} {arrow}|{text}| t{tenant}n{to}");
         }
         out.push_str("  end\n");

@@ -44,7 +44,8 @@ pub fn render_svg(all: &[AccessGraph]) -> String {
         let frame = Rect::new(MARGIN_PX, top, w, h);
         draw_rect(&mut body, frame, 10, "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"");
         draw_text(&mut body, (2 * MARGIN_PX, top + 24), "n", &title);
-        let (x, y) = (2 * MARGIN_PX, top + MARGIN_PX + 22);
+        let x = 2 * MARGIN_PX;
+        let y = top + MARGIN_PX + 22;
         let _ = writeln!(body, "<g transform=\"translate({x} {y})\">");
         draw_tenant_graph(&mut body, paths, &layout);
         body.push_str("</g>\n");
@@ -136,7 +137,8 @@ fn draw_tenant_graph(out: &mut String, paths: &AccessGraph, layout: &LayeredLayo
         .into_iter()
         .zip(&layout.routes)
     {
-        let (from, to) = (&paths.nodes[edge.from].name, &paths.nodes[edge.to].name);
+        let from = &paths.nodes[edge.from].name;
+        let to = &paths.nodes[edge.to].name;
         let mut title = format!("{from} to {to}, {}", edge.state.as_str());
         title.extend(edge.ports.iter().map(|port| format!(" {port}")));
         title.extend(edge.packets.map(|count| format!(", {count} packets")));
@@ -155,7 +157,8 @@ fn draw_tenant_graph(out: &mut String, paths: &AccessGraph, layout: &LayeredLayo
         };
         let look = format!("fill=\"{fill}\" stroke=\"{NEUTRAL_GREY}\" stroke-width=\"1.25\"");
         draw_rect(out, *place, radius, &look);
-        let (lines, x) = (format_detail_lines(paths, nth), place.x + 12);
+        let lines = format_detail_lines(paths, nth);
+        let x = place.x + 12;
         let mut y = lines.iter().fold(2 * place.center_y() + 8, |y, _| y - 13) / 2;
         draw_text(out, (x, y), "n", &truncated_node_name(node));
         for line in lines {
@@ -177,7 +180,8 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, route: &ArrowGeometr
     points[end].0 -= length;
     let mut path = format!("M{} {}", points[0].0, points[0].1);
     for (nth, pair) in points.windows(2).enumerate() {
-        let ((x1, y1), (x2, y2)) = (pair[0], pair[1]);
+        let (x1, y1) = pair[0];
+        let (x2, y2) = pair[1];
         let half = i32::midpoint(x1, x2);
         let _ = match nth % 2 {
             0 => write!(path, "C{half} {y1} {half} {y2} {x2} {y2}"),
@@ -186,7 +190,8 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, route: &ArrowGeometr
     }
     draw_line(out, &path, edge.state);
     draw_arrowhead(out, tip, length, edge.state);
-    let (place, colour) = (route.label, edge_colour_for_verdict(edge.state));
+    let place = route.label;
+    let colour = edge_colour_for_verdict(edge.state);
     let look = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
     draw_rect(out, place, 9, &look);
     draw_text(
@@ -199,7 +204,8 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, route: &ArrowGeometr
 
 fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
     let dashes = edge_dash_pattern(state).map(|it| format!(" stroke-dasharray=\"{it}\""));
-    let (colour, dashes) = (edge_colour_for_verdict(state), dashes.unwrap_or_default());
+    let colour = edge_colour_for_verdict(state);
+    let dashes = dashes.unwrap_or_default();
     let _ = write!(
         out,
         "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\"{dashes}/>"
@@ -208,7 +214,8 @@ fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
 
 /// A head that points right, or left with a negative length.
 fn draw_arrowhead(out: &mut String, (x, y): (i32, i32), length: i32, state: AccessVerdict) {
-    let (back, colour) = (-length, edge_colour_for_verdict(state));
+    let back = -length;
+    let colour = edge_colour_for_verdict(state);
     let _ = write!(out, "<path d=\"M{x} {y}l{back} -4v8z\" fill=\"{colour}\"/>");
 }
 

@@ -9,7 +9,8 @@ use netpipe_observe::access::access_graph::{
 
 /// Paths from lines `FROM TO PORTS STATE`. A client begins with `<`, and a destination with `>`.
 fn parse_access_graph(lines: &str) -> AccessGraph {
-    let (mut words, mut edges) = (Vec::new(), Vec::new());
+    let mut words = Vec::new();
+    let mut edges = Vec::new();
     for line in lines.lines() {
         let [from, to, ports, state] = Vec::from_iter(line.split_whitespace())[..] else {
             continue;

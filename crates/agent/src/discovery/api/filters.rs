@@ -110,10 +110,8 @@ impl DockerFilters {
     }
 
     pub fn matches_container(&self, container: &DiscoveredContainer) -> bool {
-        let (about, health) = (
-            &container.about,
-            container_health_status(container).unwrap_or("none"),
-        );
+        let about = &container.about;
+        let health = container_health_status(container).unwrap_or("none");
         let is_in = |wanted: &str| {
             let mut links = container.links.iter();
             links.any(|(name, link)| {
@@ -179,11 +177,13 @@ fn port_range_matches_filter(
 ) -> bool {
     let (ports, its) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-    let (first, last) = (first.parse().unwrap_or(u16::MAX), last.parse().unwrap_or(0));
+    let first = first.parse().unwrap_or(u16::MAX);
+    let last = last.parse().unwrap_or(0);
     its == protocol && first.max(*own.start()) <= last.min(*own.end())
 }
 
 fn matches_image_filter(container: &DiscoveredContainer, image: &str) -> bool {
-    let (own, repository) = (&container.about.image, container.about.image_repository());
+    let own = &container.about.image;
+    let repository = container.about.image_repository();
     own == image || repository == image || image.strip_suffix(":latest") == Some(own)
 }

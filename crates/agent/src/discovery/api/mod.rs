@@ -62,7 +62,8 @@ pub(super) struct DiscoveryClientHandler(pub Arc<DiscoveryServer>, pub String);
 impl DiscoveryClientHandler {
     /// The connections end with this future.
     pub(super) async fn serve(self, listener: TcpListener) {
-        let (mut served, mut refused) = (JoinSet::new(), JoinSet::new());
+        let mut served = JoinSet::new();
+        let mut refused = JoinSet::new();
         let mut left = ConnectionKeptAcrossRestart::claim_inherited(&self.1);
         let mut accept = async || {
             if let Some(stream) = left.next() {
@@ -79,7 +80,8 @@ impl DiscoveryClientHandler {
                 continue;
             };
             while served.try_join_next().is_some() {}
-            let (asker, has_room) = (self.clone(), served.len() < MAX_CONNECTIONS_PER_CLIENT);
+            let asker = self.clone();
+            let has_room = served.len() < MAX_CONNECTIONS_PER_CLIENT;
             let service =
                 service_fn(move |request| asker.clone().handle_http_request(request, has_room));
             let connection = http1::Builder::new()
@@ -223,7 +225,8 @@ impl DiscoveryClientHandler {
         &self,
         read: impl FnOnce(&mut DiscoveryClientView) -> T,
     ) -> Result<T, DiscoveryApiError> {
-        let (mut changed, began) = (self.0.changed.subscribe(), Instant::now());
+        let mut changed = self.0.changed.subscribe();
+        let began = Instant::now();
         loop {
             let why = match lock_ignoring_poison(&self.0.state)
                 .index
@@ -245,7 +248,8 @@ impl DiscoveryClientHandler {
         nth: usize,
         until: Option<Duration>,
     ) -> Option<(ContainerChange, usize)> {
-        let (mut changed, until) = (self.0.changed.subscribe(), until.unwrap_or(Duration::MAX));
+        let mut changed = self.0.changed.subscribe();
+        let until = until.unwrap_or(Duration::MAX);
         let known = || {
             let index = &mut lock_ignoring_poison(&self.0.state).index;
             let view = index.client_view_mut(&self.1).filter(|it| it.is_settled)?;

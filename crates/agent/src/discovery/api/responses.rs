@@ -59,7 +59,8 @@ fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
 
 /// The image of a container, if it has this name or id. docker-py reads the name from here.
 pub fn image_json_if_matching(container: &DiscoveredContainer, wanted: &str) -> Option<Value> {
-    let (id, name) = (image_id_or_name_hash(container), &container.about.image);
+    let id = image_id_or_name_hash(container);
+    let name = &container.about.image;
     let is_it = [name.as_str(), &id, id.trim_start_matches("sha256:")].contains(&wanted);
     let latest = (container.about.image_repository() == name).then(|| format!("{name}:latest"));
     is_it.then(|| json!({"Id": id, "RepoTags": [latest.as_ref().unwrap_or(name)], "RepoDigests": [], "Config": {}}))

@@ -383,10 +383,8 @@ fn recreate_link(
     // First remove what is left of the link: one end of a broken pair is useless.
     steps.extend(plan_peer_cleanup(site, record)?);
     let defaults = default_routes::list_not_displaced_by_other_attachment(&pending, all);
-    let (inside, far) = (
-        &site.inside,
-        site.far.as_ref().map(OpenVethPeerTarget::as_peer_end),
-    );
+    let inside = &site.inside;
+    let far = site.far.as_ref().map(OpenVethPeerTarget::as_peer_end);
     let anew = steps::plan_attachment(&pending, &defaults, &found, &rules, inside, far)?;
     steps.extend(anew);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);

@@ -62,7 +62,8 @@ fn find_flow_blocked_on_one_link_only(
     links: [&str; 2],
     addresses: impl Iterator<Item = IpNetwork>,
 ) -> Result<Option<(FirewallBlockerAdvice, &str)>> {
-    let (mut probe, sockets) = (FirewallSimulator::open()?, HostSockets::read());
+    let mut probe = FirewallSimulator::open()?;
+    let sockets = HostSockets::read();
     for own in addresses {
         let [first, second] = links.map(|link| build_sample_flows(link, own, &sockets));
         for (first, second) in first.iter().zip(&second) {

@@ -202,7 +202,8 @@ fn check_existing_port_matches_request(
     request: &NicPortAddRequest,
     facts: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let (bridge, nic) = (&record.bridge, &record.nic);
+    let bridge = &record.bridge;
+    let nic = &record.nic;
     if record.moved.is_some() != request.take {
         let how = match record.moved {
             Some(_) => "with its addresses",
@@ -252,7 +253,8 @@ fn plan_address_announcement(
     mac: Option<netpipe_spec::Mac>,
     addresses: Vec<IpAddr>,
 ) -> Option<Step> {
-    let (dev, mac) = (dev.clone(), mac?);
+    let dev = dev.clone();
+    let mac = mac?;
     let step = HostIpConfigStep::Announce {
         dev,
         mac,
@@ -300,7 +302,8 @@ fn probe_gateways_before_move(
 }
 
 pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<String>> {
-    let (bridge, nic) = (&request.bridge, &request.nic);
+    let bridge = &request.bridge;
+    let nic = &request.nic;
     let doing = format!("cannot make `{nic}` a port of `{bridge}`");
     plan_to_shell_commands(&doing, || {
         let facts =

@@ -20,10 +20,8 @@ pub(super) fn require_manager_done_with_nic(
     record: &NicPortRecord,
     facts: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let (claim, has_none) = (
-        detect_link_manager(facts.nic.as_ref()),
-        facts.nic_addresses_to_move().is_empty(),
-    );
+    let claim = detect_link_manager(facts.nic.as_ref());
+    let has_none = facts.nic_addresses_to_move().is_empty();
     let name = match &claim {
         LinkManagementState::Addressed(manager) if has_none || manager.is_still_configuring() => {
             manager.name()
@@ -76,7 +74,8 @@ pub(super) fn check_removal_keeps_host_online(
     else {
         return Ok(());
     };
-    let (NicPortRecord { bridge, nic, .. }, name) = (record, manager.name());
+    let NicPortRecord { bridge, nic, .. } = record;
+    let name = manager.name();
     Err(Error::conflict(format!(
         "{name} keeps the host's addresses on `{bridge}`, so the host would be off the LAN"
     ))

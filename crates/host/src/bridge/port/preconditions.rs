@@ -63,10 +63,8 @@ pub fn build_port_record(
     facts: &BridgeAndNicSnapshot,
     is_repair: bool,
 ) -> Result<NicPortRecord> {
-    let (bridge, nic) = (
-        require_bridge(request, facts)?,
-        require_usable_nic(request, facts)?,
-    );
+    let bridge = require_bridge(request, facts)?;
+    let nic = require_usable_nic(request, facts)?;
     let was_port = nic.master == Some(bridge.index);
     if let Some(master) = nic.master.filter(|_| !was_port) {
         let master = link::get_by_index(&mut ctx.open_host_netlink()?, master);

@@ -164,10 +164,8 @@ fn a_transaction_needs_the_rights_of_both_branches() {
 #[test]
 fn a_lease_is_for_those_who_may_write_its_keys() {
     let state = sample_enabled_state();
-    let (alice, root) = (
-        build_identity(&state, "alice"),
-        build_identity(&state, "root"),
-    );
+    let alice = build_identity(&state, "alice");
+    let root = build_identity(&state, "root");
     let leases = |id| {
         Ok(match id {
             1 => vec![b"b".to_vec(), b"k".to_vec()],
@@ -223,10 +221,8 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
 #[test]
 fn users_may_look_at_themselves() {
     let state = sample_enabled_state();
-    let (alice, root) = (
-        build_identity(&state, "alice"),
-        build_identity(&state, "root"),
-    );
+    let alice = build_identity(&state, "alice");
+    let root = build_identity(&state, "root");
     let denied = EtcdError::PermissionDenied;
     assert!(state.user_get(&alice, "alice").is_ok());
     assert_eq!(state.user_get(&alice, "root"), Err(denied.clone()));

@@ -104,16 +104,19 @@ impl WatchRequestHandler {
         }
         if let Err(error) = self.check_read_permission(&create).await {
             // Go's text of a status, as etcd sends it here.
-            let (code, text) = (go_grpc_code_name(&error), error.text());
+            let code = go_grpc_code_name(&error);
+            let text = error.text();
             self.send_create_rejection(format!("rpc error: code = {code} desc = {text}"));
             return Ok(());
         }
-        let (id, progress) = (create.watch_id, create.progress_notify);
+        let id = create.watch_id;
+        let progress = create.progress_notify;
         let Some(wanted) = request_to_watch_spec(create) else {
             self.send_create_rejection("mvcc: watcher range is empty".to_owned());
             return Ok(());
         };
-        let (hub, machine) = (&self.services.hub, self.services.node.state_machine());
+        let hub = &self.services.hub;
+        let machine = self.services.node.state_machine();
         let created = |watch_id, revision| WatchResponse {
             header: self.services.response_header(revision),
             watch_id,

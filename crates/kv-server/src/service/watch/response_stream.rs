@@ -99,7 +99,8 @@ impl WatchResponseStream {
             start,
         };
         let output = Self::new(services.clone(), services.hub.create_stream(), None);
-        let (hub, machine) = (&services.hub, services.node.state_machine());
+        let hub = &services.hub;
+        let machine = services.node.state_machine();
         let created = |_, _| WatchResponse::default();
         let made = output
             .shared
@@ -245,7 +246,8 @@ impl WatchResponseStream {
             let mut live = state.watchers.values().filter(|watcher| !watcher.compacted);
             let revision = reader.revision();
             let future = |watcher: &Watcher| watcher.wanted.start > revision;
-            let (any, future) = (live.next().is_some(), state.watchers.values().any(future));
+            let any = live.next().is_some();
+            let future = state.watchers.values().any(future);
             Ok((any && !future).then_some(revision))
         });
         told.ok()
@@ -317,7 +319,9 @@ fn read_past_events_batch(
         next: from,
         ..HistoryBatch::default()
     };
-    let (mut revisions, mut bytes, mut looked) = (0, 0, 0);
+    let mut revisions = 0;
+    let mut bytes = 0;
+    let mut looked = 0;
     let mut last = 0;
     loop {
         let found = reader.read_events(&EventHistoryRequest {

@@ -263,12 +263,10 @@ impl SharedWatchStream {
         picked: &SelectedEventIndexes,
     ) {
         let mut state = self.lock_state();
-        let (
-            full,
-            WatchStreamState {
-                watchers, unsynced, ..
-            },
-        ) = (state.queue_bytes >= MAX_QUEUE_BYTES, &mut *state);
+        let full = state.queue_bytes >= MAX_QUEUE_BYTES;
+        let WatchStreamState {
+            watchers, unsynced, ..
+        } = &mut *state;
         let Some(watcher) = watchers.get_mut(&id) else {
             return;
         };

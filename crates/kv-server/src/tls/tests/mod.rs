@@ -101,8 +101,10 @@ impl TestTlsServer {
 
 #[test]
 fn who_has_a_certificate_of_the_ca_gets_in() {
-    let (ours, others) = (create_temp_pki(), create_temp_pki());
-    let (ours, others) = (ours.path(), others.path());
+    let ours = create_temp_pki();
+    let others = create_temp_pki();
+    let ours = ours.path();
+    let others = others.path();
     create_certs(ours, &["alice"]);
     block_on_with_timeout(async {
         let mut server =
@@ -366,7 +368,8 @@ fn revoked_certificates_are_refused() {
 
 #[test]
 fn certificates_are_read_again_when_they_change() {
-    let (pki, other) = (create_temp_pki(), create_temp_pki());
+    let pki = create_temp_pki();
+    let other = create_temp_pki();
     let pki = pki.path();
     let tls = ReloadingTls::load(build_tls_options(pki, "server")).unwrap();
     block_on_with_timeout(async {
@@ -417,7 +420,8 @@ fn certificates_are_read_again_when_they_change() {
 
 #[test]
 fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
-    let (pki, other) = (create_temp_pki(), create_temp_pki());
+    let pki = create_temp_pki();
+    let other = create_temp_pki();
     let pki = pki.path();
     let tls = ReloadingTls::load(build_tls_options(pki, "server")).unwrap();
     block_on_with_timeout(async {
@@ -534,7 +538,8 @@ fn a_url_says_whether_there_is_tls() {
     let pki = create_temp_pki();
     let tls = ReloadingTls::load(build_tls_options(pki.path(), "peer")).unwrap();
     block_on_with_timeout(async {
-        let (with, without) = (PeerConnector::new(Some(tls)), PeerConnector::new(None));
+        let with = PeerConnector::new(Some(tls));
+        let without = PeerConnector::new(None);
         assert!(with.lazy_grpc_channel("https://10.0.0.1:2380").is_ok());
         assert!(with.lazy_grpc_channel("http://127.0.0.1:2380").is_ok());
         assert!(without.lazy_grpc_channel("http://[::1]:2380").is_ok());

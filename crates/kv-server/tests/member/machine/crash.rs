@@ -133,7 +133,8 @@ async fn a_flipped_bit_is_found_and_never_served() {
     let image = disk.page_cache_contents();
     let used = image.iter().rposition(|byte| *byte != 0).unwrap();
     let mut dice = seeded_rng(11);
-    let (mut found, mut words) = (0, 0);
+    let mut found = 0;
+    let mut words = 0;
     for number in 0..300 {
         // Every byte of the head, then anywhere.
         let at = if number < 16 {

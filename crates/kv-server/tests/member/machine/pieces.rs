@@ -144,7 +144,8 @@ async fn a_large_read_whose_revision_is_compacted_meanwhile_begins_anew() {
         let request = RangeRequest::for_prefix("k").at_revision(revision);
         tokio::spawn(async move { machine.read_range(&request).await })
     };
-    let (current, fixed) = (read(0), read(before));
+    let current = read(0);
+    let fixed = read(before);
     tokio::task::yield_now().await;
     update_and_add_key(&machine, index).await;
     apply_change(

@@ -67,7 +67,8 @@ async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
 
 #[tokio::test]
 async fn what_was_compacted_goes_and_counts_in_no_hash() {
-    let (swept, kept) = (FaultDisk::default(), open_in_memory());
+    let swept = FaultDisk::default();
+    let kept = open_in_memory();
     let machine = open_on_disk(&swept);
     let mut at = 0;
     for number in 0..300 {

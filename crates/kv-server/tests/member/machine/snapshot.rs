@@ -37,10 +37,8 @@ async fn install_snapshot_bytes(
 #[tokio::test]
 async fn a_member_takes_another_ones_state_over() {
     let [here, there] = [0; 2].map(|_| tempfile::tempdir().unwrap());
-    let (machine, mut log) = (
-        open_in_dir(here.path()),
-        RandomCommandLog::with_length(21, 500),
-    );
+    let machine = open_in_dir(here.path());
+    let mut log = RandomCommandLog::with_length(21, 500);
     log.apply_range(&machine, 1, 400).await;
     let other = open_in_dir(there.path());
     RandomCommandLog::with_length(22, 50)
@@ -179,7 +177,8 @@ async fn defragmentation_keeps_everything_but_the_room() {
     log.apply_range(&machine, 2001, 2001).await;
     machine.delete_compacted_rows().await.unwrap();
     assert!(machine.db_size_in_use() < in_use);
-    let (before, size) = (format_full_state(&machine), machine.db_size());
+    let before = format_full_state(&machine);
+    let size = machine.db_size();
     machine.defragment().await.unwrap();
     assert_eq!(format_full_state(&machine), before);
     assert!(machine.db_size() < size, "{} of {size}", machine.db_size());

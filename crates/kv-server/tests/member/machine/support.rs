@@ -84,14 +84,16 @@ impl RandomCommandLog {
                 StateMachineOperation::Compact(1 + self.random_below(to) as i64)
             }
             3 | 4 => {
-                let (from, to) = (self.random_put(), self.random_key());
+                let from = self.random_put();
+                let to = self.random_key();
                 let Op::Put(PutRequest { key, .. }) = from else {
                     unreachable!()
                 };
                 StateMachineOperation::Txn(Txn::unconditional([Op::delete_range(key, to)]))
             }
             5 | 6 => {
-                let (first, second) = (self.random_put(), self.random_put());
+                let first = self.random_put();
+                let second = self.random_put();
                 let Op::Put(put) = &first else { unreachable!() };
                 let read = Op::Range(RangeRequest::for_prefix("k").with_limit(3));
                 let when = Compare::key_exists(put.key.clone());

@@ -33,7 +33,8 @@ fn build_closed_log() -> (DirectoryImage, LogContents) {
 /// of a segment that the file was before.
 fn find_last_record_bounds(bytes: &[u8]) -> (usize, usize) {
     let word = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap());
-    let (mut last, mut end) = (512, 512);
+    let mut last = 512;
+    let mut end = 512;
     while end + 32 <= bytes.len() && word(end + 24) == word(12) {
         let body = word(end + 28) & 0x0fff_ffff;
         (last, end) = (end, (end + 32 + body as usize).next_multiple_of(8));

@@ -158,7 +158,8 @@ impl FileSystemState {
 
     fn write(&mut self, file: usize, offset: u64, data: &[u8]) -> Result<()> {
         self.count_operation_or_fail()?;
-        let (start, end) = (offset as usize, offset as usize + data.len());
+        let start = offset as usize;
+        let end = offset as usize + data.len();
         self.grow_file(file, end)?;
         let file = &mut self.files[file];
         file.cached[start..end].copy_from_slice(data);

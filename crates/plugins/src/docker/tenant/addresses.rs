@@ -36,7 +36,8 @@ pub fn pick_offered_or_free_ips_with_gc(
     let registry = ctx.registry()?;
     let mut chosen = Vec::new();
     for own in offered {
-        let (ip, mut subnets) = (own.ip(), spec.subnets.iter());
+        let ip = own.ip();
+        let mut subnets = spec.subnets.iter();
         let around = subnets.clone().find(|subnet| subnet.contains(ip));
         let Some(subnet) = around.or_else(|| subnets.find(|it| it.is_ipv4() == own.is_ipv4()))
         else {
@@ -120,8 +121,10 @@ pub fn replace_docker_ips_with_recorded(
     let held = site.inside.addresses.iter();
     let held = held.filter(|held| held.link == link.index && !held.link_scope);
     let held: Vec<_> = held.map(|held| held.ip).collect();
-    let (dev, local) = (link.name.parse()?, record.engine_local_address());
-    let (mut steps, mut pairs) = (Vec::new(), Vec::new());
+    let dev = link.name.parse()?;
+    let local = record.engine_local_address();
+    let mut steps = Vec::new();
+    let mut pairs = Vec::new();
     for own in record.addresses.iter().filter(|own| !held.contains(own)) {
         let dockers = held.iter().find(|held| held.is_ipv4() == own.is_ipv4());
         if let Some(dockers) = dockers {

@@ -89,7 +89,8 @@ fn build_declaration_taking_pool_tokens(
         has_had_lists: false,
     };
     for subnet in request.subnets() {
-        let (pool, gateway) = (subnet.pool_subnet(), subnet.gateway_ip()?);
+        let pool = subnet.pool_subnet();
+        let gateway = subnet.gateway_ip()?;
         declaration.ipv4 |= !subnet.is_ipv6();
         declaration.ipv6 |= subnet.is_ipv6();
         if subnet.is_from_netpipe_ipam() {

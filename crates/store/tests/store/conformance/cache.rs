@@ -157,7 +157,8 @@ fn test_ranges_match_store(location: StoreLocation, store: &dyn Kv) {
     let followed = ObservedCache::start(location);
     followed.cache.wait_until_current().unwrap();
     let all = || RangeRequest::for_prefix("a/");
-    let (keys_only, count_only) = (true, true);
+    let keys_only = true;
+    let count_only = true;
     for request in [
         all().with_limit(2),
         all().with_limit(3),

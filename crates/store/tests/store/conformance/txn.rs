@@ -85,7 +85,8 @@ fn test_reads_own_writes(kv: &dyn Kv) {
 
 fn test_prev_kv(kv: &dyn Kv) {
     let put = |value: &str| {
-        let (key, value) = (b"a".to_vec(), value.into());
+        let key = b"a".to_vec();
+        let value = value.into();
         Op::Put(PutRequest {
             key,
             value,

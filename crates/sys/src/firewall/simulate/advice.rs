@@ -49,7 +49,8 @@ impl FirewallBlockerAdvice {
         halt: &DropLocation,
         entered: &[String],
     ) -> Self {
-        let (chain, cause) = (halt.chain.as_str(), halt.cause);
+        let chain = halt.chain.as_str();
+        let cause = halt.cause;
         let at = (halt.remedy.0.as_str(), halt.remedy.1);
         if base.table == DOCKER_NFT_TABLE {
             return Self::from_docker_isolation(flow, chain);
@@ -76,11 +77,9 @@ impl FirewallBlockerAdvice {
         // In that family the interfaces are the ports, and not every kernel can name their bridge.
         let is_command = base.family_name() != "bridge";
         let (who, fix) = if !is_command {
-            let (chain, table, bridge) = (
-                escape_and_truncate(chain),
-                escape_and_truncate(&table),
-                &flow.input,
-            );
+            let chain = escape_and_truncate(chain);
+            let table = escape_and_truncate(&table);
+            let bridge = &flow.input;
             (
                 format!("chain `{chain}` of `table {table}`"),
                 format!(
@@ -118,7 +117,8 @@ impl FirewallBlockerAdvice {
                     ),
                 ),
             };
-            let (chain, table) = (escape_and_truncate(chain), escape_and_truncate(&table));
+            let chain = escape_and_truncate(chain);
+            let table = escape_and_truncate(&table);
             (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
         };
         let how = if cause == DropCause::Policy {
@@ -144,7 +144,8 @@ impl FirewallBlockerAdvice {
 
     /// A rule in `chain` does not match `flow`, which leads to the `port` of a tenant.
     pub fn from_bypassed_rule(flow: &SimulatedFlow, chain: &str, port: u16) -> Self {
-        let (protocol, family) = (flow.protocol().1, flow.family());
+        let protocol = flow.protocol().1;
+        let family = flow.family();
         Self {
             cause: DropCause::Missed,
             detail: format!(
@@ -279,7 +280,8 @@ fn format_iptables_allow_command(
         FlowProtocol::Udp(port) => vec![format!(" -p udp --dport {port}")],
         FlowProtocol::Dns => vec![" -p udp --dport 53".into(), " -p tcp --dport 53".into()],
     };
-    let (program, mut chain) = (flow.family().iptables_program(), shell_quote(chain));
+    let program = flow.family().iptables_program();
+    let mut chain = shell_quote(chain);
     chain.extend((behind > 0).then(|| format!(" {}", behind + 1)));
     let command = |service| format!("{program}{flavour} -I {chain}{scope}{service} -j ACCEPT");
     let commands: Vec<_> = services.iter().map(command).collect();
@@ -301,7 +303,8 @@ fn find_nftables_conf_with_chain(table: &str, chain: &str) -> Option<&'static st
 /// Whether a script for nft(8) has the block of a chain within that of a table.
 fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
     let wanted = [format!("table {table}"), format!("chain {chain}")];
-    let (mut blocks, mut head) = (Vec::new(), String::new());
+    let mut blocks = Vec::new();
+    let mut head = String::new();
     let mut rest = script.chars();
     while let Some(next) = rest.next() {
         match next {
@@ -332,7 +335,8 @@ fn format_nft_allow_command(
     file: Option<&str>,
 ) -> String {
     let ip = if flow.source.is_ipv4() { "ip" } else { "ip6" };
-    let (source, destination) = (format!("{ip} saddr"), format!("{ip} daddr"));
+    let source = format!("{ip} saddr");
+    let destination = format!("{ip} daddr");
     let keywords = ["iifname", "oifname", &source, &destination];
     let scope = format_match_conditions(&flow.scope, keywords, |name| format!("\"{name}\""));
     let service = match flow.service {
@@ -351,10 +355,8 @@ fn format_nft_allow_command(
         Some(index) => format!("add rule {table} {chain} index {index}{scope}{service} accept"),
         None => format!("insert rule {table} {chain}{scope}{service} accept"),
     };
-    let (now, edit) = (
-        format!("nft {}", shell_quote(&rule)),
-        shell_quote(&format!("$a {rule}")),
-    );
+    let now = format!("nft {}", shell_quote(&rule));
+    let edit = shell_quote(&format!("$a {rule}"));
     // With an index, a later edit could keep the whole file from loading.
     match file.filter(|_| behind == 0 || cause == DropCause::Policy) {
         Some(file) => format!("{now} && sed -i {edit} {file}"),
@@ -424,10 +426,8 @@ fn format_firewalld_rich_rule(flow: &SimulatedFlow, is_denied: bool) -> String {
             format!(" {key} address={}", format_ip_or_subnet(subnet))
         })
     };
-    let (source, destination) = (
-        part("source", scope.source),
-        part("destination", scope.destination),
-    );
+    let source = part("source", scope.source);
+    let destination = part("destination", scope.destination);
     let service = match flow.service {
         FlowProtocol::Any => String::new(),
         FlowProtocol::Ping | FlowProtocol::Pong | FlowProtocol::Gre => {
@@ -455,7 +455,8 @@ mod tests {
 
     #[test]
     fn each_firewall_is_told_in_its_own_words() {
-        let (from, to) = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let from = "10.0.0.5".parse().unwrap();
+        let to = "10.0.0.1".parse().unwrap();
         let flow = SimulatedFlow::new_to_host(String::new(), "br$0", from, to, FlowProtocol::Dns);
         assert_eq!(
             format_ufw_allow_command(&flow, false),

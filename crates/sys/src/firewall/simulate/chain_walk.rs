@@ -54,7 +54,8 @@ impl RuleVerdictWithCertainty {
     pub(super) fn collect_for_chain(
         rules: impl Iterator<Item = (Option<Self>, bool)>,
     ) -> Vec<Self> {
-        let (mut all, mut behind) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut behind = 0;
         let end = (Some(Self::new_unconditional(NftVerdict::Return)), false);
         for ((met, may_stop), number) in rules.chain([end]).zip(1..) {
             all.extend(met.map(|met| Self { behind, ..met }));
@@ -153,7 +154,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         base: &str,
         past_accepts: bool,
     ) -> Result<Vec<String>> {
-        let (mut due, mut found) = (vec![base.to_owned()], Vec::new());
+        let mut due = vec![base.to_owned()];
+        let mut found = Vec::new();
         while let Some(chain) = due.pop() {
             if self
                 .seen
@@ -281,7 +283,8 @@ mod tests {
             rule
         };
         let at = |chain: &str, cause| Some((chain.to_owned(), cause));
-        let (jump, goto) = (sure(Jump("inner".into())), sure(Goto("inner".into())));
+        let jump = sure(Jump("inner".into()));
+        let goto = sure(Goto("inner".into()));
         assert_eq!(
             find_drop_location(&[], &[], true),
             at("base", DropCause::Policy)

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_rule_is_met_surely_perhaps_or_not() {
-        let (from, to) = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let from = "10.0.0.5".parse().unwrap();
+        let to = "10.0.0.1".parse().unwrap();
         let flow = SimulatedFlow::new_to_host(String::new(), "br0", from, to, FlowProtocol::Dns);
         for (rule, is_certain) in [
             ("-m comment --comment \"-j DROP\" -j ACCEPT", Some(true)),

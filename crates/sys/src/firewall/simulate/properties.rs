@@ -18,8 +18,10 @@ use netpipe_fuzz::ValueGenerator;
 const RULE_HANDLE_ATTRIBUTE: u16 = 3;
 
 fn gen_flow(draw: &mut ValueGenerator<'_>) -> SimulatedFlow {
-    let (is_v4, port) = (draw.gen_bool(), draw.pick_one(&[53, 67, 80]));
-    let (input, output) = (draw.gen_string(2, "ab"), draw.gen_string(2, "ab"));
+    let is_v4 = draw.gen_bool();
+    let port = draw.pick_one(&[53, 67, 80]);
+    let input = draw.gen_string(2, "ab");
+    let output = draw.gen_string(2, "ab");
     SimulatedFlow {
         service: draw.pick_one(&[FlowProtocol::Tcp(port), FlowProtocol::Udp(port)]),
         ..SimulatedFlow::new_routed(&input, draw.gen_ip(is_v4), &output, draw.gen_ip(is_v4))
@@ -69,7 +71,8 @@ fn append_random_match(
             (format!("{option} {name}{sign}"), (name + end).into())
         }
         1 => {
-            let (way, near) = (draw.pick_one(&MatchDirection::BOTH), draw.gen_bool());
+            let way = draw.pick_one(&MatchDirection::BOTH);
+            let near = draw.gen_bool();
             let subnet = draw.gen_subnet_around(if near { flow.source } else { flow.destination });
             let mask = ip_to_bytes(subnet.mask());
             payload(
@@ -107,7 +110,8 @@ fn append_random_match(
 
 /// One rule in both forms.
 fn gen_foreign_rule(flow: &SimulatedFlow, draw: &mut ValueGenerator<'_>) -> (Vec<u8>, String) {
-    let (mut rule, mut words) = (AttributeWriter::default(), String::new());
+    let mut rule = AttributeWriter::default();
+    let mut words = String::new();
     rule.put_str(1, "filter");
     rule.put_str(2, "FORWARD");
     rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
@@ -279,7 +283,8 @@ fn uncommon_rule_samples() -> Vec<Vec<u8>> {
 }
 
 fn sample_flows() -> [SimulatedFlow; 2] {
-    let (v4, v6) = ([10, 0, 0, 1].into(), [0xfd; 16].into());
+    let v4 = [10, 0, 0, 1].into();
+    let v6 = [0xfd; 16].into();
     let ping = SimulatedFlow::new_to_host(String::new(), "a", v6, v6, FlowProtocol::Ping);
     [SimulatedFlow::new_bridged("a", v4, v4), ping]
 }
@@ -319,10 +324,8 @@ fn nft_rule_is_own_only_with_owner_comment() {
 #[test]
 fn legacy_rule_is_own_only_with_owner_comment() {
     let samples = netpipe_fuzz::generate_samples(12, &|draw| {
-        let (own, other) = (
-            gen_own_rule(draw).3,
-            gen_foreign_rule(&gen_flow(draw), draw).1,
-        );
+        let own = gen_own_rule(draw).3;
+        let other = gen_foreign_rule(&gen_flow(draw), draw).1;
         let rare = "-m multiport --dports 1:9,53 --ctstate NEW --icmp-type 8/0 -j REJECT";
         let head = ":FORWARD DROP [0:0]\n-N DOCKER-USER";
         format!("{head}\n-A FORWARD {own}\n-A FORWARD {other}\n-A DOCKER-USER {rare}\n").into()

@@ -51,10 +51,8 @@ pub(super) fn evaluate_match(data: AttributeReader<'_>, flow: &SimulatedFlow) ->
                 };
                 Some((0..count).any(|at| is_there(at) == Some(true)))
             };
-            let (source, destination) = (
-                is_listed(flow.source_port())?,
-                is_listed(flow.destination_port()?)?,
-            );
+            let source = is_listed(flow.source_port())?;
+            let destination = is_listed(flow.destination_port()?)?;
             let found = [source, destination, source || destination];
             Some(*found.get(usize::from(byte(0)?))? == (byte(47)? == 0))
         }

@@ -207,10 +207,8 @@ mod tests {
     fn only_the_elements_that_were_read_and_differ_are_edited() {
         let before = sample_table(NftExpr::Accept, &[(1, "a"), (2, "b"), (3, "c")]);
         let after = sample_table(NftExpr::Accept, &[(1, "a"), (2, "x"), (4, "d")]);
-        let (gone, new) = (
-            port_to_link_elements(&[(2, "b"), (3, "c")]),
-            port_to_link_elements(&[(2, "x"), (4, "d")]),
-        );
+        let gone = port_to_link_elements(&[(2, "b"), (3, "c")]);
+        let new = port_to_link_elements(&[(2, "x"), (4, "d")]);
         let edit = NftTableDiff::Elements(SetElementChanges { gone, new });
         let mut found = table_to_snapshot(&before);
         assert_eq!(found.diff_against_desired(&before), None);

@@ -74,10 +74,8 @@ fn read_nat_removal_state_on_socket(
 /// Deletes the rules if they are alone. Without them, netpipe's table `guard` goes too.
 pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
-    let (generation, found) = (
-        nf.get_ruleset_generation()?,
-        read_nat_removal_state_on_socket(&mut nf)?,
-    );
+    let generation = nf.get_ruleset_generation()?;
+    let found = read_nat_removal_state_on_socket(&mut nf)?;
     let mut deleted =
         Vec::from_iter((found == DockerDnsNatRemovalState::Alone).then_some((NFPROTO_IPV4, "nat")));
     let is_gone = matches!(
@@ -193,10 +191,8 @@ type XtTarget = (&'static str, u32, Vec<u8>);
 
 /// With a `struct nf_nat_range2` whose flags say that it has an address and a port.
 fn build_dnat_target(address: Ipv4Addr, port: u16) -> XtTarget {
-    let (address, ports) = (
-        [&address.octets()[..], &[0; 12]].concat(),
-        port.to_be_bytes().repeat(2),
-    );
+    let address = [&address.octets()[..], &[0; 12]].concat();
+    let ports = port.to_be_bytes().repeat(2);
     (
         "DNAT",
         2,

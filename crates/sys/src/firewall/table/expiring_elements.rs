@@ -73,7 +73,8 @@ impl OpenNftTable {
         time: Duration,
     ) -> KernelResult<()> {
         let mut batch = TableBatch::new(self.layer, self.name);
-        let (timeout, mut deletes) = (Some(time + TIMEOUT_MARGIN), false);
+        let timeout = Some(time + TIMEOUT_MARGIN);
+        let mut deletes = false;
         for element in gone.iter().chain(new) {
             let is_wanted = new.contains(element);
             let left = self.time_until_expiry(element)?;

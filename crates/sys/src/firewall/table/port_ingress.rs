@@ -69,10 +69,8 @@ impl PortIngressTable<'_> {
 
     /// Whether the table is active, and has exactly the rules of these chains.
     pub fn has_exact_rules(&self, chains: &[NftChain]) -> KernelResult<bool> {
-        let (name, wanted) = (
-            self.table_name(),
-            chains.iter().flat_map(rule_comments_with_digest),
-        );
+        let name = self.table_name();
+        let wanted = chains.iter().flat_map(rule_comments_with_digest);
         query_or_default_if_no_nftables(|mut nf| {
             let mut table = nf.table_reader(NFPROTO_NETDEV, &name);
             let found = table.list_objects(NFT_MSG_GETRULE, &|rule| {

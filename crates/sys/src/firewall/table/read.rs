@@ -89,10 +89,8 @@ impl OpenNftTable {
                     let owner = table
                         .find(NFTA_TABLE_USERDATA)
                         .and_then(parse_userdata_comment);
-                    let (flags, size) = (
-                        table.find_be32(NFTA_TABLE_FLAGS)?,
-                        table.find_be32(NFTA_TABLE_USE)?,
-                    );
+                    let flags = table.find_be32(NFTA_TABLE_FLAGS)?;
+                    let size = table.find_be32(NFTA_TABLE_USE)?;
                     Some((owner.map(str::to_owned), flags, size))
                 })?;
                 Ok(head.map(|(owner, flags, size)| Self {
@@ -124,10 +122,8 @@ impl OpenNftTable {
         let chains = self.reader().list_objects(NFT_MSG_GETCHAIN, &|chain| {
             let name = chain.find_str(NFTA_CHAIN_NAME)?;
             let found = chain.find_nested(NFTA_CHAIN_HOOK).and_then(|hook| {
-                let (at, priority) = (
-                    hook.find_be32(NFTA_HOOK_HOOKNUM)?,
-                    hook.find_be32(NFTA_HOOK_PRIORITY)?,
-                );
+                let at = hook.find_be32(NFTA_HOOK_HOOKNUM)?;
+                let priority = hook.find_be32(NFTA_HOOK_PRIORITY)?;
                 Some((
                     at,
                     priority.cast_signed(),

@@ -26,10 +26,8 @@ pub struct SocketOwnedTable {
 impl SocketOwnedTable {
     /// Creates the table `netpipe-PURPOSE` with empty sets, and returns its socket.
     pub fn create(purpose: &str, sets: &[NftSet], chains: &[NftChain]) -> KernelResult<OwnedFd> {
-        let (mut nf, name) = (
-            NfnetlinkSocket::open()?,
-            format!("{TABLE_NAME_PREFIX}{purpose} "),
-        );
+        let mut nf = NfnetlinkSocket::open()?;
+        let name = format!("{TABLE_NAME_PREFIX}{purpose} ");
         let mut batch = TableBatch::new(NftFamily::Inet, &name);
         batch.add_table(None);
         batch.add_sets(sets);

@@ -99,7 +99,8 @@ pub fn build_base_ruleset(
         chains: build_unmatched_packet_chains(),
         elements: lan.build_set_elements().into_iter().collect(),
     };
-    let (mut inbound, mut outbound) = (build_rules_before_inbound_lists(), Vec::new());
+    let mut inbound = build_rules_before_inbound_lists();
+    let mut outbound = Vec::new();
     inbound.extend(container_list_dispatch_rules(AccessDirection::In));
     outbound.extend(container_list_dispatch_rules(AccessDirection::Out));
     let mut defaults = Vec::new();
@@ -161,7 +162,8 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     let overlay = names::routed_vxlan_ifname();
     // The other host has tracked its sender as the client, so neither host would judge this connection.
     let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
-    let (far, [tcp, syn]) = (match_ifname(Source, overlay.as_str()), match_initial_syn());
+    let far = match_ifname(Source, overlay.as_str());
+    let [tcp, syn] = match_initial_syn();
     rules.push(rule!("simultaneous open" => answer, far, tcp, syn, NftExpr::Drop));
     rules.extend(simultaneous_open::build_non_tcp_jumps_to_reverse_check());
     for (why, name, verdict) in [

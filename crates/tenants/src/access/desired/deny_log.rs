@@ -183,7 +183,8 @@ pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> 
 pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
     let mut all = BTreeMap::new();
     for (end, family) in all_unmatched_packet_actions() {
-        let (name, mut rules) = (format!("note-{}", end.chain_name(family)), Vec::new());
+        let name = format!("note-{}", end.chain_name(family));
+        let mut rules = Vec::new();
         if end.direction == AccessDirection::In {
             let outside = format!("{name}-outside");
             all.insert(

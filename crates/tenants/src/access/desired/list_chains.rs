@@ -38,9 +38,8 @@ pub(super) fn backend_hairpin_set(family: IpFamily) -> NftSet {
 
 /// The keys that an address may have in those maps and in that set.
 pub fn nft_set_keys_for_address(ip: IpAddr) -> [(NftSet, Vec<NftValue>); 3] {
-    let (family, key) = (IpFamily::from_ip(ip), |parts| {
-        vec![NftValue::Address(ip); parts]
-    });
+    let family = IpFamily::from_ip(ip);
+    let key = |parts| vec![NftValue::Address(ip); parts];
     let [inbound, outbound] =
         AccessDirection::BOTH.map(|it| (address_to_chain_map(it, family), key(1)));
     [inbound, outbound, (backend_hairpin_set(family), key(2))]
@@ -114,7 +113,8 @@ pub fn preserve_lost_network_chains(
     if network.is_none_or(|name| served.networks.contains_key(name)) {
         return false;
     }
-    let (own, mut has_any) = ([record.inbound.is_some(), record.outbound.is_some()], false);
+    let own = [record.inbound.is_some(), record.outbound.is_some()];
+    let mut has_any = false;
     for (direction, has_own) in AccessDirection::BOTH.into_iter().zip(own) {
         if !has_own
             && seen
@@ -304,7 +304,8 @@ fn inbound_list_to_nft_rules(
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {
-    let (mut rules, mut pings) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut pings = Vec::new();
     for entry in &list.entries {
         for client in entry
             .from

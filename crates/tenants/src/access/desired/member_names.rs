@@ -119,7 +119,8 @@ impl AddressOwnerAndNames {
             };
             let digest = NameHash([high, low]);
             if position == 0 {
-                let (holder, names) = (AddressOwnerHash(digest), Vec::new());
+                let holder = AddressOwnerHash(digest);
+                let names = Vec::new();
                 all.insert(ip, Self { holder, names });
             } else if let Some(holding) = all.get_mut(&ip) {
                 holding.names.push(digest);
@@ -154,7 +155,8 @@ pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTake
         let all = AddressOwnerAndNames::parse_map_elements(elements).into_iter();
         BTreeSet::from_iter(all.map(|(ip, it)| (ip, it.holder.router_port_hash())))
     };
-    let (gone, new) = (holders(&patch.edit.gone), holders(&patch.edit.new));
+    let gone = holders(&patch.edit.gone);
+    let new = holders(&patch.edit.new);
     let vacated = BTreeSet::from_iter(gone.difference(&new).map(|it| it.0));
     let local = AddressOwnerAndNames::parse_map_elements(&patch.edit.gone)
         .into_iter()

@@ -43,7 +43,8 @@ pub struct AllowedDnsAnswer {
 impl AllowedDnsAnswer {
     /// None for an address of the other family than the client's.
     pub fn to_set_element(&self) -> Option<SetElement> {
-        let (Self { domain, client, .. }, family) = (self, IpFamily::from_ip(self.client));
+        let Self { domain, client, .. } = self;
+        let family = IpFamily::from_ip(self.client);
         let (text, address) = match &self.told {
             ResolvedIpOrCnameTarget::Address(address) => (domain.to_string(), *address),
             ResolvedIpOrCnameTarget::Name(name) => (format!("{domain} {name}"), *client),
@@ -75,10 +76,8 @@ pub(super) fn build_domain_accept_rules(
     family: IpFamily,
 ) -> [NftRule; 2] {
     let digest = NameHash::from_name(&domain.to_string());
-    let (set, mark) = (
-        resolved_ips_set(family).name,
-        digest.0[0] | ALLOWED_BY_DNS_CONNMARK_BIT,
-    );
+    let set = resolved_ips_set(family).name;
+    let mark = digest.0[0] | ALLOWED_BY_DNS_CONNMARK_BIT;
     // Whoever controls one name below the domain could point it at the LAN.
     let public = Vec::from_iter(
         domain

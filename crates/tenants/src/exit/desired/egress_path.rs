@@ -149,7 +149,8 @@ impl HostRoutingState {
     }
 
     fn routes_on_link(&self, link: &Link, ipv6: bool) -> impl Iterator<Item = &Route> {
-        let (index, all) = (link.index, self.routes.iter());
+        let index = link.index;
+        let all = self.routes.iter();
         all.filter(move |it| it.link == index && it.destination.is_ipv6() == ipv6)
     }
 

@@ -96,10 +96,8 @@ impl ResolvedExit {
 
     /// The routes of its table, each after those that lead to its gateway.
     pub fn desired_routes(&self) -> impl Iterator<Item = NonMainTableRoute> {
-        let (table, all) = (
-            self.routing_table_id(),
-            self.required_egress_link().into_iter(),
-        );
+        let table = self.routing_table_id();
+        let all = self.required_egress_link().into_iter();
         let all = all.flat_map(|bound| bound.routes.iter().cloned());
         all.map(move |route| NonMainTableRoute { table, route })
     }
@@ -110,7 +108,8 @@ impl ResolvedExit {
         if self.required_egress_link().is_none() {
             return Vec::new();
         }
-        let (address, uplink) = (self.address, self.uplink_name());
+        let address = self.address;
+        let uplink = self.uplink_name();
         let competes = |rule: &&RoutingRule| {
             rule.ipv6 == address.is_ipv6()
                 && rule.table.is_some_and(|table| table != RT_TABLE_LOCAL)

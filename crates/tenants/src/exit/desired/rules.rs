@@ -86,10 +86,8 @@ fn build_nft_rules_setting_fwmark(all: &[ResolvedExit]) -> Vec<NftRule> {
 
 /// Stops everything that is not about to leave by the exit, whatever has routed it.
 fn build_forward_only_via_exit_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
-    let (tcp, (offset, bit)) = (
-        NftExpr::Protocol(L4Protocol::Tcp as u8),
-        TCP_SYN_OFFSET_AND_MASK,
-    );
+    let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
+    let (offset, bit) = TCP_SYN_OFFSET_AND_MASK;
     let syn = NftExpr::Bits(offset, vec![bit], vec![bit]);
     // A VPN's link is narrower than the container's, and many servers never learn that.
     let mut rules = vec![

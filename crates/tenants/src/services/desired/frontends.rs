@@ -20,7 +20,9 @@ pub struct BackendsByFrontend(pub BTreeMap<Frontend, BTreeMap<SocketAddr, Backen
 impl BackendsByFrontend {
     /// The fronts in these elements. A position without its backend or its holder is left out.
     pub fn from_set_elements(elements: &BTreeSet<SetElement>) -> Self {
-        let (mut all, mut targets, mut holders) = (Self::default(), Vec::new(), BTreeMap::new());
+        let mut all = Self::default();
+        let mut targets = Vec::new();
+        let mut holders = BTreeMap::new();
         for element in elements {
             match (Frontend::from_set_element(element), &element.value[..]) {
                 (None, _) => {}
@@ -89,10 +91,8 @@ impl BackendsByFrontend {
     /// Their elements and chains. The chains in `seen` for other numbers of backends stay, because a change of one
     /// front cannot tell whether another front needs them.
     pub fn build_chains_and_elements(&self, seen: &NftTableSnapshot) -> DesiredChainsAndElements {
-        let (mut pieces, mut counts) = (
-            DesiredChainsAndElements::default(),
-            self.distinct_backend_counts(),
-        );
+        let mut pieces = DesiredChainsAndElements::default();
+        let mut counts = self.distinct_backend_counts();
         counts.extend(
             seen.chains
                 .keys()

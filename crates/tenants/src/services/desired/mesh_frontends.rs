@@ -45,7 +45,8 @@ impl MeshServices {
         unreachable: &BTreeSet<String>,
         kept: BackendsByFrontend,
     ) -> BackendsByFrontend {
-        let (mut all, out) = (kept, &self.drained | unreachable);
+        let mut all = kept;
+        let out = &self.drained | unreachable;
         all.remove_backends_if(|holder| {
             holder.is_local() || out.iter().any(|host| holder.is_on_host(host))
         });

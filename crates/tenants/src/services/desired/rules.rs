@@ -138,10 +138,8 @@ pub fn build_balancer_chain(count: u32) -> ((String, Vec<NftRule>), (NftSet, Set
     } else {
         rules.extend(build_random_dnat_rules("any backend", count));
     }
-    let (name, map) = (
-        format!("{BALANCER_CHAIN_PREFIX}{count}"),
-        backend_count_verdict_map(),
-    );
+    let name = format!("{BALANCER_CHAIN_PREFIX}{count}");
+    let map = backend_count_verdict_map();
     let jump = NftValue::Verdict(NftVerdict::Jump(name.clone()));
     let element = SetElement::new(&map.name, &[NftValue::Number(count)], &[jump]);
     ((name, rules), (map, element))

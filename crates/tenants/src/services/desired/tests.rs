@@ -116,7 +116,8 @@ fn without_the_store_only_drained_and_unreachable_hosts_lose_their_backends() {
         drained: ["h1".to_owned()].into(),
         ..MeshServices::default()
     };
-    let (tenant, unreachable) = ("acme".parse().unwrap(), BTreeSet::from(["h2".to_owned()]));
+    let tenant = "acme".parse().unwrap();
+    let unreachable = BTreeSet::from(["h2".to_owned()]);
     let left =
         offers.frontends_with_remote_backends(&tenant, &unreachable, sample_frontends(&[1, 2, 3]));
     assert_eq!(left, sample_frontends(&[3]));

@@ -36,10 +36,8 @@ pub(super) fn check_networks_and_ports(
 ) -> Result<()> {
     let all = list_requested_attachments(survey, problems);
     let holders = list_remaining_port_owners(survey, leaving, &all)?;
-    let (networks, coming) = (
-        survey.networks_after_apply(),
-        collect_bridge_tunnel_and_nat_ips(survey.topology),
-    );
+    let networks = survey.networks_after_apply();
+    let coming = collect_bridge_tunnel_and_nat_ips(survey.topology);
     let mut earlier: Vec<&RequestedAttachment<'_>> = Vec::new();
     for one in &all {
         let checked = check_request_fits_network(survey.ctx, &one.request, &networks)
@@ -56,7 +54,8 @@ fn list_requested_attachments<'s>(
     survey: &'s HostRecordsSnapshot<'_>,
     problems: &mut FileProblems,
 ) -> Vec<RequestedAttachment<'s>> {
-    let (mut all, networks) = (Vec::new(), survey.networks_after_apply());
+    let mut all = Vec::new();
+    let networks = survey.networks_after_apply();
     let tenant_of = |request: &AttachRequest| {
         let mut all = networks.iter();
         let (_, spec) = all.find(|(name, _)| Some(name) == request.network.as_ref())?;
@@ -188,7 +187,8 @@ fn reject_duplicate_ports(
                 !may_share_host_port(one, asked.service.as_ref(), it, other.service.as_ref())
             });
             if let Some(port) = unshared.find_map(|it| it.conflicting_host_port(one)) {
-                let (protocol, path) = (one.protocol, &other.item.path);
+                let protocol = one.protocol;
+                let path = &other.item.path;
                 return Err(Error::usage(format!(
                     "port {port}/{protocol} is published by {path} already"
                 ))

@@ -169,7 +169,9 @@ fn complete_and_check_spec(
     item: &NetworkItem,
     all: &[NamedNetworkRecord],
 ) -> Result<NetworkSpec> {
-    let (ctx, name, known) = (survey.ctx, &item.name, survey.find_network(&item.name));
+    let ctx = survey.ctx;
+    let name = &item.name;
+    let known = survey.find_network(&item.name);
     let mut request = item.request.clone();
     if known.is_none() && request.spec.is_managed() {
         use_bridge_ip_as_gateway_or_reject(survey.topology, &mut request)?;
