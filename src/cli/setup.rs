@@ -278,8 +278,8 @@ impl SetupCommand {
 }
 
 /// The manual pages and completions that a host is to have.
-pub(super) fn render_man_and_completions(places: &SetupPaths) -> Result<ManPagesAndCompletions> {
-    if man_pages::is_installed_by_package(places) {
+pub(super) fn render_man_and_completions(paths: &SetupPaths) -> Result<ManPagesAndCompletions> {
+    if man_pages::is_installed_by_package(paths) {
         return Ok(ManPagesAndCompletions::default());
     }
     let script = |(shell, path)| Ok((path, super::completions::generate_script(shell)?));
@@ -295,11 +295,11 @@ pub(super) fn render_man_and_completions(places: &SetupPaths) -> Result<ManPages
 /// Installs them. The host works without them, so a failure is a warning.
 pub(super) fn sync_man_and_completion_files(
     wanted: Result<ManPagesAndCompletions>,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     dry_run: bool,
     out: &ConsolePrinter,
 ) -> Vec<SetupFileStep> {
-    let done = wanted.and_then(|wanted| wanted.install(places, dry_run));
+    let done = wanted.and_then(|wanted| wanted.install(paths, dry_run));
     done.unwrap_or_else(|error| {
         out.print_warning(&format!("{error}; `netpipe man` shows the manual pages"));
         Vec::new()

@@ -180,11 +180,11 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// Returns when the agent was told to stop, and its work waits for an unreachable store. That would hold up a
 /// shutdown or the change to another store, and the next start settles what is cut off.
-async fn wait_until_stop_blocks_on_store(work: &AgentSharedResources) {
-    work.inbox.stopped.notified().await;
+async fn wait_until_stop_blocks_on_store(shared: &AgentSharedResources) {
+    shared.inbox.stopped.notified().await;
     loop {
         tokio::time::sleep(SHUTDOWN_GRACE).await;
-        if work.is_blocked_on_store() {
+        if shared.is_blocked_on_store() {
             return;
         }
     }

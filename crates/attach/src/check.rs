@@ -48,19 +48,21 @@ struct TargetSnapshot {
 type TargetSnapshotResult = std::result::Result<TargetSnapshot, Drift>;
 
 fn read_target_snapshot(
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     records: Vec<AttachmentRecord>,
 ) -> Result<TargetSnapshotResult> {
-    let (inside, _) = NetnsSnapshot::read(&place.netns, |_| list_sysctl_keys_of_records(&records))?;
+    let (inside, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
+        list_sysctl_keys_of_records(&records)
+    })?;
     let guard = if records.iter().any(|record| record.router_port.is_some()) {
-        DockerDnsRejectTableState::read(&place.netns)?
+        DockerDnsRejectTableState::read(&resolved_target.netns)?
     } else {
         DockerDnsRejectTableState::default()
     };
     Ok(Ok(TargetSnapshot {
         inside,
         guard,
-        processes: place.container_processes(),
+        processes: resolved_target.container_processes(),
         records,
     }))
 }
@@ -113,13 +115,16 @@ impl<'a> DriftChecker<'a> {
     /// nor store is asked again.
     pub fn preload_target(
         &mut self,
-        place: &ResolvedTarget,
+        resolved_target: &ResolvedTarget,
         records: &[AttachmentRecord],
     ) -> Result<()> {
-        if let Some(record) = records.iter().find(|one| one.container == place.container) {
+        if let Some(record) = records
+            .iter()
+            .find(|one| one.container == resolved_target.container)
+        {
             self.target = Some((
                 record.clone(),
-                read_target_snapshot(place, records.to_vec())?,
+                read_target_snapshot(resolved_target, records.to_vec())?,
             ));
         }
         Ok(())

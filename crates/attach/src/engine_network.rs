@@ -199,7 +199,7 @@ fn rename_record_to_id_if_running(ctx: &Context, former: &AttachmentRecord) -> R
 pub fn rename_record_to_id_with_alias(
     ctx: &Context,
     former: &AttachmentRecord,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
 ) -> Result<()> {
     let target = record_to_container_id_target(former)?.filter(|id| *id != former.owner.target);
     let target = target.ok_or_else(|| name_taken_by_container_error(&former.owner))?;
@@ -209,7 +209,7 @@ pub fn rename_record_to_id_with_alias(
         .aliases
         .extend(name.filter(|name| !former.aliases.contains(name)));
     ctx.registry()?.update_attachment(former, &named)?;
-    rekey_record_and_update_link_mark(ctx, &named, place, target)
+    rekey_record_and_update_link_mark(ctx, &named, resolved_target, target)
 }
 
 /// The record's container, named by its id.
@@ -248,11 +248,11 @@ fn move_record_to_container_name(
 pub fn rekey_record_and_update_link_mark(
     ctx: &Context,
     former: &AttachmentRecord,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     target: Target,
 ) -> Result<()> {
     let aside = move_record_to_container_name(ctx, former, target)?;
-    let mut site = OpenTarget::open(ctx, place, |_| inspect::list_sysctl_keys(former))?;
+    let mut site = OpenTarget::open(ctx, resolved_target, |_| inspect::list_sysctl_keys(former))?;
     site.executor(ctx)
         .run_steps(&[owner_mark_step_after_rename(former, &aside)])
 }

@@ -138,13 +138,15 @@ pub fn dry_run_shaping(
 /// Recovers the record first if a crash left it unfinished.
 fn recover_interrupted_attach_or_detach(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     end: AttachmentEnd,
 ) -> Result<AttachmentEnd> {
     if !end.record.is_unfinished() {
         return Ok(end);
     }
-    match recover::complete_or_roll_back(ctx, Some(place), &end.record)?.into_remaining_record() {
+    match recover::complete_or_roll_back(ctx, Some(resolved_target), &end.record)?
+        .into_remaining_record()
+    {
         Some(record) => Ok(AttachmentEnd { record, ..end }),
         None => Err(Error::not_found(
             "the command that created or removed it did not finish, and now it no longer exists",
@@ -159,11 +161,11 @@ fn missing_link_error(AttachmentId { target, ifname, .. }: &AttachmentId) -> Err
 
 fn plan_qdisc_change<'p>(
     ctx: &Context,
-    place: &'p ResolvedTarget,
+    resolved_target: &'p ResolvedTarget,
     end: AttachmentEnd,
     shape: Option<TrafficShape>,
 ) -> Result<(OpenTarget<'p>, PlannedChange)> {
-    let mut site = OpenTarget::open_for_record(ctx, place, &end.record)?;
+    let mut site = OpenTarget::open_for_record(ctx, resolved_target, &end.record)?;
     site.far = OpenVethPeerTarget::open_for_record(ctx, &end.record)?;
     let after = end.with_shape(shape);
     let view = after.to_record()?;
@@ -194,7 +196,7 @@ fn plan_qdisc_change<'p>(
 /// or a repair fixes.
 fn write_record_and_set_qdiscs(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     change: PlannedChange,
 ) -> Result<ShapingOutcome> {
     let PlannedChange { end, after, steps } = change;
@@ -204,7 +206,7 @@ fn write_record_and_set_qdiscs(
         ctx.interrupt.fail_if_interrupted()?;
         registry.update_attachment(&end.record, &after.record)?;
     }
-    let mut executor = site.executor(ctx);
+    let mut executor = open_target.executor(ctx);
     let outcome =
         fault_injection::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
     keep_or_roll_back_steps(executor, outcome, || {

@@ -381,18 +381,18 @@ impl EngineClient {
     pub fn wait_until_container_runs(
         &mut self,
         name: &str,
-        patience: Duration,
+        timeout: Duration,
         interrupt: &Interrupt,
     ) -> Result<Container> {
         let found = self.run_request(name, interrupt, async |api| {
-            let found = tokio::time::timeout(patience, wait_until_running(api, name)).await;
+            let found = tokio::time::timeout(timeout, wait_until_running(api, name)).await;
             found.ok().transpose()
         });
         match found? {
             Some(found) => Ok(found),
             None => Err(Error::failed(format!(
                 "container `{name}` did not start within {} seconds",
-                patience.as_secs()
+                timeout.as_secs()
             ))
             .with_hint("start it, or wait longer with --wait=SECONDS")),
         }

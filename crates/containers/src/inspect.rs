@@ -26,7 +26,7 @@ const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 pub(super) fn try_inspect_via_raw_http(
     socket: &Path,
     name: &str,
-    patience: Duration,
+    timeout: Duration,
     interrupt: &Interrupt,
     meanwhile: &dyn Fn(),
 ) -> Result<Option<Container>> {
@@ -34,7 +34,7 @@ pub(super) fn try_inspect_via_raw_http(
     if name.is_empty() || !name.bytes().all(plain) {
         return Ok(None);
     }
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     let asked = connect_with_deadline(socket, deadline, interrupt)?
         .and_then(|stream| send_inspect_request(stream, name));
     let stream = match asked {

@@ -358,9 +358,9 @@ pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
     query_status_with_timeout(state_dir, STATUS_TIMEOUT)
 }
 
-pub fn query_status_with_timeout(state_dir: &Path, patience: Duration) -> Result<AgentStatus> {
+pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<AgentStatus> {
     let cannot = || "the agent did not answer".to_owned();
-    let line = connect_and_read_lines(state_dir, Some(patience))?.next();
+    let line = connect_and_read_lines(state_dir, Some(timeout))?.next();
     let line = line.ok_or_else(|| Error::unreachable(cannot()))?;
     serde_json::from_str(&line.or_fail_with(cannot)?).or_fail_with(cannot)
 }

@@ -38,12 +38,12 @@ fn answer_for_sample_client(
     answer_from_local_names(&view, query, asker)
 }
 
-fn generate_query<'n>(name: &'n str, kind: TYPE, draw: &mut ValueGenerator<'_>) -> Packet<'n> {
-    let mut packet = Packet::new_query(draw.gen_u32() as u16);
+fn generate_query<'n>(name: &'n str, kind: TYPE, generator: &mut ValueGenerator<'_>) -> Packet<'n> {
+    let mut packet = Packet::new_query(generator.gen_u32() as u16);
     let name = Name::new_unchecked(name);
     let kind = QTYPE::TYPE(kind);
     packet.questions = vec![Question::new(name, kind, CLASS::IN.into(), false)];
-    *packet.opt_mut() = draw.gen_option(|draw| OPT {
+    *packet.opt_mut() = generator.gen_option(|draw| OPT {
         opt_codes: Vec::new(),
         udp_packet_size: draw.pick_one(&[0, 512, 700, 1232, 4096, u16::MAX]),
         version: 0,
@@ -103,11 +103,13 @@ fn known_name_gets_all_addresses_or_is_truncated() {
     });
 }
 
-fn generate_query_bytes(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn generate_query_bytes(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let v6 = format!("{}ip6.arpa", "0.".repeat(32));
-    let name = draw.pick_one(&["web", "replica.lan", "1.0.0.10.in-addr.arpa", &v6, "a.test"]);
-    let kind = draw.pick_one(&[TYPE::A, TYPE::AAAA, TYPE::PTR, TYPE::SOA]);
-    generate_query(name, kind, draw).build_bytes_vec().unwrap()
+    let name = generator.pick_one(&["web", "replica.lan", "1.0.0.10.in-addr.arpa", &v6, "a.test"]);
+    let kind = generator.pick_one(&[TYPE::A, TYPE::AAAA, TYPE::PTR, TYPE::SOA]);
+    generate_query(name, kind, generator)
+        .build_bytes_vec()
+        .unwrap()
 }
 
 /// Every query gets an answer or is passed on; a response gets none, or two servers would never stop.
@@ -142,22 +144,22 @@ fn damaged_query_is_answered_or_forwarded() {
 }
 
 /// Another server's answer to a query, with records in all sections.
-fn generate_upstream_response(query: &Packet<'_>, draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn generate_upstream_response(query: &Packet<'_>, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let long = "x".repeat(200);
     let mut packet = Packet::new_reply(query.id());
-    let record = |draw: &mut ValueGenerator<'_>| {
-        let data = match draw.gen_below(3) {
+    let record = |generator: &mut ValueGenerator<'_>| {
+        let data = match generator.gen_below(3) {
             0 => RData::A(A { address: 7 }),
             1 => RData::CNAME(CNAME(Name::new_unchecked("b.a.test"))),
             _ => RData::TXT(TXT::new().with_string(&long).unwrap()),
         };
-        let name = Name::new_unchecked(draw.pick_one(&["a.test", "b.a.test"]));
+        let name = Name::new_unchecked(generator.pick_one(&["a.test", "b.a.test"]));
         ResourceRecord::new(name, CLASS::IN, 60, data)
     };
     packet.questions.clone_from(&query.questions);
-    packet.answers = draw.gen_vec(12, record);
-    packet.name_servers = draw.gen_vec(3, record);
-    packet.additional_records = draw.gen_vec(3, record);
+    packet.answers = generator.gen_vec(12, record);
+    packet.name_servers = generator.gen_vec(3, record);
+    packet.additional_records = generator.gen_vec(3, record);
     *packet.opt_mut() = query.opt().cloned();
     packet.build_bytes_vec_compressed().unwrap()
 }

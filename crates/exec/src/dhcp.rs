@@ -174,8 +174,8 @@ impl Executor<'_> {
         {
             // A client that has the address renews it; one that had it requests it (RFC 2131
             // section 4.3.2).
-            let renew = |asking: &Dhcp4ClientConfig| {
-                dhcp_renewal::renew_lease_now(asking, &held, interrupt)
+            let renew = |client_config: &Dhcp4ClientConfig| {
+                dhcp_renewal::renew_lease_now(client_config, &held, interrupt)
             };
             if let Some(given) = self.run_in_client_netns(client, renew)? {
                 return Ok(Some(DhcpOrSlaacResult::V4(given)));

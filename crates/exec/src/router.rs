@@ -67,7 +67,7 @@ impl Executor<'_> {
 
 fn run_step_and_delete_stale_flows(
     netlink: &mut NetlinkSocket,
-    within: &HostOrRouterNetns,
+    netns: &HostOrRouterNetns,
     step: &RouterStep,
     peer: Option<&Netns>,
 ) -> Result<bool> {
@@ -75,7 +75,7 @@ fn run_step_and_delete_stale_flows(
     let is_cleanup_itself = matches!(step, RouterStep::Exit(_));
     if changed
         && !is_cleanup_itself
-        && let Some(stale) = StaleFlowFilter::for_step(within, step)
+        && let Some(stale) = StaleFlowFilter::for_step(netns, step)
     {
         stale.delete_matching_flows(netlink)?;
     }

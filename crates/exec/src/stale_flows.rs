@@ -67,7 +67,7 @@ pub(super) enum StaleFlowFilter {
 }
 
 impl StaleFlowFilter {
-    pub(super) fn for_step(within: &HostOrRouterNetns, step: &RouterStep) -> Option<Self> {
+    pub(super) fn for_step(netns: &HostOrRouterNetns, step: &RouterStep) -> Option<Self> {
         match step {
             RouterStep::WriteTable {
                 table,
@@ -92,7 +92,7 @@ impl StaleFlowFilter {
                 Some(Self::Services(stale.clone()))
             }
             RouterStep::Add(NetnsConfigObject::Route(route))
-                if *within != HostOrRouterNetns::Host =>
+                if *netns != HostOrRouterNetns::Host =>
             {
                 // The search takes milliseconds, which a container's own route must not cost.
                 let is_subnet = route.to.prefix() > 0 && route.to != route.to.ip().into();

@@ -57,12 +57,12 @@ fn ignore_exists_or_not_found<T>(done: Result<T>) -> Result<()> {
 /// The connection settings for the store, with a manager's permissions. `etcd` comes from the host's settings.
 pub(super) fn store_client_config_as_manager(
     state_dir: &Path,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     etcd: Option<&SharedStoreConfig>,
 ) -> Result<SharedStoreConfig> {
-    match etcd.filter(|_| own.etcd.is_some()) {
+    match etcd.filter(|_| membership.etcd.is_some()) {
         Some(remote) => Ok(remote.clone()),
-        None => own.shared_store_config(state_dir, FabricFileName::ManagerCertificate),
+        None => membership.shared_store_config(state_dir, FabricFileName::ManagerCertificate),
     }
 }
 

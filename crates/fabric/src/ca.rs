@@ -209,20 +209,20 @@ impl<'d> LockedCaFiles<'d> {
     pub fn renew_due_certificates(
         &self,
         authority: &CaSigner,
-        own: &FabricMembership,
+        membership: &FabricMembership,
     ) -> Result<()> {
         let state_dir = self.state_dir;
         let key = || {
             pki::read_private_key_file(FabricFileName::Key, state_dir)
                 .map(|key| PublicKey::from_pair(&key))
         };
-        let address = own.address.to_string();
+        let address = membership.address.to_string();
         if pki::certificate_needs_renewal(
             FabricFileName::ManagerCertificate,
             state_dir,
             Some(&address),
         ) {
-            let certificate = authority.issue_manager_certificate(&key()?, own.address)?;
+            let certificate = authority.issue_manager_certificate(&key()?, membership.address)?;
             FabricFileName::ManagerCertificate.write(state_dir, certificate)?;
         }
         if pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {

@@ -187,14 +187,14 @@ impl<'o> LockedLocalHost<'o> {
     /// Switches this host to the fabric's store. After a failure, [`LockedLocalHost::delete_membership`] undoes that.
     pub fn switch_to_fabric_store(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         setup: Option<SetupPlan>,
         brought: usize,
     ) -> Result<EnrolmentOutcome> {
         let state_dir = self.state_dir();
         self.alone.interrupt.fail_if_interrupted()?;
         if self.membership.is_none() {
-            own.write(state_dir)?;
+            membership.write(state_dir)?;
         }
         fault_injection::inject_if_due("the membership")?;
         let ctx = self.open_context(StoreAccessMode::Claim)?;
@@ -218,7 +218,7 @@ impl<'o> LockedLocalHost<'o> {
             }
         }
         converge_host_or_warn(&ctx);
-        underlay::warn_if_old_hosts_ignore_custom_port(&ctx, own);
+        underlay::warn_if_old_hosts_ignore_custom_port(&ctx, membership);
         firewall_check::warn_of_blocking_rules(&ctx, |survey| {
             survey.check_fabric(mesh::read_fabric_hosts(&ctx)?)?;
             let served = lookup::read_managed_networks(&ctx)?;
@@ -270,43 +270,43 @@ impl<'o> LockedLocalHost<'o> {
 /// WireGuard key.
 pub(super) fn probe_ports_and_kernel_and_build_vtep(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
 ) -> Result<(VtepRecord, Option<HexBytes32>)> {
     ctx.require_supported_kernel()?;
-    let control_port = own.fabric.control_port;
-    let last_port = match own.etcd {
-        None => own.fabric.peer_port(),
+    let control_port = membership.fabric.control_port;
+    let last_port = match membership.etcd {
+        None => membership.fabric.peer_port(),
         Some(_) => control_port,
     };
     for port in control_port..=last_port {
-        listener::bind_control_port(own.local, port)?;
+        listener::bind_control_port(membership.local, port)?;
     }
     let private = wireguard_sync::generate_private_key()?;
     let mut vtep = VtepRecord {
         version: RECORD_VERSION,
-        address: own.address,
-        mtu: own.mtu,
+        address: membership.address,
+        mtu: membership.mtu,
         wireguard: None,
-        behind_nat: own.behind_nat,
+        behind_nat: membership.behind_nat,
         leaving: false,
         member_fails: false,
         subnets: underlay::subnets_to_publish()?,
         addresses: underlay::addresses_to_publish()?,
         // The controller corrects this if the CA has been replaced.
-        ca: Some(own.fabric.id),
-        port: underlay::wireguard_port(own),
-        local: underlay::local_address_behind_nat(own),
+        ca: Some(membership.fabric.id),
+        port: underlay::wireguard_port(membership),
+        local: underlay::local_address_behind_nat(membership),
         hears: BTreeSet::new(),
     };
     let dummy_peer = NodeRecord {
         version: RECORD_VERSION,
-        number: own.number + 1,
+        number: membership.number + 1,
         key: private,
         manager: false,
         member: None,
     };
     let hub = netpipe_tenants::hub::desired::build_desired_hub_netns_config(
-        &own.overlay_config(),
+        &membership.overlay_config(),
         &FabricHosts([(String::new(), (dummy_peer, vtep.clone()))].into()),
         netpipe_spec::StoreId::random(),
     );
@@ -421,16 +421,16 @@ impl UnderlayOptions {
     pub(super) fn save_to_membership(
         &self,
         state_dir: &Path,
-        own: &FabricMembership,
+        membership: &FabricMembership,
     ) -> Result<()> {
         let given = self
             .advertise
-            .map(|_| self.local_and_advertised_addresses(|| Ok(own.local)))
+            .map(|_| self.local_and_advertised_addresses(|| Ok(membership.local)))
             .transpose()?;
-        if given.is_some_and(|(local, _)| local.is_ipv6() != own.local.is_ipv6()) {
+        if given.is_some_and(|(local, _)| local.is_ipv6() != membership.local.is_ipv6()) {
             return Err(Error::usage(format!(
                 "the fabric uses addresses of the same IP version as {}",
-                own.address
+                membership.address
             )));
         }
         let changed = FabricMembership::update_file(state_dir, |own| {

@@ -169,12 +169,12 @@ pub fn init(
 /// Also deletes the first daily backup, which the controller may have made of a fabric that now never was.
 fn roll_back_init(
     host: &LockedLocalHost<'_>,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     error: Error,
     in_etcd: Result<()>,
 ) -> Error {
     let error = host.roll_back_after_error(error, in_etcd);
-    let _ = crate::backup::daily::remove_all(host.state_dir(), own);
+    let _ = crate::backup::daily::remove_all(host.state_dir(), membership);
     error
 }
 
@@ -182,27 +182,27 @@ fn roll_back_init(
 pub(super) fn start_or_open_store(
     host: &LockedLocalHost<'_>,
     state_dir: &Path,
-    own: &FabricMembership,
+    membership: &FabricMembership,
 ) -> Result<(FabricAdminClient, Option<MemberProcess>)> {
     let remote = admin::store_client_config_as_manager(
         state_dir,
-        own,
+        membership,
         host.alone.records.shared_store_config(),
     )?;
     let start = || {
         MemberProcess::start(
             state_dir,
-            own,
+            membership,
             &[],
             controller_process::open_log(state_dir)?,
         )
     };
-    let mut member = own.etcd.is_none().then(start).transpose()?;
+    let mut member = membership.etcd.is_none().then(start).transpose()?;
     let deadline =
         (host.alone.interrupt).retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
     let admin = loop {
         let asked = remote.connect(
-            &own.name,
+            &membership.name,
             member.as_ref().map(|_| MEMBER_START_TIMEOUT / 30),
         );
         let is_starting = member
@@ -233,14 +233,14 @@ pub(super) fn start_or_open_store(
 /// Writes the fabric's first records. The member runs only during this call; the controller starts it again.
 fn bootstrap_store_with_first_host(
     host: &LockedLocalHost<'_>,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     applicant: &JoiningHost<'_>,
     application: &JoinRequest,
     created: &mut Option<(FabricAdminClient, Option<AdmissionUndoLog>)>,
 ) -> Result<()> {
-    let (admin, _member) = start_or_open_store(host, host.state_dir(), own)?;
+    let (admin, _member) = start_or_open_store(host, host.state_dir(), membership)?;
     let first = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
-    let put = Op::put(keys::fabric_settings_key(), encode(&own.fabric)?);
+    let put = Op::put(keys::fabric_settings_key(), encode(&membership.fabric)?);
     if !admin.kv.txn(&first.then([put]))?.succeeded {
         return Err(Error::conflict("this store has a fabric already")
             .with_hint("join it with a token from one of its managers, or pass another --kv-prefix")
@@ -254,7 +254,7 @@ fn bootstrap_store_with_first_host(
     if admin.has_members {
         let id = admin.list_members()?.first().map(|member| member.id);
         admin.update_record(
-            &keys::node_enrolment_key(&own.name),
+            &keys::node_enrolment_key(&membership.name),
             |node: &mut NodeRecord| {
                 node.member = id;
             },

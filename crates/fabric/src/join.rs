@@ -114,7 +114,7 @@ pub fn join(
 /// Lets a host of the fabric learn from a token where the managers are now.
 fn update_managers_from_token(
     state_dir: &Path,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     token: &JoinToken,
 ) -> Result<()> {
     if !membership_check::sync_ca_and_match_token(state_dir, token)? {
@@ -122,7 +122,7 @@ fn update_managers_from_token(
             .with_hint("leave that fabric first: netpipe fabric leave"));
     }
     // The token may list managers that this host does not know.
-    let known = own
+    let known = membership
         .manager_addresses()
         .into_iter()
         .map(|ip| (ip, token.port).into());
@@ -136,8 +136,10 @@ fn update_managers_from_token(
     };
     let renewal = match renew() {
         Err(error) if error.kind() == netpipe_base::ErrorKind::NotFound => {
-            crate::locate_store::request_readmission_after_restore(state_dir, own, &managers)
-                .map_err(|_| error)?;
+            crate::locate_store::request_readmission_after_restore(
+                state_dir, membership, &managers,
+            )
+            .map_err(|_| error)?;
             renew()?
         }
         renewed => renewed?,
@@ -205,8 +207,12 @@ fn other_store_configured_error() -> Error {
 }
 
 /// The host's settings override the fabric's files, so both must name the same store.
-pub(super) fn require_same_store(host: &LockedLocalHost<'_>, own: &FabricMembership) -> Result<()> {
-    let fabric_store = own.shared_store_config(host.state_dir(), FabricFileName::Certificate)?;
+pub(super) fn require_same_store(
+    host: &LockedLocalHost<'_>,
+    membership: &FabricMembership,
+) -> Result<()> {
+    let fabric_store =
+        membership.shared_store_config(host.state_dir(), FabricFileName::Certificate)?;
     match host.alone.records.shared_store_config() {
         Some(given) if !given.is_same_store(&fabric_store) => Err(other_store_configured_error()),
         _ => Ok(()),
@@ -216,17 +222,21 @@ pub(super) fn require_same_store(host: &LockedLocalHost<'_>, own: &FabricMembers
 /// The checks that a manager makes of a new host, for the options of a host that is in the fabric already.
 fn reject_new_name_or_taken_address(
     host: &LockedLocalHost<'_>,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     asked: UnderlayOptions,
 ) -> Result<()> {
     let name = host.options.host_name.as_ref();
-    if name.is_some_and(|name| *name != own.name) {
-        return Err(
-            Error::conflict(format!("this host is in the fabric as `{}`", own.name))
-                .with_hint("omit --host-name; for another name, first run: netpipe fabric leave"),
-        );
+    if name.is_some_and(|name| *name != membership.name) {
+        return Err(Error::conflict(format!(
+            "this host is in the fabric as `{}`",
+            membership.name
+        ))
+        .with_hint("omit --host-name; for another name, first run: netpipe fabric leave"));
     }
-    let Some(address) = asked.advertise.filter(|address| *address != own.address) else {
+    let Some(address) = asked
+        .advertise
+        .filter(|address| *address != membership.address)
+    else {
         return Ok(());
     };
     // A host may need the new address to reach the store, so the hosts that it last knew will do.
@@ -237,7 +247,7 @@ fn reject_new_name_or_taken_address(
             .hosts
     };
     let hosts = mesh::read_fabric_hosts(&ctx).unwrap_or_else(saved);
-    let Some((_, vtep)) = hosts.0.get(&own.name) else {
+    let Some((_, vtep)) = hosts.0.get(&membership.name) else {
         return Ok(());
     };
     let wanted = fabric::VtepRecord {
@@ -245,23 +255,23 @@ fn reject_new_name_or_taken_address(
         behind_nat: false,
         ..vtep.clone()
     };
-    crate::admission::reject_duplicate_address(&hosts, &own.name, &wanted)
+    crate::admission::reject_duplicate_address(&hosts, &membership.name, &wanted)
 }
 
 /// A repeated `init` or `join` applies the given options, and finishes an interrupted run.
 pub(super) fn apply_options_and_finish_enrolment(
     host: &LockedLocalHost<'_>,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     asked: UnderlayOptions,
 ) -> Result<EnrolmentOutcome> {
-    require_same_store(host, own)?;
-    reject_new_name_or_taken_address(host, own, asked)?;
-    let mut port = own.fixed.port;
-    if asked.port.is_some() && asked.port != underlay::wireguard_port(own) {
+    require_same_store(host, membership)?;
+    reject_new_name_or_taken_address(host, membership, asked)?;
+    let mut port = membership.fixed.port;
+    if asked.port.is_some() && asked.port != underlay::wireguard_port(membership) {
         let ctx = host.open_context(StoreAccessMode::Report)?;
-        port = underlay::choose_wireguard_port(&ctx, &own.fabric, asked.port)?;
+        port = underlay::choose_wireguard_port(&ctx, &membership.fabric, asked.port)?;
     }
-    asked.save_to_membership(host.state_dir(), own)?;
+    asked.save_to_membership(host.state_dir(), membership)?;
     FabricMembership::update_file(host.state_dir(), |own| own.fixed.port = port)?;
     let own = FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
     host.switch_to_fabric_store(&own, host.plan_setup()?, 0)

@@ -146,14 +146,15 @@ fn switch_to_embedded_store(
 /// Leaves with the managers' consent. Returns false if they have already removed this host.
 fn drain_and_leave(
     host: &LockedLocalHost<'_>,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     ctx: &Context,
     wait: DrainWaitOptions<'_>,
 ) -> Result<bool> {
     let state_dir = host.state_dir();
     // The member of a removed voter may still answer with what it knew.
     if ctx.records.is_host_removed()
-        || own.votes && crate::sync_ca_and_detect_own_removal(state_dir, own).is_some()
+        || membership.votes
+            && crate::sync_ca_and_detect_own_removal(state_dir, membership).is_some()
     {
         return Ok(false);
     }
@@ -161,18 +162,19 @@ fn drain_and_leave(
     let known =
         wait_for_store(ctx).and_then(|ctx| Ok((FabricHosts::read(ctx.records.kv()?)?, ctx)));
     let (hosts, ctx) = match known {
-        Ok((hosts, _)) if !hosts.0.contains_key(&own.name) => return Ok(false),
+        Ok((hosts, _)) if !hosts.0.contains_key(&membership.name) => return Ok(false),
         Ok(both) => both,
         Err(error) => {
-            return crate::query_removal_via_cert_renewal(state_dir, own)
+            return crate::query_removal_via_cert_renewal(state_dir, membership)
                 .map_or(Err(error), |_| Ok(false));
         }
     };
     if hosts.0.len() == 1 {
-        return switch_store_and_deregister(host, &ctx, own, true).map(|()| true);
+        return switch_store_and_deregister(host, &ctx, membership, true).map(|()| true);
     }
-    let impact = HostDrainImpactOnServices::read(&ctx, &own.name)?;
-    let has_drained = !impact.awaited.is_empty() && drain::begin_host_drain(&ctx, &own.name, None)?;
+    let impact = HostDrainImpactOnServices::read(&ctx, &membership.name)?;
+    let has_drained =
+        !impact.awaited.is_empty() && drain::begin_host_drain(&ctx, &membership.name, None)?;
     let ready = wait_for_connection_drain(host, &ctx, &impact, wait)
         .and_then(|()| hand_over_manager_role(host, &ctx));
     let left = ready.and_then(|(ctx, own)| {
@@ -192,7 +194,7 @@ fn drain_and_leave(
             .build_context(StoreAccessMode::Claim, Interrupt::default())
     };
     let _ = reopen().and_then(|ctx| write_leaving_flag(&ctx, false));
-    let undo = |ctx: Context| drain::end_host_drain_if(&ctx, &own.name, |_| true);
+    let undo = |ctx: Context| drain::end_host_drain_if(&ctx, &membership.name, |_| true);
     if has_drained && reopen().and_then(undo).is_err() {
         return Err(error.with_hint("this host is still drained: netpipe host drain --undo"));
     }
@@ -230,23 +232,24 @@ struct PendingLeave {
 fn switch_store_and_deregister(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     is_last: bool,
 ) -> Result<()> {
     let state_dir = host.state_dir();
     let leaving = PendingLeave {
         version: RECORD_VERSION,
-        own: own.clone(),
+        own: membership.clone(),
         is_last,
     };
     switch_to_embedded_store(host, || {
-        let pairs = host_republish::read_records_to_republish(ctx.records.kv()?, &own.name, None)?;
+        let pairs =
+            host_republish::read_records_to_republish(ctx.records.kv()?, &membership.name, None)?;
         replace_embedded_store_records(host, pairs, is_last)?;
         FabricFileName::Leaving.write(state_dir, encode(&leaving)?)
     })?;
     let removed = fault_injection::inject_if_due("the membership")
         .and_then(|()| deregister_and_delete_key(host, &leaving));
-    removed.inspect_err(|_| drop(own.write(state_dir)))
+    removed.inspect_err(|_| drop(membership.write(state_dir)))
 }
 
 /// Has the fabric remove a host whose `leave` was killed. Returns whether there was such a one.

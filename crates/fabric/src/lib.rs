@@ -47,13 +47,16 @@ use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts;
 
 /// Asks the managers whether this host was removed, and returns their error if it was.
-pub fn query_removal_via_cert_renewal(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
+pub fn query_removal_via_cert_renewal(
+    state_dir: &Path,
+    membership: &FabricMembership,
+) -> Option<Error> {
     if removed_hosts::is_this_host_removed(state_dir) {
         return Some(removed_hosts::host_removed_error());
     }
     let asked = protocol::call_known_managers::<protocol::CertRenewalResponse>(
         state_dir,
-        own,
+        membership,
         &protocol::ControlRequest::Renew,
     );
     asked
@@ -63,11 +66,14 @@ pub fn query_removal_via_cert_renewal(state_dir: &Path, own: &FabricMembership) 
 
 /// Like [`query_removal_via_cert_renewal`], but the managers answer without the store, so an outage causes no long
 /// wait.
-pub fn sync_ca_and_detect_own_removal(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
+pub fn sync_ca_and_detect_own_removal(
+    state_dir: &Path,
+    membership: &FabricMembership,
+) -> Option<Error> {
     if !removed_hosts::is_this_host_removed(state_dir) {
         membership_check::sync_ca_and_removal_from_managers(
             state_dir,
-            &membership_check::other_manager_addresses(own, std::iter::empty()),
+            &membership_check::other_manager_addresses(membership, std::iter::empty()),
         );
     }
     removed_hosts::is_this_host_removed(state_dir).then(removed_hosts::host_removed_error)

@@ -35,7 +35,7 @@ impl MovedStoreAddressPoller {
     pub fn poll_hosts_and_update_managers(
         &mut self,
         state_dir: &Path,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         all: &[IpAddr],
         is_refused: bool,
         wait: Duration,
@@ -47,7 +47,7 @@ impl MovedStoreAddressPoller {
         let turn = all.iter().cycle().skip(self.turn % all.len());
         for &ip in turn.take(MAX_HOSTS_PER_ROUND.min(all.len())) {
             let state_dir = state_dir.to_owned();
-            let own = own.clone();
+            let own = membership.clone();
             let is_running = is_running.clone();
             let _ = std::thread::Builder::new().spawn(move || {
                 if let Err(error) = adopt_newer_fabric_record(&state_dir, &own, ip) {
@@ -56,9 +56,12 @@ impl MovedStoreAddressPoller {
                 drop(is_running);
             });
         }
-        if is_refused && own.fabric.epoch() > 0 && !removed_hosts::is_this_host_removed(state_dir) {
+        if is_refused
+            && membership.fabric.epoch() > 0
+            && !removed_hosts::is_this_host_removed(state_dir)
+        {
             let state_dir = state_dir.to_owned();
-            let own = own.clone();
+            let own = membership.clone();
             let managers = membership_check::other_manager_addresses(&own, std::iter::empty());
             let _ = std::thread::Builder::new()
                 .spawn(move || request_readmission_after_restore(&state_dir, &own, &managers));
@@ -72,28 +75,33 @@ impl MovedStoreAddressPoller {
 /// Asks these managers to take this host back, in case their store is from a backup that lacks this host.
 pub fn request_readmission_after_restore(
     state_dir: &Path,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     managers: &[SocketAddr],
 ) -> Result<()> {
     let records =
-        mesh::read_saved_mesh(state_dir).and_then(|mut mesh| mesh.hosts.0.remove(&own.name));
+        mesh::read_saved_mesh(state_dir).and_then(|mut mesh| mesh.hosts.0.remove(&membership.name));
     let records = Box::new(records.ok_or_else(removed_hosts::host_removed_error)?);
-    let request = ControlRequest::Return(own.name.clone(), records);
+    let request = ControlRequest::Return(membership.name.clone(), records);
     protocol::call_managers_as_host(state_dir, managers, &request)
 }
 
 /// Only a manager is believed. The answer of any other host merely says which managers to ask.
-fn adopt_newer_fabric_record(state_dir: &Path, own: &FabricMembership, ip: IpAddr) -> Result<()> {
-    let (fabric, is_manager) = sync_ca_and_ask_peer_for_fabric_record(state_dir, own, ip)?;
-    if fabric.id != own.fabric.id || fabric.generation <= own.fabric.generation {
+fn adopt_newer_fabric_record(
+    state_dir: &Path,
+    membership: &FabricMembership,
+    ip: IpAddr,
+) -> Result<()> {
+    let (fabric, is_manager) = sync_ca_and_ask_peer_for_fabric_record(state_dir, membership, ip)?;
+    if fabric.id != membership.fabric.id || fabric.generation <= membership.fabric.generation {
         return Ok(());
     }
     let confirmed = if is_manager {
         Some(fabric)
     } else {
         let managers = fabric.managers.into_iter().take(MAX_HOSTS_PER_ROUND);
-        let mut answers = managers
-            .filter_map(|ip| sync_ca_and_ask_peer_for_fabric_record(state_dir, own, ip).ok());
+        let mut answers = managers.filter_map(|ip| {
+            sync_ca_and_ask_peer_for_fabric_record(state_dir, membership, ip).ok()
+        });
         answers.find_map(|(fabric, is_manager)| is_manager.then_some(fabric))
     };
     confirmed.map_or(Ok(()), |fabric| {
@@ -105,10 +113,10 @@ fn adopt_newer_fabric_record(state_dir: &Path, own: &FabricMembership, ip: IpAdd
 /// A host's record of the fabric, and whether that host is a manager.
 fn sync_ca_and_ask_peer_for_fabric_record(
     state_dir: &Path,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     ip: IpAddr,
 ) -> Result<(FabricRecord, bool)> {
-    let to = SocketAddr::new(ip, own.fabric.control_port);
+    let to = SocketAddr::new(ip, membership.fabric.control_port);
     let mut channel =
         ControlChannel::connect_unverified(to, &protocol::read_tls_identity(state_dir)?)?;
     let chain = channel.peer_certificate_chain();

@@ -80,29 +80,31 @@ impl MemberProcess {
     /// none.
     pub fn start(
         state_dir: &Path,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         others: &[String],
         log: Stdio,
     ) -> Result<Self> {
         let path = |file: FabricFileName| file.path(state_dir).display().to_string();
-        let fabric = &own.fabric;
-        let any = default_route_prefix(own.local).ip();
-        let own_url = raft_peer_url(fabric, own.address);
+        let fabric = &membership.fabric;
+        let any = default_route_prefix(membership.local).ip();
+        let own_url = raft_peer_url(fabric, membership.address);
         let others = others
             .iter()
             .enumerate()
             .map(|(nth, url)| format!("@{nth}={url}"));
-        let cluster: Vec<_> = others.chain([format!("{}={own_url}", own.name)]).collect();
+        let cluster: Vec<_> = others
+            .chain([format!("{}={own_url}", membership.name)])
+            .collect();
         let state = if cluster.len() > 1 { "existing" } else { "new" };
         let flags = [
             ("state-dir", state_dir.display().to_string()),
             ("initial-cluster-state", state.into()),
-            ("name", own.name.clone()),
+            ("name", membership.name.clone()),
             ("data-dir", path(FabricFileName::Member)),
             ("listen-client", https_url(any, fabric.client_port())),
             (
                 "advertise-client",
-                https_url(own.address, fabric.client_port()),
+                https_url(membership.address, fabric.client_port()),
             ),
             ("listen-peer", https_url(any, fabric.peer_port())),
             ("advertise-peer", own_url),

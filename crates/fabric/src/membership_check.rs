@@ -21,12 +21,12 @@ const QUERY_BACKOFF_RANGE: (Duration, Duration) =
 
 /// The other managers: those in the host's membership, and those at `more`.
 pub(super) fn other_manager_addresses(
-    own: &FabricMembership,
+    membership: &FabricMembership,
     more: impl Iterator<Item = IpAddr>,
 ) -> Vec<SocketAddr> {
-    let all = own.fabric.managers.iter().copied().chain(more);
-    let others: BTreeSet<_> = all.filter(|ip| *ip != own.address).collect();
-    let at = |ip| SocketAddr::new(ip, own.fabric.control_port);
+    let all = membership.fabric.managers.iter().copied().chain(more);
+    let others: BTreeSet<_> = all.filter(|ip| *ip != membership.address).collect();
+    let at = |ip| SocketAddr::new(ip, membership.fabric.control_port);
     others.into_iter().map(at).collect()
 }
 
@@ -103,8 +103,12 @@ impl RemovalAndCaPoller {
     }
 
     /// Starts to ask the [`other_manager_addresses`].
-    pub fn resume_polling(&self, own: &FabricMembership, more: impl Iterator<Item = IpAddr>) {
-        let _ = self.0.send(Some(other_manager_addresses(own, more)));
+    pub fn resume_polling(
+        &self,
+        membership: &FabricMembership,
+        more: impl Iterator<Item = IpAddr>,
+    ) {
+        let _ = self.0.send(Some(other_manager_addresses(membership, more)));
     }
 
     pub fn pause_polling(&self) {

@@ -417,10 +417,10 @@ pub fn call_managers_as_host<T: DeserializeOwned>(
 /// Asks the managers that this host knows.
 pub fn call_known_managers<T: DeserializeOwned>(
     state_dir: &Path,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     request: &ControlRequest,
 ) -> Result<T> {
-    let at = |ip| SocketAddr::new(ip, own.fabric.control_port);
-    let managers: Vec<_> = own.manager_addresses().into_iter().map(at).collect();
+    let at = |ip| SocketAddr::new(ip, membership.fabric.control_port);
+    let managers: Vec<_> = membership.manager_addresses().into_iter().map(at).collect();
     call_managers_as_host(state_dir, &managers, request)
 }

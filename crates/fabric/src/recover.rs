@@ -47,10 +47,10 @@ pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Re
 
 pub(super) fn recover_as_sole_voter(
     host: &LockedLocalHost<'_>,
-    own: &FabricMembership,
+    membership: &FabricMembership,
 ) -> Result<()> {
     let state_dir = host.state_dir();
-    if own.etcd.is_some() {
+    if membership.etcd.is_some() {
         return Err(
             Error::failed("this fabric is in an etcd, so no host has a copy of the store")
                 .with_hint("bring the etcd back: see `netpipe kv status`")
@@ -66,13 +66,13 @@ pub(super) fn recover_as_sole_voter(
                 .with_hint("to remove a host that no longer exists: netpipe host del HOST"),
         );
     }
-    if !own.votes || !member_process::has_raft_member_data(state_dir) {
-        let error = Error::failed(if own.votes {
+    if !membership.votes || !member_process::has_raft_member_data(state_dir) {
+        let error = Error::failed(if membership.votes {
             "this host has lost its copy of the store"
         } else {
             "this host is not a manager with a copy of the store"
         });
-        return Err(add_recovery_hints(error, state_dir, own));
+        return Err(add_recovery_hints(error, state_dir, membership));
     }
     FabricFileName::Recover.write(state_dir, "")?;
     // The member may be the only one already, so a signal cannot take the request back.
@@ -85,14 +85,14 @@ pub(super) fn recover_as_sole_voter(
                 "this host's member of the store has not started yet, and the agent keeps trying",
             )
             .with_hint("see why: `journalctl -u netpipe-agent`, or the agent's output");
-            return Err(add_recovery_hints(error, state_dir, own));
+            return Err(add_recovery_hints(error, state_dir, membership));
         }
     }
     Ok(())
 }
 
-fn add_recovery_hints(error: Error, state_dir: &Path, own: &FabricMembership) -> Error {
-    let others: Vec<_> = own.other_manager_addresses().collect();
+fn add_recovery_hints(error: Error, state_dir: &Path, membership: &FabricMembership) -> Error {
+    let others: Vec<_> = membership.other_manager_addresses().collect();
     if others.is_empty() {
         return error.with_hint(format_restore_hint(
             state_dir,

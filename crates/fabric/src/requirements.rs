@@ -44,9 +44,9 @@ fn default_fabric_options(transport: Option<FabricTransport>) -> FabricInitOptio
 }
 
 impl FabricPreflightConfig {
-    pub fn from_membership(own: &FabricMembership) -> Self {
-        let fabric = own.fabric.clone();
-        let etcd = own.etcd.clone();
+    pub fn from_membership(membership: &FabricMembership) -> Self {
+        let fabric = membership.fabric.clone();
+        let etcd = membership.etcd.clone();
         Self { fabric, etcd }
     }
 

@@ -170,20 +170,20 @@ pub fn mtu_of_link_with_address(local: IpAddr) -> Result<Option<u32>> {
 /// The interface to which the host's unencrypted packets keep: a VPN's, or that of a network beside the default
 /// route, if it leads to all other hosts. It stays the same while the address or its routes are away.
 pub fn choose_pinned_vpn_or_secondary_link(
-    own: &FabricMembership,
+    membership: &FabricMembership,
     hosts: &FabricHosts,
 ) -> Result<Option<IfName>> {
-    let kept = own.fixed.link.clone();
+    let kept = membership.fixed.link.clone();
     let is_new = |link: &Link| kept.as_ref().is_none_or(|name| name.as_str() != link.name);
-    if own.fabric.transport == FabricTransport::Wireguard {
+    if membership.fabric.transport == FabricTransport::Wireguard {
         return Ok(None);
     }
-    let Some(link) = find_link_by_address(own.local)?.filter(is_new) else {
+    let Some(link) = find_link_by_address(membership.local)?.filter(is_new) else {
         return Ok(kept);
     };
     let mut netlink = open_netlink()?;
     let all = links::list_addresses(&mut netlink)?;
-    let own_subnet = all.iter().find(|held| held.ip.ip() == own.local);
+    let own_subnet = all.iter().find(|held| held.ip.ip() == membership.local);
     // The kernel may choose either of two cards in one LAN.
     let mut others = all.iter().filter(|held| held.link != link.index);
     let is_shared =
@@ -198,9 +198,9 @@ pub fn choose_pinned_vpn_or_secondary_link(
         .as_deref()
         .is_some_and(|it| VPN_LINK_KINDS.contains(&it))
         || !is_shared
-            && leaves_by(default_route_lookup_address(own.local.is_ipv6()))
+            && leaves_by(default_route_lookup_address(membership.local.is_ipv6()))
                 .is_some_and(|it| it != link.index);
-    let mut peers = own.overlay_config().peer_hosts(hosts).peekable();
+    let mut peers = membership.overlay_config().peer_hosts(hosts).peekable();
     let leads_to_all = is_private
         && peers.peek().is_some()
         && peers.all(|(_, vtep)| leaves_by(vtep.address) == Some(link.index));
@@ -243,15 +243,15 @@ pub fn choose_wireguard_port(
 }
 
 /// Warns of the hosts whose release knows only the fabric's port. Their agents keep going back to that one.
-pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, own: &FabricMembership) {
-    let Some(port) = own.fixed.port else {
+pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, membership: &FabricMembership) {
+    let Some(port) = membership.fixed.port else {
         return;
     };
     let hosts = mesh::read_fabric_hosts(ctx).unwrap_or_default();
     let older = hosts
         .0
         .iter()
-        .filter(|(name, (_, vtep))| **name != own.name && vtep.port.is_none());
+        .filter(|(name, (_, vtep))| **name != membership.name && vtep.port.is_none());
     let older = Vec::from_iter(older.map(|(name, _)| escape_and_truncate(name)));
     if !older.is_empty() {
         ctx.warn(format!(
@@ -261,14 +261,14 @@ pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, own: &FabricMembershi
     }
 }
 
-pub fn wireguard_port(own: &FabricMembership) -> Option<u16> {
-    let port = own.overlay_config().port;
-    port.filter(|_| own.fabric.transport == FabricTransport::Wireguard)
+pub fn wireguard_port(membership: &FabricMembership) -> Option<u16> {
+    let port = membership.overlay_config().port;
+    port.filter(|_| membership.fabric.transport == FabricTransport::Wireguard)
 }
 
 /// The host's address in its LAN, if the others see another.
-pub fn local_address_behind_nat(own: &FabricMembership) -> Option<IpAddr> {
-    (own.behind_nat || own.local != own.address).then_some(own.local)
+pub fn local_address_behind_nat(membership: &FabricMembership) -> Option<IpAddr> {
+    (membership.behind_nat || membership.local != membership.address).then_some(membership.local)
 }
 
 pub fn link_mtu_or_default(local: IpAddr) -> Result<u32> {
@@ -304,34 +304,45 @@ const MAX_ADDRESS_OVERWRITES: usize = 5;
 /// The address and MTU to use: the configured ones if the host has that address, and otherwise those of the route
 /// to the other hosts. `None` if there is no such route, or if the host has to wait for its address.
 pub fn desired_address_and_mtu(
-    own: &FabricMembership,
+    membership: &FabricMembership,
     hosts: &FabricHosts,
 ) -> Result<Option<(IpAddr, u32)>> {
-    for (local, mtu) in [own.chosen, (own.local, own.mtu)] {
+    for (local, mtu) in [membership.chosen, (membership.local, membership.mtu)] {
         if is_local_address(local)? {
             let limit = mtu_of_link_with_address(local)?;
             return Ok(Some((local, mtu.min(limit.unwrap_or(mtu)))));
         }
     }
-    if own.fixed.is_given {
+    if membership.fixed.is_given {
         return Ok(None);
     }
-    let peers = own
+    let peers = membership
         .overlay_config()
         .peer_hosts(hosts)
         .filter(|(_, vtep)| !vtep.behind_nat);
     let peers: Vec<_> = peers.map(|(_, vtep)| (vtep.address, vtep.mtu)).collect();
     let is_free = |ip: &IpAddr| peers.iter().all(|(theirs, _)| theirs != ip);
     let sample = &peers[..peers.len().min(8)];
-    let others = sample.iter().map(|(ip, _)| ip).chain(&own.fabric.managers);
-    let others: Vec<_> = others.copied().filter(|ip| *ip != own.address).collect();
-    let local = source_address_towards(&others, own.local.is_ipv6())?.filter(is_free);
-    if let Some((local, kept)) = local.zip(own.fixed.link.as_ref())
+    let others = sample
+        .iter()
+        .map(|(ip, _)| ip)
+        .chain(&membership.fabric.managers);
+    let others: Vec<_> = others
+        .copied()
+        .filter(|ip| *ip != membership.address)
+        .collect();
+    let local = source_address_towards(&others, membership.local.is_ipv6())?.filter(is_free);
+    if let Some((local, kept)) = local.zip(membership.fixed.link.as_ref())
         && find_link_by_address(local)?.is_none_or(|link| link.name != kept.as_str())
     {
         return Ok(None);
     }
-    let with_mtu = |local| Ok((local, probe_path_mtu(local, sample)?.min(own.chosen.1)));
+    let with_mtu = |local| {
+        Ok((
+            local,
+            probe_path_mtu(local, sample)?.min(membership.chosen.1),
+        ))
+    };
     local.map(with_mtu).transpose()
 }
 
@@ -344,7 +355,7 @@ impl VtepPublisher {
     pub fn publish(
         &mut self,
         cache: &KvCache,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         member_fails: bool,
         hears: &BTreeSet<u16>,
         stored: &VtepRecord,
@@ -353,9 +364,13 @@ impl VtepPublisher {
         let addresses = addresses_to_publish()?;
         let change = |vtep: &mut VtepRecord| {
             vtep.addresses.clone_from(&addresses);
-            (vtep.address, vtep.mtu, vtep.subnets) = (own.address, own.mtu, subnets.clone());
-            (vtep.behind_nat, vtep.member_fails) = (own.behind_nat, member_fails);
-            (vtep.port, vtep.local) = (wireguard_port(own), local_address_behind_nat(own));
+            (vtep.address, vtep.mtu, vtep.subnets) =
+                (membership.address, membership.mtu, subnets.clone());
+            (vtep.behind_nat, vtep.member_fails) = (membership.behind_nat, member_fails);
+            (vtep.port, vtep.local) = (
+                wireguard_port(membership),
+                local_address_behind_nat(membership),
+            );
             vtep.hears.clone_from(hears);
         };
         let mut wanted = stored.clone();
@@ -363,20 +378,20 @@ impl VtepPublisher {
         if wanted == *stored {
             return Ok(());
         }
-        let same = self.0.filter(|(ip, _)| *ip == own.address);
+        let same = self.0.filter(|(ip, _)| *ip == membership.address);
         let times = same.map_or(0, |(_, times)| times);
         if times >= MAX_ADDRESS_OVERWRITES
-            && stored.address != own.address
-            && own.local != own.chosen.0
+            && stored.address != membership.address
+            && membership.local != membership.chosen.0
         {
             return Err(Error::conflict(format!(
                 "the machine at {} has this host's key: if this one is its clone, run `netpipe fabric leave --force` here",
                 stored.address
             )));
         }
-        update_record_with_cas(cache, &keys::vtep_key(&own.name), change)?;
-        let times = times + usize::from(stored.address != own.address);
-        self.0 = Some((own.address, times));
+        update_record_with_cas(cache, &keys::vtep_key(&membership.name), change)?;
+        let times = times + usize::from(stored.address != membership.address);
+        self.0 = Some((membership.address, times));
         Ok(())
     }
 }

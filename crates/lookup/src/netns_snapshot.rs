@@ -164,10 +164,10 @@ impl NetnsSnapshot {
 
     /// The first default name that no interface has and `taken` does not hold: `eth1` and up, and
     /// `np0` and up in a `place` to which its engine connects networks.
-    pub fn first_free_ifname(&self, place: &ResolvedTarget, taken: &[IfName]) -> IfName {
+    pub fn first_free_ifname(&self, resolved_target: &ResolvedTarget, taken: &[IfName]) -> IfName {
         let mut n = 0;
         loop {
-            let name = if place.has_networks {
+            let name = if resolved_target.has_networks {
                 IfName::np_numbered(n)
             } else {
                 IfName::eth_numbered(n + 1)

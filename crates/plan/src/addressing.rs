@@ -112,7 +112,7 @@ pub fn sysctl_keys_to_read(
     dev: &IfName,
     families: IpFamilySet,
     sysctls: &[Sysctl],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     link_is_there: bool,
 ) -> Vec<String> {
     // A link that is not there yet will start with the namespace's defaults.
@@ -122,7 +122,7 @@ pub fn sysctl_keys_to_read(
         "default"
     };
     let mut keys = Vec::new();
-    if link_is_there || !inside.has_ipv6() {
+    if link_is_there || !netns_state.has_ipv6() {
         keys.push(format!("net/ipv6/conf/{of_link}/accept_ra"));
     }
     if families.v6 {
@@ -157,14 +157,17 @@ fn sysctl_key_for_link_or_default(key: &str, dev: &IfName, link_is_there: bool) 
 /// # Errors
 /// A conflict if a default route cannot be replaced so that it could be restored, or a
 /// setting that the kernel does not have.
-pub fn ip_config_steps(wanted: &DesiredIpConfig<'_>, inside: &NetnsSnapshot) -> Result<Vec<Step>> {
-    let link_is_there = inside.link(wanted.dev).is_some();
-    let mut steps = ipv6_and_rp_filter_sysctl_steps(wanted, inside, link_is_there);
-    steps.extend(requested_sysctl_steps(wanted, inside, link_is_there)?);
+pub fn ip_config_steps(
+    wanted: &DesiredIpConfig<'_>,
+    netns_state: &NetnsSnapshot,
+) -> Result<Vec<Step>> {
+    let link_is_there = netns_state.link(wanted.dev).is_some();
+    let mut steps = ipv6_and_rp_filter_sysctl_steps(wanted, netns_state, link_is_there);
+    steps.extend(requested_sysctl_steps(wanted, netns_state, link_is_there)?);
     let dev = || wanted.dev.clone();
     let addresses = wanted.addresses.iter();
     steps.extend(addresses.map(|ip| Step::new_add_address(NetnsSide::Target, wanted.dev, *ip)));
-    if !inside.link(wanted.dev).is_some_and(|link| link.up) {
+    if !netns_state.link(wanted.dev).is_some_and(|link| link.up) {
         steps.push(Step::new_link_up(NetnsSide::Target, wanted.dev));
     }
     // Routes on the link itself come first, because a gateway may need them.
@@ -177,10 +180,11 @@ pub fn ip_config_steps(wanted: &DesiredIpConfig<'_>, inside: &NetnsSnapshot) -> 
     steps.extend(on_link.into_iter().map(add));
     for default in wanted.defaults {
         let route = default.to_route(wanted.metric)?;
-        if inside.is_self_managed && would_override_other_default(&route, wanted, inside) {
+        if netns_state.is_self_managed && would_override_other_default(&route, wanted, netns_state)
+        {
             continue;
         }
-        let rivals = default_routes_to_replace(&route, wanted, inside)?;
+        let rivals = default_routes_to_replace(&route, wanted, netns_state)?;
         steps.extend(rivals.into_iter().map(Step::DelRoute));
         steps.push(Step::AddRoute(RouteWithIfName { dev: dev(), route }));
     }
@@ -200,13 +204,13 @@ pub fn ip_config_steps(wanted: &DesiredIpConfig<'_>, inside: &NetnsSnapshot) -> 
 /// The steps that change the settings that the user named.
 fn requested_sysctl_steps(
     wanted: &DesiredIpConfig<'_>,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     link_is_there: bool,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     for setting in wanted.sysctls {
         let key = sysctl_key_for_link_or_default(&setting.key, wanted.dev, link_is_there);
-        let before = inside.sysctls.get(&key).ok_or_else(|| {
+        let before = netns_state.sysctls.get(&key).ok_or_else(|| {
             Error::not_found(format!("the kernel has no setting `{}`", setting.key))
                 .with_hint("see /proc/sys/net for those it has")
         })?;
@@ -224,17 +228,18 @@ fn requested_sysctl_steps(
 /// Settings that the kernel needs before a link can have its addresses.
 fn ipv6_and_rp_filter_sysctl_steps(
     wanted: &DesiredIpConfig<'_>,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     link_is_there: bool,
 ) -> Vec<Step> {
-    let mut steps: Vec<Step> = disable_accept_ra_step(wanted, inside, link_is_there)
+    let mut steps: Vec<Step> = disable_accept_ra_step(wanted, netns_state, link_is_there)
         .into_iter()
         .collect();
     let dev = wanted.dev;
     let mut want = |key: String, value: &str, bad: &dyn Fn(&str) -> bool| {
-        let now = inside
-            .sysctls
-            .get(&sysctl_key_for_link_or_default(&key, dev, link_is_there));
+        let now =
+            netns_state
+                .sysctls
+                .get(&sysctl_key_for_link_or_default(&key, dev, link_is_there));
         if let Some(before) = now.filter(|now| bad(now)) {
             steps.push(Step::new_set_sysctl(
                 NetnsSide::Target,
@@ -252,7 +257,7 @@ fn ipv6_and_rp_filter_sysctl_steps(
     if wanted.families.v4 {
         // The kernel takes the larger of `all` and the link's own: strict (1) drops what
         // arrives on a link that is not the way back, loose (2) does not.
-        let all = inside.sysctls.get("net/ipv4/conf/all/rp_filter");
+        let all = netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
         let all_strict = all.is_some_and(|all| all == "1");
         want(format!("net/ipv4/conf/{dev}/rp_filter"), "2", &|now| {
             now == "1" || (all_strict && now == "0")
@@ -266,7 +271,7 @@ fn ipv6_and_rp_filter_sysctl_steps(
 /// through them. None if it follows none, or the user has a say in that.
 fn disable_accept_ra_step(
     wanted: &DesiredIpConfig<'_>,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     link_is_there: bool,
 ) -> Option<Step> {
     let key = format!("net/ipv6/conf/{}/accept_ra", wanted.dev);
@@ -274,9 +279,9 @@ fn disable_accept_ra_step(
     if !has_ipv6 || wanted.follows_routers || wanted.sysctls.iter().any(|asked| asked.key == key) {
         return None;
     }
-    let before = if link_is_there || !inside.has_ipv6() {
+    let before = if link_is_there || !netns_state.has_ipv6() {
         let now = sysctl_key_for_link_or_default(&key, wanted.dev, link_is_there);
-        inside.sysctls.get(&now).filter(|now| *now != "0")?
+        netns_state.sysctls.get(&now).filter(|now| *now != "0")?
     } else {
         // The default, which a new link starts with, is 1 in every namespace unless it was changed;
         // to make sure would cost more than to write a 0 over a 0. It need not be put back, for the
@@ -294,10 +299,10 @@ fn disable_accept_ra_step(
 fn would_override_other_default(
     route: &Route,
     wanted: &DesiredIpConfig<'_>,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> bool {
-    let own_link = inside.link(wanted.dev).map(|link| link.index);
-    inside.routes.iter().any(|other| {
+    let own_link = netns_state.link(wanted.dev).map(|link| link.index);
+    netns_state.routes.iter().any(|other| {
         let ranks_first = wanted.beside && other.metric < route.metric;
         other.destination == route.destination && Some(other.link) != own_link && !ranks_first
     })
@@ -307,9 +312,9 @@ fn would_override_other_default(
 fn default_routes_to_replace(
     route: &Route,
     wanted: &DesiredIpConfig<'_>,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<RouteWithIfName>> {
-    let rivals = inside.routes.iter().filter(|other| {
+    let rivals = netns_state.routes.iter().filter(|other| {
         other.is_default()
             && other.destination.is_ipv4() == route.destination.is_ipv4()
             && if wanted.beside {
@@ -320,7 +325,7 @@ fn default_routes_to_replace(
     });
     rivals
         .map(|rival| {
-            let dev = inside
+            let dev = netns_state
                 .link_name(rival.link)
                 .and_then(|name| name.parse().ok());
             match dev {
@@ -340,14 +345,14 @@ fn default_routes_to_replace(
 /// The settings that planning a recorded attachment must know.
 pub fn sysctl_keys_to_read_for_attachment(
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<String> {
     let dev = &record.owner.ifname;
     let families = IpFamilySet::from_addresses(record.addresses.iter().copied())
         | IpFamilySet::from_lease_requests(record);
-    let of = |is_there| sysctl_keys_to_read(dev, families, &record.sysctls, inside, is_there);
+    let of = |is_there| sysctl_keys_to_read(dev, families, &record.sysctls, netns_state, is_there);
     let mut keys = of(false);
-    if inside.link(dev).is_some() {
+    if netns_state.link(dev).is_some() {
         // Mended in place it has its own; made anew it starts with the defaults.
         keys.extend(of(true));
     }

@@ -84,28 +84,32 @@ fn filter_by_link<'a, T>(link: Option<&Link>, all: &'a [(u32, T)]) -> Vec<&'a T>
 /// gateways are reachable.
 pub fn add_nic_to_bridge_steps(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
 ) -> Vec<Step> {
     let bridge = &record.bridge;
     let nic = &record.nic;
     let mut steps = Vec::new();
-    let left = record.moved.as_ref().filter(|_| facts.is_bridge_managed);
-    let left = left.map(|moved| addresses_and_routes_still_on_nic(moved, facts));
+    let left = record.moved.as_ref().filter(|_| snapshot.is_bridge_managed);
+    let left = left.map(|moved| addresses_and_routes_still_on_nic(moved, snapshot));
     let moved = left.as_ref().or(record.moved.as_ref());
     if let Some(moved) = moved {
-        steps.extend(copy_mac_ips_sysctls_to_bridge_steps(record, moved, facts));
+        steps.extend(copy_mac_ips_sysctls_to_bridge_steps(
+            record, moved, snapshot,
+        ));
     }
-    let found = facts.nic.as_ref();
+    let found = snapshot.nic.as_ref();
     if !found.is_some_and(|nic| nic.up) {
         let name = nic.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
     }
-    if !facts.is_nic_in_bridge() {
+    if !snapshot.is_nic_in_bridge() {
         steps.push(Step::new_set_master(nic, Some(bridge), None));
     }
     if let Some(moved) = moved {
-        steps.extend(move_config_to_bridge_steps(record, moved, facts, confirm));
+        steps.extend(move_config_to_bridge_steps(
+            record, moved, snapshot, confirm,
+        ));
     }
     steps
 }
@@ -114,23 +118,26 @@ pub fn add_nic_to_bridge_steps(
 fn move_config_to_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
 ) -> Vec<Step> {
     let bridge = &record.bridge;
     let nic = &record.nic;
-    let found = facts.nic.as_ref();
-    let mut steps: Vec<_> = limit_bridge_mtu_step(bridge, facts).into_iter().collect();
-    let to = (bridge, facts.bridge.as_ref());
+    let found = snapshot.nic.as_ref();
+    let mut steps: Vec<_> = limit_bridge_mtu_step(bridge, snapshot)
+        .into_iter()
+        .collect();
+    let to = (bridge, snapshot.bridge.as_ref());
     let is_due = |route: &&RawRoute| {
-        facts.has_route(found, route) || !is_route_expired_or_replaced(record, moved, facts, route)
+        snapshot.has_route(found, route)
+            || !is_route_expired_or_replaced(record, moved, snapshot, route)
     };
     let routes = moved.routes.iter().filter(is_due);
-    for route in routes.chain(facts.separately_recorded_routes(found)) {
-        push_move_route_steps(&mut steps, facts, route, (nic, found), to);
+    for route in routes.chain(snapshot.separately_recorded_routes(found)) {
+        push_move_route_steps(&mut steps, snapshot, route, (nic, found), to);
     }
     for route in &moved.connected {
-        if facts.has_route(found, route) {
+        if snapshot.has_route(found, route) {
             let dev = nic.clone();
             let route = route.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
@@ -146,8 +153,8 @@ fn move_config_to_bridge_steps(
     }
     // Delete secondary addresses first: deleting the primary one would remove them too.
     for address in moved.addresses.iter().rev() {
-        let own = facts.find_address(found, address);
-        if own.is_some_and(|own| !was_readded_to_nic_by_dhcp(record, facts, own)) {
+        let own = snapshot.find_address(found, address);
+        if own.is_some_and(|own| !was_readded_to_nic_by_dhcp(record, snapshot, own)) {
             let dev = nic.clone();
             let address = address.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelAddress { dev, address }));
@@ -161,27 +168,27 @@ fn move_config_to_bridge_steps(
 fn is_lease_gone_from_nic_and_bridge(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     address: &RawAddress,
 ) -> bool {
     let sends = |route: &RawRoute| route.is_proto_dhcp() && route.source == Some(address.ip.ip());
     let is_leased = address.lifetime.is_some() || moved.routes.iter().any(sends);
-    let mut links = [&facts.bridge, &facts.nic].into_iter();
+    let mut links = [&snapshot.bridge, &snapshot.nic].into_iter();
     is_leased
         && record.lifecycle.is_active()
-        && links.all(|link| facts.find_address(link.as_ref(), address).is_none())
+        && links.all(|link| snapshot.find_address(link.as_ref(), address).is_none())
 }
 
 /// Whether a recorded route must not be restored, because it expired with a lease or another route has replaced it.
 fn is_route_expired_or_replaced(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     route: &RawRoute,
 ) -> bool {
     let all = moved.addresses.iter();
     let (lapsed, kept): (Vec<_>, Vec<_>) =
-        all.partition(|it| is_lease_gone_from_nic_and_bridge(record, moved, facts, it));
+        all.partition(|it| is_lease_gone_from_nic_and_bridge(record, moved, snapshot, it));
     let reaches = |address: &&RawAddress| route.gateway.is_some_and(|it| address.ip.contains(it));
     let is_its = |address: &&RawAddress| {
         let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
@@ -193,20 +200,20 @@ fn is_route_expired_or_replaced(
         // A backup route has another metric, and a route from a router advertisement coexists with any other.
         let is_in_place = other.metric == route.metric && !other.is_proto_ra();
         let is_next_lease =
-            is(&facts.bridge, *link) && (route.is_proto_dhcp() || other.is_proto_dhcp());
+            is(&snapshot.bridge, *link) && (route.is_proto_dhcp() || other.is_proto_dhcp());
         (other.destination, other.table) == (route.destination, route.table)
             && !moved.routes.iter().any(|own| own.is_same(other))
-            && !is(&facts.nic, *link)
+            && !is(&snapshot.nic, *link)
             && (is_in_place || is_next_lease)
     };
-    let is_replaced = record.lifecycle.is_active() && facts.routes.iter().any(replaces);
+    let is_replaced = record.lifecycle.is_active() && snapshot.routes.iter().any(replaces);
     lapsed.iter().any(is_its) || is_cut_off || is_replaced
 }
 
 /// The step that limits the bridge's MTU to the NIC's.
-fn limit_bridge_mtu_step(bridge: &IfName, facts: &BridgeAndNicSnapshot) -> Option<Step> {
-    let held = facts.bridge.as_ref()?;
-    let port = facts.nic.as_ref()?;
+fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &BridgeAndNicSnapshot) -> Option<Step> {
+    let held = snapshot.bridge.as_ref()?;
+    let port = snapshot.nic.as_ref()?;
     (held.mtu > port.mtu).then(|| {
         Step::Lan(HostIpConfigStep::LimitMtu {
             bridge: bridge.clone(),
@@ -220,13 +227,13 @@ fn limit_bridge_mtu_step(bridge: &IfName, facts: &BridgeAndNicSnapshot) -> Optio
 fn copy_mac_ips_sysctls_to_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     let name = &record.bridge;
-    let held = facts.bridge.as_ref();
+    let held = snapshot.bridge.as_ref();
     for setting in &moved.settings {
-        steps.extend(set_sysctl_step(facts, setting));
+        steps.extend(set_sysctl_step(snapshot, setting));
     }
     let before = held.and_then(|bridge| bridge.mac);
     if let (Some(mac), Some(before)) = (record.nic_mac, before)
@@ -240,18 +247,18 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
     }
     for address in moved.addresses.iter().chain(&moved.copied) {
-        if facts.find_address(held, address).is_none()
-            && !is_lease_gone_from_nic_and_bridge(record, moved, facts, address)
+        if snapshot.find_address(held, address).is_none()
+            && !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address)
         {
             // A DHCP client on the NIC may have renewed the address with another lifetime.
-            let renewed = facts.find_address(facts.nic.as_ref(), address);
+            let renewed = snapshot.find_address(snapshot.nic.as_ref(), address);
             let address = renewed
                 .filter(|_| record.lifecycle.is_active())
                 .unwrap_or(address);
             let address = address.with_label_for_link(record.nic.as_str(), name.as_str());
             let dev = name.clone();
             steps.push(Step::Lan(HostIpConfigStep::AddAddress { dev, address }));
-        } else if let Some(renewed) = find_address_renewed_on_nic(facts, address) {
+        } else if let Some(renewed) = find_address_renewed_on_nic(snapshot, address) {
             let address = renewed.with_label_for_link(record.nic.as_str(), name.as_str());
             let dev = name.clone();
             steps.push(Step::Lan(HostIpConfigStep::RenewAddress { dev, address }));
@@ -261,26 +268,26 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
 }
 
 /// The step that sets a sysctl, unless it has that value or does not exist.
-fn set_sysctl_step(facts: &BridgeAndNicSnapshot, wanted: &Sysctl) -> Option<Step> {
-    let now = facts.settings.iter().find(|now| now.key == wanted.key)?;
+fn set_sysctl_step(snapshot: &BridgeAndNicSnapshot, wanted: &Sysctl) -> Option<Step> {
+    let now = snapshot.settings.iter().find(|now| now.key == wanted.key)?;
     (now != wanted).then(|| Step::new_set_sysctl(NetnsSide::Host, wanted.clone(), &now.value))
 }
 
 /// Adds the new route before it deletes the old one.
 fn push_move_route_steps(
     steps: &mut Vec<Step>,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     route: &RawRoute,
     (from, from_link): (&IfName, Option<&Link>),
     (to, to_link): (&IfName, Option<&Link>),
 ) {
-    let gone = route.expires.is_some() && !facts.has_route(from_link, route);
-    if !facts.has_route(to_link, route) && !gone {
+    let gone = route.expires.is_some() && !snapshot.has_route(from_link, route);
+    if !snapshot.has_route(to_link, route) && !gone {
         let dev = to.clone();
         let route = route.clone();
         steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
     }
-    let mut present = facts.routes_on_link(from_link).into_iter();
+    let mut present = snapshot.routes_on_link(from_link).into_iter();
     if let Some(present) = present.find(|it| it.is_same(route)) {
         let dev = from.clone();
         let route = RawRoute {
@@ -294,24 +301,26 @@ fn push_move_route_steps(
 /// The steps that move the addresses and routes back to the NIC. With `leave`, the NIC also leaves the bridge.
 pub fn move_ip_config_back_to_nic_steps(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     leave: bool,
 ) -> Vec<Step> {
     let bridge = &record.bridge;
     let nic = &record.nic;
     let mut steps = Vec::new();
-    let found = facts.nic.as_ref();
+    let found = snapshot.nic.as_ref();
     if let (Some(moved), Some(_)) = (&record.moved, found) {
-        for address in nic_addresses_to_restore(moved, facts) {
+        for address in nic_addresses_to_restore(moved, snapshot) {
             let dev = nic.clone();
             steps.push(Step::Lan(HostIpConfigStep::AddAddress { dev, address }));
         }
     }
-    if leave && facts.is_nic_in_bridge() {
+    if leave && snapshot.is_nic_in_bridge() {
         steps.push(Step::new_set_master(nic, None, Some(bridge)));
     }
     if let Some(moved) = &record.moved {
-        steps.extend(return_routes_and_reset_bridge_steps(record, moved, facts));
+        steps.extend(return_routes_and_reset_bridge_steps(
+            record, moved, snapshot,
+        ));
     }
     if leave && !record.nic_up && found.is_some_and(|nic| nic.up) {
         let name = nic.clone();
@@ -323,14 +332,15 @@ pub fn move_ip_config_back_to_nic_steps(
 /// The addresses that the NIC lacks. An address with a lifetime is copied from the bridge, if it has not expired.
 fn nic_addresses_to_restore(
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<RawAddress> {
-    let lacking = moved
-        .addresses
-        .iter()
-        .filter(|address| facts.find_address(facts.nic.as_ref(), address).is_none());
+    let lacking = moved.addresses.iter().filter(|address| {
+        snapshot
+            .find_address(snapshot.nic.as_ref(), address)
+            .is_none()
+    });
     let returned = lacking.filter_map(|address| {
-        let now = facts.find_address(facts.bridge.as_ref(), address);
+        let now = snapshot.find_address(snapshot.bridge.as_ref(), address);
         match (address.lifetime, now) {
             (Some(_), None) => None,
             (Some(_), Some(now)) => {
@@ -348,19 +358,19 @@ fn nic_addresses_to_restore(
 fn restore_nic_route_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     let bridge = &record.bridge;
     let nic = &record.nic;
-    let held = facts.bridge.as_ref();
-    let found = facts.nic.as_ref();
+    let held = snapshot.bridge.as_ref();
+    let found = snapshot.nic.as_ref();
     if found.is_some() {
         for route in &moved.connected {
             // The kernel creates this route when the address is restored.
-            let mut own = facts.addresses_on_link(found).into_iter();
+            let mut own = snapshot.addresses_on_link(found).into_iter();
             let there = own.any(|address| address.implies_prefix_route(route.destination));
-            if there && !facts.has_route(found, route) {
+            if there && !snapshot.has_route(found, route) {
                 let dev = nic.clone();
                 let route = route.clone();
                 steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
@@ -371,19 +381,19 @@ fn restore_nic_route_steps(
     // impossible to restore.
     let is_lost = |route: &RawRoute| {
         let told = held.is_some_and(|bridge| bridge.up) && found.is_some();
-        told && !facts.has_route(held, route) && !facts.has_route(found, route)
+        told && !snapshot.has_route(held, route) && !snapshot.has_route(found, route)
     };
     let own = moved.routes.iter().filter(|route| !is_lost(route));
     let following = match found {
-        Some(_) => recorded_routes_to_move_back(moved, facts),
+        Some(_) => recorded_routes_to_move_back(moved, snapshot),
         None => Vec::new(),
     };
     for route in own.chain(following) {
         match found {
             Some(_) => {
-                push_move_route_steps(&mut steps, facts, route, (bridge, held), (nic, found));
+                push_move_route_steps(&mut steps, snapshot, route, (bridge, held), (nic, found));
             }
-            None if facts.has_route(held, route) => {
+            None if snapshot.has_route(held, route) => {
                 let dev = bridge.clone();
                 let route = route.clone();
                 steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
@@ -397,20 +407,20 @@ fn restore_nic_route_steps(
 /// The bridge's routes that move with the addresses. Routes through next hops in the bridge's own subnets stay.
 fn recorded_routes_to_move_back<'a>(
     moved: &MovedNicConfig,
-    facts: &'a BridgeAndNicSnapshot,
+    snapshot: &'a BridgeAndNicSnapshot,
 ) -> Vec<&'a RawRoute> {
-    let held = facts.bridge.as_ref();
+    let held = snapshot.bridge.as_ref();
     let near = |route: &RawRoute, address: &RawAddress| {
         let gateway = route.gateway;
         gateway.is_some_and(|gateway| address.ip.contains(gateway))
     };
     let taken = |address: &RawAddress| moved.addresses.iter().any(|own| own.is_same(address));
-    let kept = facts.addresses_on_link(held);
+    let kept = snapshot.addresses_on_link(held);
     let goes = |route: &&RawRoute| {
         let stays = kept.iter().any(|own| !taken(own) && near(route, own));
         !stays && moved.addresses.iter().any(|own| near(route, own))
     };
-    facts
+    snapshot
         .separately_recorded_routes(held)
         .filter(goes)
         .collect()
@@ -420,15 +430,15 @@ fn recorded_routes_to_move_back<'a>(
 fn return_routes_and_reset_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
-    let mut steps = restore_nic_route_steps(record, moved, facts);
+    let mut steps = restore_nic_route_steps(record, moved, snapshot);
     let bridge = &record.bridge;
-    let Some(held) = &facts.bridge else {
+    let Some(held) = &snapshot.bridge else {
         return steps;
     };
     for address in moved.addresses.iter().chain(&moved.copied).rev() {
-        if facts.find_address(Some(held), address).is_some() {
+        if snapshot.find_address(Some(held), address).is_some() {
             let dev = bridge.clone();
             let address = address.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelAddress { dev, address }));
@@ -449,7 +459,7 @@ fn return_routes_and_reset_bridge_steps(
         }));
     }
     for setting in moved.saved.iter().rev() {
-        steps.extend(set_sysctl_step(facts, setting));
+        steps.extend(set_sysctl_step(snapshot, setting));
     }
     if !moved.bridge_up && held.up {
         let name = bridge.clone();
@@ -459,20 +469,20 @@ fn return_routes_and_reset_bridge_steps(
 }
 
 /// The NIC's connected routes, and its other routes in the order in which to add them to the bridge.
-pub fn nic_routes_to_move(facts: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Vec<RawRoute>) {
-    let addresses = facts.nic_addresses_to_move();
+pub fn nic_routes_to_move(snapshot: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Vec<RawRoute>) {
+    let addresses = snapshot.nic_addresses_to_move();
     let makes = |subnet| {
         addresses
             .iter()
             .any(|address| address.implies_prefix_route(subnet))
     };
-    let all = facts
-        .routes_on_link(facts.nic.as_ref())
+    let all = snapshot
+        .routes_on_link(snapshot.nic.as_ref())
         .into_iter()
         .cloned();
     let (connected, mut routes): (Vec<_>, Vec<_>) =
         all.partition(|route| route.is_proto_kernel() && makes(route.destination));
-    routes.retain(|route| !facts.is_separately_recorded_route(route));
+    routes.retain(|route| !snapshot.is_separately_recorded_route(route));
     // The record does not keep the next-hop object, and the copy has none.
     for route in &mut routes {
         route.next_hop_id = None;
@@ -486,12 +496,12 @@ pub fn nic_routes_to_move(facts: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Vec<R
 /// Ended leases leave the record then, so that it does not grow.
 pub fn port_record_with_new_nic_config(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Option<NicPortRecord> {
     let moved = record.moved.as_ref()?;
-    let mut addresses = facts.nic_addresses_to_move();
+    let mut addresses = snapshot.nic_addresses_to_move();
     addresses.retain(|new| !moved.addresses.iter().any(|own| own.is_same(new)));
-    let (mut connected, mut routes) = nic_routes_to_move(facts);
+    let (mut connected, mut routes) = nic_routes_to_move(snapshot);
     routes.retain(|new| !new.shared && !moved.routes.iter().any(|own| own.is_same(new)));
     connected.retain(|new| !moved.connected.iter().any(|own| own.is_same(new)));
     if addresses.is_empty() && routes.is_empty() {
@@ -499,13 +509,13 @@ pub fn port_record_with_new_nic_config(
     }
     let mut next = moved.clone();
     let is_there = |route: &_| {
-        let mut links = [&facts.nic, &facts.bridge].into_iter();
-        links.any(|link| facts.has_route(link.as_ref(), route))
+        let mut links = [&snapshot.nic, &snapshot.bridge].into_iter();
+        links.any(|link| snapshot.has_route(link.as_ref(), route))
     };
     next.routes
-        .retain(|it| is_there(it) || !is_route_expired_or_replaced(record, moved, facts, it));
+        .retain(|it| is_there(it) || !is_route_expired_or_replaced(record, moved, snapshot, it));
     next.addresses
-        .retain(|it| !is_lease_gone_from_nic_and_bridge(record, moved, facts, it));
+        .retain(|it| !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, it));
     next.addresses.extend(addresses.into_iter().cloned());
     next.routes.extend(routes);
     next.routes.sort_by_key(|route| route.gateway.is_some());
@@ -519,10 +529,11 @@ pub fn port_record_with_new_nic_config(
 }
 
 /// Whether the IPv4 lease that the bridge took has ended, and neither link has another.
-pub fn has_lost_ipv4_lease(record: &NicPortRecord, facts: &BridgeAndNicSnapshot) -> bool {
+pub fn has_lost_ipv4_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
     let is_lease = |it: &RawAddress| it.ip.is_ipv4() && it.lifetime.is_some();
     record.moved.as_ref().is_some_and(|moved| {
-        moved.addresses.iter().any(is_lease) && !facts.addresses.iter().any(|(_, it)| is_lease(it))
+        moved.addresses.iter().any(is_lease)
+            && !snapshot.addresses.iter().any(|(_, it)| is_lease(it))
     })
 }
 
@@ -530,13 +541,13 @@ pub fn has_lost_ipv4_lease(record: &NicPortRecord, facts: &BridgeAndNicSnapshot)
 /// is still on the NIC. Restoring the rest would undo the manager's changes.
 fn addresses_and_routes_still_on_nic(
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> MovedNicConfig {
     let mut left = moved.clone();
-    let nic = facts.nic.as_ref();
+    let nic = snapshot.nic.as_ref();
     left.addresses
-        .retain(|it| facts.find_address(nic, it).is_some());
-    left.routes.retain(|it| facts.has_route(nic, it));
+        .retain(|it| snapshot.find_address(nic, it).is_some());
+    left.routes.retain(|it| snapshot.has_route(nic, it));
     left.copied.clear();
     left.settings.clear();
     left
@@ -544,14 +555,14 @@ fn addresses_and_routes_still_on_nic(
 
 /// The address as the NIC has it, if its DHCP client has renewed it there.
 fn find_address_renewed_on_nic<'a>(
-    facts: &'a BridgeAndNicSnapshot,
+    snapshot: &'a BridgeAndNicSnapshot,
     address: &RawAddress,
 ) -> Option<&'a RawAddress> {
     /// The kernel rounds the two lifetimes separately.
     const LIFETIME_TOLERANCE_SECS: u32 = 2;
-    let on_nic = facts.find_address(facts.nic.as_ref(), address)?;
-    let (_, valid) = facts
-        .find_address(facts.bridge.as_ref(), address)?
+    let on_nic = snapshot.find_address(snapshot.nic.as_ref(), address)?;
+    let (_, valid) = snapshot
+        .find_address(snapshot.bridge.as_ref(), address)?
         .lifetime?;
     (on_nic.lifetime?.1 > valid.saturating_add(LIFETIME_TOLERANCE_SECS)).then_some(on_nic)
 }
@@ -560,11 +571,13 @@ fn find_address_renewed_on_nic<'a>(
 /// and without a route it does no harm there.
 fn was_readded_to_nic_by_dhcp(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     own: &RawAddress,
 ) -> bool {
-    let is_taken =
-        facts.is_nic_in_bridge() && facts.find_address(facts.bridge.as_ref(), own).is_some();
+    let is_taken = snapshot.is_nic_in_bridge()
+        && snapshot
+            .find_address(snapshot.bridge.as_ref(), own)
+            .is_some();
     record.lifecycle.is_active()
         && is_taken
         && own.lifetime.is_some()

@@ -48,16 +48,16 @@ pub fn find_overriding_engine_route<'a>(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     default: DefaultRouteNextHop,
-    inside: &'a NetnsSnapshot,
+    netns_state: &'a NetnsSnapshot,
 ) -> Option<&'a Route> {
     let wanted = default.to_route(metrics_for_attachment(record)).ok()?;
-    let own = inside.link(&record.owner.ifname)?.index;
+    let own = netns_state.link(&record.owner.ifname)?.index;
     let same_family = |route: &&Route| route.destination == wanted.destination;
-    let mut all = inside.routes.iter().filter(same_family);
+    let mut all = netns_state.routes.iter().filter(same_family);
     let carried = all.find(|route| route.link == own && route.gateway == wanted.gateway)?;
-    let mut rivals = inside.routes.iter().filter(same_family);
+    let mut rivals = netns_state.routes.iter().filter(same_family);
     let is_attached = |link| {
-        let name = inside.link_name(link);
+        let name = netns_state.link_name(link);
         let mut names = others.iter().map(|other| other.owner.ifname.as_str());
         names.any(|other| Some(other) == name)
     };

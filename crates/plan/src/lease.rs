@@ -55,12 +55,14 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
 /// for that, or if the target has no other default route of that family. An explicit gateway takes precedence.
 pub fn accepts_offered_default_routes(
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> (bool, bool) {
-    let own = inside.link(&record.owner.ifname).map(|link| link.index);
+    let own = netns_state
+        .link(&record.owner.ifname)
+        .map(|link| link.index);
     let takes = |v4: bool| {
         let named = record.gateways.iter().any(|ip| ip.is_ipv4() == v4);
-        let other = inside.routes.iter().any(|route| {
+        let other = netns_state.routes.iter().any(|route| {
             route.is_default() && route.destination.is_ipv4() == v4 && Some(route.link) != own
         });
         let mut leases = record.leasing.leases.iter();
@@ -73,13 +75,13 @@ pub fn accepts_offered_default_routes(
 pub fn dhcp_or_slaac_request_steps(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     if kinds.iter().any(|kind| !kind.is_v4()) {
         steps.push(Step::Dhcp(DhcpStep::Follow(build_accept_ra_config(
             record,
-            accepts_offered_default_routes(record, inside).1,
+            accepts_offered_default_routes(record, netns_state).1,
         ))));
     }
     steps.extend(kinds.iter().map(|kind| {
@@ -115,10 +117,10 @@ pub fn build_dhcp_or_slaac_request(
 pub fn is_leased_address_on_link(
     record: &AttachmentRecord,
     lease: &AddressLease,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> bool {
-    inside.link(&record.owner.ifname).is_some_and(|link| {
-        let mut held = inside.addresses_on_link(link.index);
+    netns_state.link(&record.owner.ifname).is_some_and(|link| {
+        let mut held = netns_state.addresses_on_link(link.index);
         held.any(|address| address.ip == lease.address)
     })
 }
@@ -302,13 +304,16 @@ fn ipv4_default_routes_from_leases(leases: &[AddressLease]) -> Vec<DefaultRouteN
 /// The steps that are known before there is a lease: the user's own routes.
 pub fn dry_run_user_route_steps(
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     for v4 in [true, false] {
         let (routes, defaults) = lease_dependent_routes::list_for_family(record, v4);
         steps.extend(add_or_replace_route_steps(
-            record, &routes, &defaults, inside,
+            record,
+            &routes,
+            &defaults,
+            netns_state,
         )?);
     }
     Ok(steps)
@@ -334,7 +339,7 @@ fn add_or_replace_route_steps(
     record: &AttachmentRecord,
     routes: &[RouteSpec],
     defaults: &[DefaultRouteNextHop],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let wanted = DesiredIpConfig {
         dev: &record.owner.ifname,
@@ -350,7 +355,7 @@ fn add_or_replace_route_steps(
         announce: false,
         follows_routers: false,
     };
-    let mut steps = addressing::ip_config_steps(&wanted, inside)?;
+    let mut steps = addressing::ip_config_steps(&wanted, netns_state)?;
     steps.retain(|step| matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
     Ok(steps)
 }
@@ -359,15 +364,15 @@ fn add_or_replace_route_steps(
 fn remove_lease_from_link_steps(
     record: &AttachmentRecord,
     lease: &AddressLease,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &record.owner.ifname;
     let default = lease.default_via.filter(IpAddr::is_ipv4);
     let v4 = lease.kind.is_v4();
     let mut others = record.leasing.leases.iter().filter(|one| *one != lease);
-    let (own_routes, own_defaults) = if others
-        .any(|other| other.kind.is_v4() == v4 && is_leased_address_on_link(record, other, inside))
-    {
+    let (own_routes, own_defaults) = if others.any(|other| {
+        other.kind.is_v4() == v4 && is_leased_address_on_link(record, other, netns_state)
+    }) {
         // The other lease still reaches the gateways of the user's routes.
         Default::default()
     } else {
@@ -382,9 +387,9 @@ fn remove_lease_from_link_steps(
     routes.extend(specs.map(|spec| Route::from(*spec)));
     let there = routes
         .into_iter()
-        .filter(|route| inside.has_route(dev, route));
+        .filter(|route| netns_state.has_route(dev, route));
     let mut steps: Vec<Step> = there.map(|route| delete_route_step(dev, route)).collect();
-    if is_leased_address_on_link(record, lease, inside) {
+    if is_leased_address_on_link(record, lease, netns_state) {
         steps.push(Step::new_delete_address(
             NetnsSide::Target,
             dev,

@@ -46,12 +46,12 @@ fn route_needs_lease(record: &AttachmentRecord, route: &RouteSpec) -> bool {
 pub fn routes_usable_now(
     record: &AttachmentRecord,
     defaults: &[DefaultRouteNextHop],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
     let has_lease = |v4: bool| {
         let mut leases = record.leasing.leases.iter();
         leases.any(|lease| {
-            lease.kind.is_v4() == v4 && is_leased_address_on_link(record, lease, inside)
+            lease.kind.is_v4() == v4 && is_leased_address_on_link(record, lease, netns_state)
         })
     };
     let routes = record.routes.iter().filter(|route| {
@@ -115,11 +115,11 @@ pub(super) fn user_routes_enabled_by_new_leases(
     record: &AttachmentRecord,
     old: &[AddressLease],
     new: &[AddressLease],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
     let stays = |lease: &AddressLease| {
         let is_kept = new.iter().any(|other| other.address == lease.address);
-        (!old.contains(lease) || is_kept) && is_leased_address_on_link(record, lease, inside)
+        (!old.contains(lease) || is_kept) && is_leased_address_on_link(record, lease, netns_state)
     };
     let mut all = (Vec::new(), Vec::new());
     for v4 in [true, false] {

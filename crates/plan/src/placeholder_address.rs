@@ -67,9 +67,9 @@ impl PlaceholderAddressesAndRoutes {
     pub fn into_add_and_delete_steps(
         mut self,
         dev: &IfName,
-        inside: &NetnsSnapshot,
+        netns_state: &NetnsSnapshot,
     ) -> (Vec<Step>, Vec<Step>) {
-        let Some(link) = inside.link(dev) else {
+        let Some(link) = netns_state.link(dev) else {
             return Default::default();
         };
         // A link cannot have one IPv6 address twice.
@@ -80,17 +80,17 @@ impl PlaceholderAddressesAndRoutes {
                 LOOPBACK_IFINDEX
             }
         };
-        let find_name = |index| inside.link_name(index)?.parse::<IfName>().ok();
+        let find_name = |index| netns_state.link_name(index)?.parse::<IfName>().ok();
 
         let mut adding = Vec::new();
         for ip in self.addresses {
-            let mut present = inside.addresses_on_link(choose_link(ip));
+            let mut present = netns_state.addresses_on_link(choose_link(ip));
             let has_copy = present.any(|it| {
                 it.ip.ip() == ip
                     && (ip.is_ipv6() || it.ip == ip.into())
                     && !is_short_lived_copy_of_address(it)
             });
-            if !has_copy && (ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, inside)) {
+            if !has_copy && (ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, netns_state)) {
                 adding.extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
             }
         }
@@ -99,7 +99,7 @@ impl PlaceholderAddressesAndRoutes {
         self.routes
             .sort_by_key(|it| Reverse(it.route.destination.prefix()));
         let left = Vec::from_iter(
-            inside
+            netns_state
                 .routes
                 .iter()
                 .filter(|it| it.metric == PLACEHOLDER_ROUTE_METRIC),
@@ -119,7 +119,7 @@ impl PlaceholderAddressesAndRoutes {
             );
         }
         deleting.extend(adding.iter().rev().filter_map(Step::inverse));
-        for address in inside
+        for address in netns_state
             .addresses
             .iter()
             .filter(|it| is_short_lived_copy_of_address(it))
@@ -133,9 +133,9 @@ impl PlaceholderAddressesAndRoutes {
     }
 }
 
-pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, inside: &NetnsSnapshot) -> bool {
-    let disabled = inside.sysctls.get(LO_DISABLE_IPV6_SYSCTL);
-    inside.link(dev).is_some_and(|link| link.carrier) && disabled.is_none_or(|it| it == "0")
+pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, netns_state: &NetnsSnapshot) -> bool {
+    let disabled = netns_state.sysctls.get(LO_DISABLE_IPV6_SYSCTL);
+    netns_state.link(dev).is_some_and(|link| link.carrier) && disabled.is_none_or(|it| it == "0")
 }
 
 fn is_short_lived_copy_of_address(address: &InterfaceAddress) -> bool {

@@ -116,10 +116,10 @@ pub fn desired_qdiscs(record: &AttachmentRecord) -> Result<ShapingQdiscs> {
 pub fn find_qdisc_mismatch(
     record: &AttachmentRecord,
     link: &Link,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Option<Box<(RootQdiscOwnership, ShapingQdiscs)>> {
     let wanted = desired_qdiscs(record).ok()?;
-    let root = inside.root_qdisc(link.index);
+    let root = netns_state.root_qdisc(link.index);
     let foreign = matches!(root, RootQdiscOwnership::Foreign(..)) && !wanted.is_empty();
     let differs = foreign || !wanted.matches_within_rounding(&root.netpipe_shaping());
     differs.then(|| Box::new((root, wanted)))

@@ -52,21 +52,21 @@ pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
 pub fn restore_routes_and_sysctls_steps(
     record: &AttachmentRecord,
     shared: &[String],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<Step> {
     let mut steps = policy_routing_step::delete_rule_steps(record, &record.addresses);
     for saved in &record.saved.routes {
-        let occupied = inside.routes.iter().any(|route| {
+        let occupied = netns_state.routes.iter().any(|route| {
             default_routes::conflicts_with_saved_route(route, &saved.route, record)
-                && inside.link_name(route.link) != Some(record.owner.ifname.as_str())
+                && netns_state.link_name(route.link) != Some(record.owner.ifname.as_str())
         });
-        if inside.link(&saved.dev).is_some_and(|link| link.up) && !occupied {
+        if netns_state.link(&saved.dev).is_some_and(|link| link.up) && !occupied {
             steps.push(Step::AddRoute(saved.clone()));
         }
     }
     let settings = record.saved.sysctls.iter();
     for saved in settings.filter(|saved| !shared.contains(&saved.key)) {
-        let now = inside.sysctls.get(&saved.key);
+        let now = netns_state.sysctls.get(&saved.key);
         if let (Some(now), Some(wanted)) = (now, record.required_sysctl_value(&saved.key))
             && sysctl_values_equal(now, wanted)
             && !sysctl_values_equal(now, &saved.value)

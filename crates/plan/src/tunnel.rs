@@ -23,11 +23,11 @@ pub fn bridge_mtu_if_too_large(bridge: Option<&Link>, mtu: u32) -> Option<u32> {
 }
 
 /// Whether the link that is there is made as the record says; else it has to be made anew.
-pub fn link_matches_record(record: &TunnelRecord, have: &TunnelKernelState) -> bool {
-    have.tunnel.as_ref().is_some_and(|found| {
+pub fn link_matches_record(record: &TunnelRecord, kernel_state: &TunnelKernelState) -> bool {
+    kernel_state.tunnel.as_ref().is_some_and(|found| {
         let mac = record.mac.is_none() || found.link.mac == record.mac;
         // For a multicast group the kernel reports its own choice; only named values count.
-        let dev = record.dev.is_none() || found.dev == have.dev;
+        let dev = record.dev.is_none() || found.dev == kernel_state.dev;
         let fragments = found.fragments || !record.fragments;
         found.encap.to_kernel_form() == record.encap.to_kernel_form() && mac && dev && fragments
     })
@@ -74,34 +74,36 @@ pub fn converge_all_links_steps(
     each.collect()
 }
 
-fn bridge_default_pvid(have: &TunnelKernelState) -> Option<VlanId> {
-    have.bridge
+fn bridge_default_pvid(kernel_state: &TunnelKernelState) -> Option<VlanId> {
+    kernel_state
+        .bridge
         .as_ref()
         .map_or(Some(VlanId::DEFAULT), |bridge| bridge.default_pvid)
 }
 
-fn is_port_currently_isolated(have: &TunnelKernelState) -> bool {
-    have.tunnel
+fn is_port_currently_isolated(kernel_state: &TunnelKernelState) -> bool {
+    kernel_state
+        .tunnel
         .iter()
         .any(|found| found.link.flags.contains(&BridgeOrPortFlag::Isolated))
 }
 
 fn converge_one_link_steps(
     record: &TunnelRecord,
-    have: &TunnelKernelState,
+    kernel_state: &TunnelKernelState,
     port: &DesiredBridgePort,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    let found = have
+    let found = kernel_state
         .tunnel
         .as_ref()
-        .filter(|_| link_matches_record(record, have));
+        .filter(|_| link_matches_record(record, kernel_state));
     let name = &record.name;
-    if found.is_none() && have.tunnel.is_some() {
+    if found.is_none() && kernel_state.tunnel.is_some() {
         steps.push(delete_link_step(record));
     }
     if port.is_first {
-        steps.extend(create_bridge_steps(record, have));
+        steps.extend(create_bridge_steps(record, kernel_state));
     }
     if found.is_none() {
         steps.push(add_link_step(record));
@@ -119,26 +121,30 @@ fn converge_one_link_steps(
             found.link.mtu,
         ));
     }
-    steps.extend(join_bridge_steps(record, have, found, port));
+    steps.extend(join_bridge_steps(record, kernel_state, found, port));
     let had_ipv6 = found.is_some_and(|found| found.link.mtu >= IPV6_MIN_MTU);
     if record.bridge.is_none() && !had_ipv6 && record.mtu >= IPV6_MIN_MTU {
         // The far end may be a container's, which would pretend to be a router.
         steps.extend(bridge::disable_accept_ra_step(
             name,
-            have.accept_ra.as_deref(),
+            kernel_state.accept_ra.as_deref(),
         ));
     }
     if !found.is_some_and(|found| found.link.up) {
         steps.push(Step::new_link_up(NetnsSide::Host, name));
     }
-    steps.extend(address_route_and_peer_steps(record, have, found.is_some()));
+    steps.extend(address_route_and_peer_steps(
+        record,
+        kernel_state,
+        found.is_some(),
+    ));
     steps
 }
 
 /// The steps that make its bridge, or finish one that a command was killed over.
-fn create_bridge_steps(record: &TunnelRecord, have: &TunnelKernelState) -> Vec<Step> {
-    let accept_ra = have.accept_ra.as_deref();
-    match (&record.bridge, &have.bridge) {
+fn create_bridge_steps(record: &TunnelRecord, kernel_state: &TunnelKernelState) -> Vec<Step> {
+    let accept_ra = kernel_state.accept_ra.as_deref();
+    match (&record.bridge, &kernel_state.bridge) {
         (_, Some(found)) => {
             bridge::finish_creation_steps(found, Some(record.store), accept_ra).unwrap_or_default()
         }
@@ -167,7 +173,7 @@ fn add_link_step(record: &TunnelRecord) -> Step {
 /// bridge's default VLAN, or before the port is isolated.
 fn join_bridge_steps(
     record: &TunnelRecord,
-    have: &TunnelKernelState,
+    kernel_state: &TunnelKernelState,
     found: Option<&KernelTunnel>,
     port: &DesiredBridgePort,
 ) -> Vec<Step> {
@@ -175,12 +181,12 @@ fn join_bridge_steps(
         return Vec::new();
     };
     let mut steps = Vec::new();
-    let bridge = have.bridge.as_ref();
+    let bridge = kernel_state.bridge.as_ref();
     let has_vlans = record.port_vlans().is_some();
     if port.is_first && has_vlans && !bridge.is_some_and(|bridge| bridge.vlan_filtering) {
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     }
-    let now = found.and(have.vlans.clone());
+    let now = found.and(kernel_state.vlans.clone());
     let is_port = now.is_some();
     let pauses = !is_port && (has_vlans || port.is_isolated) && found.is_some_and(|it| it.link.up);
     let set_up = |up| {
@@ -191,14 +197,15 @@ fn join_bridge_steps(
     if !is_port {
         steps.push(Step::new_set_master(&record.name, Some(name), None));
     }
-    if port.is_isolated != (is_port && is_port_currently_isolated(have)) {
+    if port.is_isolated != (is_port && is_port_currently_isolated(kernel_state)) {
         steps.push(Step::SetFlag {
             name: record.name.clone(),
             flag: BridgeOrPortFlag::Isolated,
             on: port.is_isolated,
         });
     }
-    let before = now.unwrap_or_else(|| PortVlans::from_default_pvid(bridge_default_pvid(have)));
+    let before =
+        now.unwrap_or_else(|| PortVlans::from_default_pvid(bridge_default_pvid(kernel_state)));
     if before != port.vlans {
         steps.push(Step::Vlan(VlanStep::SetPortVlans {
             port: record.name.clone(),
@@ -224,7 +231,7 @@ fn join_bridge_steps(
 /// The steps that give it its addresses, routes and peers.
 fn address_route_and_peer_steps(
     record: &TunnelRecord,
-    have: &TunnelKernelState,
+    kernel_state: &TunnelKernelState,
     is_there: bool,
 ) -> Vec<Step> {
     let name = &record.name;
@@ -233,11 +240,15 @@ fn address_route_and_peer_steps(
     for ip in record
         .addresses
         .iter()
-        .filter(|ip| lacks(&have.addresses, ip))
+        .filter(|ip| lacks(&kernel_state.addresses, ip))
     {
         steps.push(Step::new_add_address(NetnsSide::Host, name, *ip));
     }
-    for to in record.routes.iter().filter(|to| lacks(&have.routes, to)) {
+    for to in record
+        .routes
+        .iter()
+        .filter(|to| lacks(&kernel_state.routes, to))
+    {
         let name = name.clone();
         let to = *to;
         steps.push(Step::Tunnel(TunnelStep::AddRoute { name, to }));
@@ -252,7 +263,7 @@ fn address_route_and_peer_steps(
         .filter(is_entry)
         .chain(&record.peers)
     {
-        if !is_there || !have.peers.contains(host) {
+        if !is_there || !kernel_state.peers.contains(host) {
             let name = name.clone();
             let host = *host;
             steps.push(Step::Tunnel(TunnelStep::AddPeer { name, host }));

@@ -132,10 +132,10 @@ fn main_table_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
 pub fn find_routes_to_delete_first(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<RouteWithIfName> {
     let dev = &after.owner.ifname;
-    let index = inside.link(dev).map(|link| link.index);
+    let index = netns_state.link(dev).map(|link| link.index);
     let [old, new] = [before, after].map(main_table_routes_from_record);
     let freed = find_freed_addresses(before, after);
     let [had, has] = [before, after].map(AttachmentRecord::static_and_leased_addresses);
@@ -149,7 +149,7 @@ pub fn find_routes_to_delete_first(
             || freed.iter().any(|own| Some(own.ip()) == route.source)
             || route.destination.is_ipv4() && loses_all(&IpNetwork::is_ipv4)
     };
-    let own = inside
+    let own = netns_state
         .routes
         .iter()
         .filter(|route| Some(route.link) == index && !route.is_proto_kernel() && !route.multipath);
@@ -181,7 +181,7 @@ pub fn address_update_steps(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     missing: &[IpNetwork],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> AddressUpdateSteps {
     let dev = &after.owner.ifname;
     let delete = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
@@ -191,22 +191,22 @@ pub fn address_update_steps(
     let (resized, old): (Vec<IpNetwork>, Vec<IpNetwork>) =
         old.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
-    let demoted = find_addresses_to_reorder(before, after, missing, inside);
+    let demoted = find_addresses_to_reorder(before, after, missing, netns_state);
 
     // The kernel may strip the source of these routes (`rt6_remove_prefsrc` in net/ipv6/route.c). It spares those of
     // other links while the address has a stand-in.
-    let own_link = inside.link(dev).map(|link| link.index);
-    let sourced = inside.routes.iter().filter(|route| {
+    let own_link = netns_state.link(dev).map(|link| link.index);
+    let sourced = netns_state.routes.iter().filter(|route| {
         !route.multipath
             && (Some(route.link) == own_link
-                || !placeholder_address::can_hold_ipv6_on_loopback(dev, inside))
+                || !placeholder_address::can_hold_ipv6_on_loopback(dev, netns_state))
             && !route.is_proto_kernel()
             && route.metric != placeholder_address::PLACEHOLDER_ROUTE_METRIC
             && resized.iter().any(|own| Some(own.ip()) == route.source)
     });
     let sourced = Vec::from_iter(sourced.filter_map(|route| {
         Some(RouteWithIfName {
-            dev: inside.link_name(route.link)?.parse().ok()?,
+            dev: netns_state.link_name(route.link)?.parse().ok()?,
             route: route.clone(),
         })
     }));
@@ -218,13 +218,13 @@ pub fn address_update_steps(
     for address in &resized {
         plan_ipv6_prefix_change_placeholder(&mut stand_ins, *address, before, after);
     }
-    for address in find_addresses_losing_primary(dev, &old, &demoted, inside) {
+    for address in find_addresses_losing_primary(dev, &old, &demoted, netns_state) {
         // With a second prefix length, the address is its own stand-in.
         if !missing.contains(&address.ip().into()) {
             stand_ins.include_address(dev, address);
         }
     }
-    let (add_stand_ins, delete_stand_ins) = stand_ins.into_add_and_delete_steps(dev, inside);
+    let (add_stand_ins, delete_stand_ins) = stand_ins.into_add_and_delete_steps(dev, netns_state);
 
     let mut steps = Vec::from_iter(sourced.iter().cloned().map(Step::DelRoute));
     steps.extend(resized.iter().map(delete));
@@ -244,7 +244,7 @@ pub fn address_update_steps(
 
     let key = promote_secondaries_sysctl_key(dev.as_str());
     if old.iter().chain(&demoted).any(IpNetwork::is_ipv4)
-        && inside.sysctls.get(&key).is_some_and(|it| it == "0")
+        && netns_state.sysctls.get(&key).is_some_and(|it| it == "0")
     {
         let promote = Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, "1"), "0");
         steps.extend(promote.inverse());
@@ -286,12 +286,12 @@ fn find_addresses_losing_primary(
     dev: &IfName,
     deleted: &[IpNetwork],
     demoted: &[IpNetwork],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
-    let present = inside
+    let present = netns_state
         .link(dev)
         .into_iter()
-        .flat_map(|link| inside.addresses_on_link(link.index));
+        .flat_map(|link| netns_state.addresses_on_link(link.index));
     let present = Vec::from_iter(present.map(|it| it.ip).filter(IpNetwork::is_ipv4));
     let is_disturbed = |ip: &IpNetwork| {
         let first = find_first_address_in_subnet(&present, *ip);
@@ -314,15 +314,15 @@ fn find_addresses_to_reorder(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     missing: &[IpNetwork],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
     let [old, new] = [before, after]
         .map(|it| BTreeSet::from_iter(it.addresses.iter().filter(|ip| ip.is_ipv4())));
-    let Some(link) = inside.link(&after.owner.ifname).filter(|_| old != new) else {
+    let Some(link) = netns_state.link(&after.owner.ifname).filter(|_| old != new) else {
         return Vec::new();
     };
 
-    let present = inside.addresses_on_link(link.index).map(|it| it.ip);
+    let present = netns_state.addresses_on_link(link.index).map(|it| it.ip);
     let order = Vec::from_iter(present.chain(missing.iter().copied()));
     let mut demoted = Vec::new();
     for (position, ip) in order.iter().enumerate().filter(|(_, ip)| new.contains(ip)) {

@@ -36,36 +36,36 @@ const VALUES_MEANING_UNSET: [(&str, &str); 9] = [
 
 /// Renames the options that both engines know to netpipe's. Returns the name for a bridge that the
 /// engine's own driver would have made.
-pub(super) fn rewrite_as_netpipe_options(all: &mut DriverOptionMap) -> Result<Option<IfName>> {
-    rewrite_mode_options(all)?;
-    if let Some(mtu) = all.remove(MTU_OPTION) {
-        all.entry("mtu".into()).or_insert(mtu);
+pub(super) fn rewrite_as_netpipe_options(options: &mut DriverOptionMap) -> Result<Option<IfName>> {
+    rewrite_mode_options(options)?;
+    if let Some(mtu) = options.remove(MTU_OPTION) {
+        options.entry("mtu".into()).or_insert(mtu);
     }
-    let name = take_text_option(all, BRIDGE_NAME_OPTION).map(|name| name.parse::<IfName>());
+    let name = take_text_option(options, BRIDGE_NAME_OPTION).map(|name| name.parse::<IfName>());
     name.transpose()
         .map_err(|error| error.with_prefix(&format!("option `{BRIDGE_NAME_OPTION}`")))
 }
 
-fn rewrite_mode_options(all: &mut DriverOptionMap) -> Result<()> {
-    all.retain(|key, value| {
+fn rewrite_mode_options(options: &mut DriverOptionMap) -> Result<()> {
+    options.retain(|key, value| {
         !VALUES_MEANING_UNSET.contains(&(key.as_str(), json_to_string(value).as_str()))
     });
     for kind in [LinkKind::Macvlan, LinkKind::Ipvlan] {
-        rename_macvlan_or_ipvlan_mode_key(all, kind)?;
+        rename_macvlan_or_ipvlan_mode_key(options, kind)?;
     }
-    let has_flag = all.contains_key("ipvlan_flag");
+    let has_flag = options.contains_key("ipvlan_flag");
     let hint = "netpipe's ipvlans reach each other; a macvlan has the modes `private` and `vepa`";
-    take_option_with_one_allowed_value(all, "ipvlan_flag", "bridge", hint)?;
+    take_option_with_one_allowed_value(options, "ipvlan_flag", "bridge", hint)?;
     if has_flag {
-        all.entry("mode".into()).or_insert_with(|| "l2".into());
+        options.entry("mode".into()).or_insert_with(|| "l2".into());
     }
     Ok(())
 }
 
 /// Turns `macvlan_mode` or `ipvlan_mode` into `mode`.
-fn rename_macvlan_or_ipvlan_mode_key(all: &mut DriverOptionMap, kind: LinkKind) -> Result<()> {
+fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKind) -> Result<()> {
     let key = format!("{kind}_mode");
-    let Some(given) = take_text_option(all, &key) else {
+    let Some(given) = take_text_option(options, &key) else {
         return Ok(());
     };
     let mode = given.parse::<NicSubinterfaceMode>();
@@ -75,7 +75,7 @@ fn rename_macvlan_or_ipvlan_mode_key(all: &mut DriverOptionMap, kind: LinkKind) 
         let why = format!("option `{key}`: `{mode}` is a mode of {other}");
         return Err(Error::usage(why).with_hint(format!("write `{other}_mode={mode}`")));
     }
-    match all.insert("mode".into(), given.as_str().into()) {
+    match options.insert("mode".into(), given.as_str().into()) {
         Some(other) if json_to_string(&other) != given => {
             let why = format!(
                 "`{key}` names a second mode beside `{}`",
@@ -91,12 +91,12 @@ fn json_to_string(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), Into::into)
 }
 
-pub(super) fn take_text_option(all: &mut DriverOptionMap, key: &str) -> Option<String> {
-    all.remove(key).as_ref().map(json_to_string)
+pub(super) fn take_text_option(options: &mut DriverOptionMap, key: &str) -> Option<String> {
+    options.remove(key).as_ref().map(json_to_string)
 }
 
-pub(super) fn get_nic_mode(all: &DriverOptionMap) -> Option<NicSubinterfaceMode> {
-    all.get("mode")?.as_str()?.parse().ok()
+pub(super) fn get_nic_mode(options: &DriverOptionMap) -> Option<NicSubinterfaceMode> {
+    options.get("mode")?.as_str()?.parse().ok()
 }
 
 /// A switch as Go's `strconv.ParseBool` reads it, which both engines use.
@@ -108,21 +108,21 @@ fn parse_go_bool(text: &str) -> Option<bool> {
     }
 }
 
-pub(super) fn take_bool_option(all: &mut DriverOptionMap, key: &str) -> Result<Option<bool>> {
+pub(super) fn take_bool_option(options: &mut DriverOptionMap, key: &str) -> Result<Option<bool>> {
     let wrong = || Error::usage(format!("the option `{key}` is true or false"));
-    let given = take_text_option(all, key).map(|given| parse_go_bool(&given).ok_or_else(wrong));
+    let given = take_text_option(options, key).map(|given| parse_go_bool(&given).ok_or_else(wrong));
     given.transpose()
 }
 
 /// Takes an option of which netpipe does one value alone, and refuses any other.
 pub(super) fn take_option_with_one_allowed_value(
-    all: &mut DriverOptionMap,
+    options: &mut DriverOptionMap,
     key: &str,
     done: &str,
     hint: &str,
 ) -> Result<()> {
     let is_switch = ["true", "false"].contains(&done);
-    match take_text_option(all, key) {
+    match take_text_option(options, key) {
         Some(given) if is_switch && parse_go_bool(&given) == parse_go_bool(done) => Ok(()),
         Some(given) if given != done && !given.is_empty() => {
             Err(unsupported_option_error(key, &given, hint))
@@ -143,10 +143,12 @@ pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Er
 /// makes it for the first container, and removes it after the last.
 pub(super) fn split_vlan_from_parent_option(
     ctx: &Context,
-    all: &mut DriverOptionMap,
+    options: &mut DriverOptionMap,
 ) -> Result<()> {
-    rewrite_mode_options(all)?;
-    let parent = all.get("parent").filter(|_| !all.contains_key("vlan"));
+    rewrite_mode_options(options)?;
+    let parent = options
+        .get("parent")
+        .filter(|_| !options.contains_key("vlan"));
     let parent = parent.map(json_to_string).unwrap_or_default();
     let Some((below, id)) = parent.rsplit_once('.') else {
         return Ok(());
@@ -165,10 +167,12 @@ pub(super) fn split_vlan_from_parent_option(
     {
         return Ok(());
     }
-    all.insert("parent".into(), below.as_str().into());
-    all.insert("vlan".into(), id.to_string().into());
+    options.insert("parent".into(), below.as_str().into());
+    options.insert("vlan".into(), id.to_string().into());
     // The mode makes it a macvlan, also on a bridge.
-    all.entry("mode".into()).or_insert_with(|| "bridge".into());
+    options
+        .entry("mode".into())
+        .or_insert_with(|| "bridge".into());
     Ok(())
 }
 

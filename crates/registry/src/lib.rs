@@ -101,13 +101,13 @@ impl AddressConflict {
 }
 
 impl From<AddressConflict> for Error {
-    fn from(taken: AddressConflict) -> Self {
+    fn from(conflict: AddressConflict) -> Self {
         let AddressConflict {
             network,
             ip,
             held,
             host,
-        } = taken;
+        } = conflict;
         let note = ReservationNote::from(held.note.as_deref().unwrap_or_default());
         let network = held.of.as_ref().unwrap_or(&network);
         let free = |of: &str, command: String| {

@@ -64,17 +64,17 @@ pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> 
     Some(if are_there { all } else { own })
 }
 
-fn parse_members_file(mut access: KvClientConfig, note: &str) -> KvClientConfig {
+fn parse_members_file(mut client_config: KvClientConfig, note: &str) -> KvClientConfig {
     for line in note.lines() {
         match line.split_once(' ') {
-            Some(("member", url)) => access.endpoints.extend(url.parse().ok()),
-            Some(("cacert", path)) => access.tls.ca = Some(path.into()),
-            Some(("cert", path)) => access.tls.cert = Some(path.into()),
-            Some(("key", path)) => access.tls.key = Some(path.into()),
+            Some(("member", url)) => client_config.endpoints.extend(url.parse().ok()),
+            Some(("cacert", path)) => client_config.tls.ca = Some(path.into()),
+            Some(("cert", path)) => client_config.tls.cert = Some(path.into()),
+            Some(("key", path)) => client_config.tls.key = Some(path.into()),
             _ => {}
         }
     }
-    access
+    client_config
 }
 
 /// The role whose existence makes a member with `--known-users-only` refuse the key with this SHA-256. All managers

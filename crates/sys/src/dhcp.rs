@@ -133,14 +133,14 @@ pub enum DhcpOrSlaacResult {
     Routers(Vec<crate::slaac::SlaacAddress>),
 }
 
-fn build_mozim_config(asking: &Dhcp4ClientConfig) -> Result<DhcpV4Config> {
-    let mut config = DhcpV4Config::new(asking.dev.as_str());
-    config.set_iface_index(asking.link);
+fn build_mozim_config(client_config: &Dhcp4ClientConfig) -> Result<DhcpV4Config> {
+    let mut config = DhcpV4Config::new(client_config.dev.as_str());
+    config.set_iface_index(client_config.link);
     config
-        .set_iface_mac_raw(&asking.mac.0)
+        .set_iface_mac_raw(&client_config.mac.0)
         .map_err(dhcp_client_error)?;
-    config.set_client_id(asking.id.type_byte(), asking.id.value());
-    if let Some(name) = &asking.hostname {
+    config.set_client_id(client_config.id.type_byte(), client_config.id.value());
+    if let Some(name) = &client_config.hostname {
         config.set_host_name(name);
     }
     Ok(config)
@@ -173,9 +173,9 @@ pub(super) async fn wait_for_interrupt(interrupt: &Interrupt) -> Error {
 
 /// Asks for a lease. Gives none only if `is_brief`, when no server has sent anything in [`SERVER_SILENCE_TIMEOUT`].
 pub fn request_lease(
-    asking: &Dhcp4ClientConfig,
+    client_config: &Dhcp4ClientConfig,
     before: Option<Ipv4Addr>,
-    patience: Duration,
+    timeout: Duration,
     is_brief: bool,
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
@@ -184,7 +184,7 @@ pub fn request_lease(
         tokio::select! {
             biased;
             error = wait_for_interrupt(interrupt) => Err(error),
-            given = request_lease_async(asking, before, patience, is_brief, 0) => given,
+            given = request_lease_async(client_config, before, timeout, is_brief, 0) => given,
         }
     })
 }
@@ -192,16 +192,16 @@ pub fn request_lease(
 /// Asks until there is an answer. From the second time on that servers refuse, with pauses;
 /// `refusals` counts those of before.
 pub(super) async fn request_lease_async(
-    asking: &Dhcp4ClientConfig,
+    client_config: &Dhcp4ClientConfig,
     before: Option<Ipv4Addr>,
-    patience: Duration,
+    timeout: Duration,
     is_brief: bool,
     mut refusals: u32,
 ) -> Result<Option<Dhcp4Lease>> {
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     let brief_end = end.min(Instant::now() + SERVER_SILENCE_TIMEOUT);
-    let tap = OwnDhcpReplySniffer::open(asking.link);
-    let mut tap = tap.or_fail_with(|| format!("cannot watch `{}`", asking.dev))?;
+    let tap = OwnDhcpReplySniffer::open(client_config.link);
+    let mut tap = tap.or_fail_with(|| format!("cannot watch `{}`", client_config.dev))?;
     let known = before.map(build_init_reboot_lease);
     let confirm = if is_brief {
         SERVER_SILENCE_TIMEOUT / 3
@@ -209,7 +209,7 @@ pub(super) async fn request_lease_async(
         INIT_REBOOT_TIMEOUT
     };
     let mut phase = known.is_some().then(|| Instant::now() + confirm);
-    let mut client = DhcpV4Client::init(build_mozim_config(asking)?, known).await;
+    let mut client = DhcpV4Client::init(build_mozim_config(client_config)?, known).await;
     loop {
         let mut running = client.map_err(dhcp_client_error)?;
         let state = tokio::select! {
@@ -218,7 +218,7 @@ pub(super) async fn request_lease_async(
                 None => return Ok(None),
                 Some(_) => None,
             },
-            () = sleep_until(end) => return Err(no_lease_error(asking, &tap, patience)),
+            () = sleep_until(end) => return Err(no_lease_error(client_config, &tap, timeout)),
             () = tap.wait_for_nak() => {
                 refusals += 1;
                 None
@@ -236,19 +236,19 @@ pub(super) async fn request_lease_async(
                 if refusals > 1 {
                     sleep_until(end.min(Instant::now() + RETRY_DELAY)).await;
                 }
-                client = DhcpV4Client::init(build_mozim_config(asking)?, None).await;
+                client = DhcpV4Client::init(build_mozim_config(client_config)?, None).await;
             }
         }
     }
 }
 
 fn no_lease_error(
-    asking: &Dhcp4ClientConfig,
+    client_config: &Dhcp4ClientConfig,
     tap: &OwnDhcpReplySniffer,
-    patience: Duration,
+    timeout: Duration,
 ) -> Error {
-    let dev = &asking.dev;
-    let seconds = patience.as_secs_f64().round();
+    let dev = &client_config.dev;
+    let seconds = timeout.as_secs_f64().round();
     match &tap.flaw {
         Some(flaw) => Error::failed(format!(
             "no DHCP server gave `{dev}` a usable address in {seconds} s: {flaw}"
@@ -267,7 +267,11 @@ fn no_lease_error(
 /// to the server by way of `next`, the server itself or a router: only frames to that one are
 /// forwarded. They are netpipe's own, so the address need not be on the link, and who sends them
 /// knows that they have left.
-pub fn send_release(asking: &Dhcp4ClientConfig, held: &Dhcp4Binding, next: Ipv4Addr) -> Result<()> {
+pub fn send_release(
+    client_config: &Dhcp4ClientConfig,
+    held: &Dhcp4Binding,
+    next: Ipv4Addr,
+) -> Result<()> {
     let question = arp_probe::NeighbourQuery {
         neighbour: next.into(),
         source: held.address.into(),
@@ -276,7 +280,7 @@ pub fn send_release(asking: &Dhcp4ClientConfig, held: &Dhcp4Binding, next: Ipv4A
     let uninterrupted = Interrupt::default();
     let end = Instant::now().into_std() + NEXT_HOP_ARP_TIMEOUT;
     let answers = arp_probe::probe_neighbours_by_arp_or_ndp(
-        asking.probe_source_interface(),
+        client_config.probe_source_interface(),
         &[question],
         end,
         &uninterrupted,
@@ -284,20 +288,32 @@ pub fn send_release(asking: &Dhcp4ClientConfig, held: &Dhcp4Binding, next: Ipv4A
     close_sockets_in_background(answers.spent);
     let next = answers.macs.first().copied().unwrap_or(BROADCAST_MAC);
     let options = [(OPTION_SERVER_ID, held.server)];
-    let message = build_client_message(asking, DHCPRELEASE, random_xid(), held.address, &options);
-    send_message_as_raw_frame(asking, next, held.address, held.server, &message)
+    let message = build_client_message(
+        client_config,
+        DHCPRELEASE,
+        random_xid(),
+        held.address,
+        &options,
+    );
+    send_message_as_raw_frame(client_config, next, held.address, held.server, &message)
 }
 
 /// Tells a server that somebody else has the address that it gave (RFC 2131 section 4.4.4), so
 /// that it gives another.
-pub fn send_decline(asking: &Dhcp4ClientConfig, given: &Dhcp4Lease) -> Result<()> {
+pub fn send_decline(client_config: &Dhcp4ClientConfig, given: &Dhcp4Lease) -> Result<()> {
     let nobody = Ipv4Addr::UNSPECIFIED;
     let options = [
         (OPTION_REQUESTED_IP, given.address),
         (OPTION_SERVER_ID, given.server),
     ];
-    let message = build_client_message(asking, DHCPDECLINE, random_xid(), nobody, &options);
-    send_message_as_raw_frame(asking, BROADCAST_MAC, nobody, Ipv4Addr::BROADCAST, &message)
+    let message = build_client_message(client_config, DHCPDECLINE, random_xid(), nobody, &options);
+    send_message_as_raw_frame(
+        client_config,
+        BROADCAST_MAC,
+        nobody,
+        Ipv4Addr::BROADCAST,
+        &message,
+    )
 }
 
 const BROADCAST_MAC: Mac = Mac([0xff; 6]);
@@ -308,18 +324,18 @@ pub(super) fn random_xid() -> u32 {
 }
 
 fn send_message_as_raw_frame(
-    asking: &Dhcp4ClientConfig,
+    client_config: &Dhcp4ClientConfig,
     next: Mac,
     from: Ipv4Addr,
     to: Ipv4Addr,
     message: &[u8],
 ) -> Result<()> {
-    let frame = build_ethernet_frame(asking.mac, next, from, to, message);
+    let frame = build_ethernet_frame(client_config.mac, next, from, to, message);
     // With protocol 0, the socket receives no frames.
-    let sent = open_packet_socket(asking.link, 0, None).and_then(|socket| {
-        send_raw_ethernet_frame(&socket, asking.link, &frame)?;
+    let sent = open_packet_socket(client_config.link, 0, None).and_then(|socket| {
+        send_raw_ethernet_frame(&socket, client_config.link, &frame)?;
         close_sockets_in_background(vec![socket]);
         Ok(())
     });
-    sent.or_fail_with(|| format!("cannot send to a DHCP server by `{}`", asking.dev))
+    sent.or_fail_with(|| format!("cannot send to a DHCP server by `{}`", client_config.dev))
 }

@@ -102,7 +102,7 @@ fn build_mozim_lease(asking: &Dhcp6ClientConfig<'_>, held: &Dhcp6Binding) -> Dhc
 /// Asks for a lease. Gives none only if `is_brief`, when no server has given one in [`SERVER_SILENCE_TIMEOUT`].
 pub fn request_lease(
     asking: &Dhcp6ClientConfig<'_>,
-    patience: Duration,
+    timeout: Duration,
     is_brief: bool,
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp6Lease>> {
@@ -111,11 +111,11 @@ pub fn request_lease(
         tokio::select! {
             biased;
             error = wait_for_interrupt(interrupt) => Err(error),
-            () = tokio::time::sleep(patience.min(SERVER_SILENCE_TIMEOUT)), if is_brief => Ok(None),
-            () = tokio::time::sleep(patience) => Err(Error::failed(format!(
+            () = tokio::time::sleep(timeout.min(SERVER_SILENCE_TIMEOUT)), if is_brief => Ok(None),
+            () = tokio::time::sleep(timeout) => Err(Error::failed(format!(
                 "no DHCPv6 server gave `{}` an address in {} s",
                 asking.dev,
-                patience.as_secs()
+                timeout.as_secs()
             ))
             .with_hint("check that a server serves that link, or pass --dhcp-timeout to wait longer")),
             given = request_lease_async(asking) => given.map(Some),

@@ -29,7 +29,7 @@ const PARAMETER_REQUEST_LIST: [u8; 9] = [1, 3, 6, 12, 15, 26, 119, 121, 249];
 
 /// A message of a type, with these options beside those that say who sends it.
 pub(super) fn build_client_message(
-    asking: &Dhcp4ClientConfig,
+    client_config: &Dhcp4ClientConfig,
     kind: u8,
     xid: u32,
     ciaddr: Ipv4Addr,
@@ -42,19 +42,22 @@ pub(super) fn build_client_message(
     bytes[..3].copy_from_slice(&[1, 1, 6]);
     bytes[4..8].copy_from_slice(&xid.to_be_bytes());
     bytes[12..16].copy_from_slice(&ciaddr.octets());
-    bytes[28..34].copy_from_slice(&asking.mac.0);
+    bytes[28..34].copy_from_slice(&client_config.mac.0);
     bytes[236..].copy_from_slice(&MAGIC_COOKIE);
     let mut add = |code: u8, value: &[u8]| {
         bytes.extend([code, value.len().min(255) as u8]);
         bytes.extend(value.iter().take(255));
     };
     add(53, &[kind]);
-    add(61, &[&[asking.id.type_byte()], asking.id.value()].concat());
+    add(
+        61,
+        &[&[client_config.id.type_byte()], client_config.id.value()].concat(),
+    );
     for (code, address) in options {
         add(*code, &address.octets());
     }
     if kind == DHCPREQUEST {
-        if let Some(name) = &asking.hostname {
+        if let Some(name) = &client_config.hostname {
             add(12, name.as_bytes());
         }
         add(55, &PARAMETER_REQUEST_LIST);

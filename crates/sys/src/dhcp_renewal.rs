@@ -133,18 +133,18 @@ enum Dhcp4ClientState {
 }
 
 impl Dhcp4RenewalClient {
-    fn start(asking: Dhcp4ClientConfig, held: Option<Dhcp4Binding>) -> Result<Self> {
-        let cannot = || format!("cannot watch `{}`", asking.dev);
+    fn start(client_config: Dhcp4ClientConfig, held: Option<Dhcp4Binding>) -> Result<Self> {
+        let cannot = || format!("cannot watch `{}`", client_config.dev);
         // Found out while somebody hears of it: renewals come from that port.
-        if let Err(error) = open_client_socket(&asking, Ipv4Addr::UNSPECIFIED)
+        if let Err(error) = open_client_socket(&client_config, Ipv4Addr::UNSPECIFIED)
             && error.kind() == ErrorKind::PermissionDenied
         {
             let cannot = Error::failed("cannot send from port 68").with_cause(error);
             return Err(cannot.with_hint("give this process the capability CAP_NET_BIND_SERVICE"));
         }
         Ok(Self {
-            tap: OwnDhcpReplySniffer::open(asking.link).or_fail_with(cannot)?,
-            asking,
+            tap: OwnDhcpReplySniffer::open(client_config.link).or_fail_with(cannot)?,
+            asking: client_config,
             state: match held {
                 Some(held) => Dhcp4ClientState::Held(RenewalSchedule::from_binding(&held)?),
                 None => Dhcp4ClientState::Lost(Instant::now()),
@@ -191,7 +191,7 @@ impl Dhcp4RenewalClient {
 /// Asks for more time for a lease now: its server first, then any. None if it is refused, or if
 /// there is no answer as long as a server that knows the address may take.
 pub fn renew_lease_now(
-    asking: &Dhcp4ClientConfig,
+    client_config: &Dhcp4ClientConfig,
     held: &Dhcp4Binding,
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
@@ -201,13 +201,13 @@ pub fn renew_lease_now(
         ..*held
     };
     new_current_thread_runtime()?.block_on(async {
-        let cannot = || format!("cannot watch `{}`", asking.dev);
-        let mut tap = OwnDhcpReplySniffer::open(asking.link).or_fail_with(cannot)?;
+        let cannot = || format!("cannot watch `{}`", client_config.dev);
+        let mut tap = OwnDhcpReplySniffer::open(client_config.link).or_fail_with(cannot)?;
         let mut renewal = RenewalSchedule::from_binding(&held)?;
         tokio::select! {
             biased;
             error = wait_for_interrupt(interrupt) => Err(error),
-            given = renewal.renew_when_due(asking, &mut tap) => given,
+            given = renewal.renew_when_due(client_config, &mut tap) => given,
         }
     })
 }
@@ -245,7 +245,7 @@ impl RenewalSchedule {
     /// The lease as it is renewed; none if it is lost.
     async fn renew_when_due(
         &mut self,
-        asking: &Dhcp4ClientConfig,
+        client_config: &Dhcp4ClientConfig,
         tap: &mut OwnDhcpReplySniffer,
     ) -> Result<Option<Dhcp4Lease>> {
         loop {
@@ -262,7 +262,7 @@ impl RenewalSchedule {
                     (None, over)
                 };
                 let xid = random_xid();
-                match self.send_renew_request(asking, server, xid) {
+                match self.send_renew_request(client_config, server, xid) {
                     // Somebody took the address off the link.
                     Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => {
                         return Ok(None);
@@ -292,15 +292,15 @@ impl RenewalSchedule {
     /// named in an option (RFC 2131 section 4.3.2).
     fn send_renew_request(
         &mut self,
-        asking: &Dhcp4ClientConfig,
+        client_config: &Dhcp4ClientConfig,
         server: Option<Ipv4Addr>,
         xid: u32,
     ) -> std::io::Result<()> {
         let socket = match self.socket.take() {
             Some(socket) => socket,
-            None => open_client_socket(asking, self.held.address)?,
+            None => open_client_socket(client_config, self.held.address)?,
         };
-        let message = build_client_message(asking, DHCPREQUEST, xid, self.held.address, &[]);
+        let message = build_client_message(client_config, DHCPREQUEST, xid, self.held.address, &[]);
         let to = server.unwrap_or(Ipv4Addr::BROADCAST);
         let sent = socket.send_to(&message, (to, 67));
         self.socket = Some(socket);
@@ -309,12 +309,15 @@ impl RenewalSchedule {
 }
 
 /// A socket that sends from an address by a link.
-fn open_client_socket(asking: &Dhcp4ClientConfig, from: Ipv4Addr) -> std::io::Result<UdpSocket> {
+fn open_client_socket(
+    client_config: &Dhcp4ClientConfig,
+    from: Ipv4Addr,
+) -> std::io::Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
     setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     setsockopt(&socket, sockopt::Broadcast, &true)?;
-    let dev = asking.dev.as_str().into();
+    let dev = client_config.dev.as_str().into();
     setsockopt(&socket, sockopt::BindToDevice, &dev)?;
     let own = SockaddrIn::from(SocketAddrV4::new(from, 68));
     bind(socket.as_raw_fd(), &own)?;

@@ -114,7 +114,7 @@ pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync)
 /// answered after half the time is asked again. A late answer to an earlier call counts too.
 pub fn ping_all_and_collect_reply_ttls(
     all: &BTreeSet<IpAddr>,
-    patience: Duration,
+    timeout: Duration,
 ) -> nix::Result<BTreeMap<IpAddr, u8>> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(
@@ -147,7 +147,7 @@ pub fn ping_all_and_collect_reply_ttls(
             // The socket's buffer is too small for the answers of a large fabric.
             collect(&mut answers);
         }
-        let end = Instant::now() + patience / 2;
+        let end = Instant::now() + timeout / 2;
         while answers.len() < all.len() && Instant::now() < end {
             let left = end.saturating_duration_since(Instant::now());
             let left = PollTimeout::try_from(left.max(Duration::from_millis(1)));
@@ -208,10 +208,10 @@ fn open_icmp_socket(from: Option<IpAddr>, to: IpAddr, whole: bool) -> nix::Resul
 /// Waits for the first packet that `pick` accepts.
 fn wait_for_matching_packet<T>(
     socket: &OwnedFd,
-    patience: Duration,
+    timeout: Duration,
     pick: impl Fn(&[u8]) -> Option<T>,
 ) -> nix::Result<T> {
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     let mut heard = [0; 128];
     loop {
         let left = end.saturating_duration_since(Instant::now());

@@ -114,22 +114,22 @@ impl Interrupt {
 
     /// Waits until `ready` is readable or its other end closed, at most so long; whether
     /// it came to that.
-    pub fn wait_readable(&self, ready: &impl AsFd, patience: Duration) -> Result<bool> {
-        self.wait_for_poll_event(ready, PollFlags::POLLIN, patience)
+    pub fn wait_readable(&self, ready: &impl AsFd, timeout: Duration) -> Result<bool> {
+        self.wait_for_poll_event(ready, PollFlags::POLLIN, timeout)
     }
 
     /// The same until bytes can be written to `ready`.
-    pub fn wait_writable(&self, ready: &impl AsFd, patience: Duration) -> Result<bool> {
-        self.wait_for_poll_event(ready, PollFlags::POLLOUT, patience)
+    pub fn wait_writable(&self, ready: &impl AsFd, timeout: Duration) -> Result<bool> {
+        self.wait_for_poll_event(ready, PollFlags::POLLOUT, timeout)
     }
 
     fn wait_for_poll_event(
         &self,
         ready: &impl AsFd,
         what: PollFlags,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<bool> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             self.fail_if_interrupted()?;
             let left = deadline.saturating_duration_since(Instant::now());

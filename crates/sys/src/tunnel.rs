@@ -157,15 +157,15 @@ pub fn set_remote_ip(
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
-fn put_ignore_df_attributes(data: &mut AttributeWriter) {
-    data.put(ifla_gre::PMTUDISC, &[0]);
-    data.put(ifla_gre::IGNORE_DF, &[1]);
+fn put_ignore_df_attributes(attrs: &mut AttributeWriter) {
+    attrs.put(ifla_gre::PMTUDISC, &[0]);
+    attrs.put(ifla_gre::IGNORE_DF, &[1]);
 }
 
-fn build_link_info(encap: &TunnelEncapParams, data: AttributeWriter) -> LinkAttribute {
+fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
-        LinkInfo::Data(InfoData::Other(data.0)),
+        LinkInfo::Data(InfoData::Other(attrs.0)),
     ])
 }
 
@@ -192,9 +192,9 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     Ok(all)
 }
 
-fn put_ip_attribute(data: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpAddr>) {
+fn put_ip_attribute(attrs: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpAddr>) {
     if let Some(ip) = ip {
-        data.put(if ip.is_ipv4() { v4 } else { v6 }, &ip_to_bytes(ip));
+        attrs.put(if ip.is_ipv4() { v4 } else { v6 }, &ip_to_bytes(ip));
     }
 }
 
@@ -208,71 +208,71 @@ pub(super) fn encode_info_data(encap: &TunnelEncapParams, dev: Option<u32>) -> A
     data
 }
 
-fn put_gre_attributes(data: &mut AttributeWriter, encap: &TunnelEncapParams, dev: Option<u32>) {
+fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, dev: Option<u32>) {
     if let Some(dev) = dev {
-        data.put(ifla_gre::LINK, &dev.to_ne_bytes());
+        attrs.put(ifla_gre::LINK, &dev.to_ne_bytes());
     }
-    put_ip_attribute(data, ifla_gre::LOCAL, ifla_gre::LOCAL, encap.local);
-    put_ip_attribute(data, ifla_gre::REMOTE, ifla_gre::REMOTE, encap.remote);
-    data.put(ifla_gre::TTL, &[encap.ttl]);
+    put_ip_attribute(attrs, ifla_gre::LOCAL, ifla_gre::LOCAL, encap.local);
+    put_ip_attribute(attrs, ifla_gre::REMOTE, ifla_gre::REMOTE, encap.remote);
+    attrs.put(ifla_gre::TTL, &[encap.ttl]);
     if let Some(key) = encap.id {
         for (flags, of) in [
             (ifla_gre::IFLAGS, ifla_gre::IKEY),
             (ifla_gre::OFLAGS, ifla_gre::OKEY),
         ] {
-            data.put(flags, &ifla_gre::GRE_KEY_FLAG.to_be_bytes());
-            data.put(of, &key.to_be_bytes());
+            attrs.put(flags, &ifla_gre::GRE_KEY_FLAG.to_be_bytes());
+            attrs.put(of, &key.to_be_bytes());
         }
     }
     if !encap.is_over_ipv6() {
-        return data.put(ifla_gre::TOS, &[encap.tos]);
+        return attrs.put(ifla_gre::TOS, &[encap.tos]);
     }
     let (class, flag) = match encap.tos {
         1 => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
     };
-    data.put(ifla_gre::FLOWINFO, &(u32::from(class) << 20).to_be_bytes());
-    data.put(
+    attrs.put(ifla_gre::FLOWINFO, &(u32::from(class) << 20).to_be_bytes());
+    attrs.put(
         ifla_gre::FLAGS,
         &(ifla_gre::IP6_TNL_F_IGN_ENCAP_LIMIT | flag).to_ne_bytes(),
     );
 }
 
-fn put_vxlan_attributes(data: &mut AttributeWriter, encap: &TunnelEncapParams, dev: Option<u32>) {
-    data.put(ifla_vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
-    put_ip_attribute(data, ifla_vxlan::GROUP, ifla_vxlan::GROUP6, encap.remote);
-    put_ip_attribute(data, ifla_vxlan::LOCAL, ifla_vxlan::LOCAL6, encap.local);
+fn put_vxlan_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, dev: Option<u32>) {
+    attrs.put(ifla_vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
+    put_ip_attribute(attrs, ifla_vxlan::GROUP, ifla_vxlan::GROUP6, encap.remote);
+    put_ip_attribute(attrs, ifla_vxlan::LOCAL, ifla_vxlan::LOCAL6, encap.local);
     if let Some(dev) = dev {
-        data.put(ifla_vxlan::LINK, &dev.to_ne_bytes());
+        attrs.put(ifla_vxlan::LINK, &dev.to_ne_bytes());
     }
     match encap.ttl {
         // A flag, without a value.
-        0 => data.put(ifla_vxlan::TTL_INHERIT, &[]),
-        ttl => data.put(ifla_vxlan::TTL, &[ttl]),
+        0 => attrs.put(ifla_vxlan::TTL_INHERIT, &[]),
+        ttl => attrs.put(ifla_vxlan::TTL, &[ttl]),
     }
-    data.put(ifla_vxlan::TOS, &[encap.tos]);
-    data.put(ifla_vxlan::LEARNING, &[u8::from(encap.learning)]);
+    attrs.put(ifla_vxlan::TOS, &[encap.tos]);
+    attrs.put(ifla_vxlan::LEARNING, &[u8::from(encap.learning)]);
     // The kernel's own default is 8472, from before the port was assigned.
-    data.put(
+    attrs.put(
         ifla_vxlan::PORT,
         &encap.port.unwrap_or_default().to_be_bytes(),
     );
 }
 
-fn put_geneve_attributes(data: &mut AttributeWriter, encap: &TunnelEncapParams) {
-    data.put(ifla_geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
+fn put_geneve_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams) {
+    attrs.put(ifla_geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
     put_ip_attribute(
-        data,
+        attrs,
         ifla_geneve::REMOTE,
         ifla_geneve::REMOTE6,
         encap.remote,
     );
     match encap.ttl {
-        0 => data.put(ifla_geneve::TTL_INHERIT, &[1]),
-        ttl => data.put(ifla_geneve::TTL, &[ttl]),
+        0 => attrs.put(ifla_geneve::TTL_INHERIT, &[1]),
+        ttl => attrs.put(ifla_geneve::TTL, &[ttl]),
     }
-    data.put(ifla_geneve::TOS, &[encap.tos]);
-    data.put(
+    attrs.put(ifla_geneve::TOS, &[encap.tos]);
+    attrs.put(
         ifla_geneve::PORT,
         &encap.port.unwrap_or_default().to_be_bytes(),
     );

@@ -36,21 +36,21 @@ impl PlannedChange {
     }
 
     /// A change of a single step in a router, or in the host's NAT.
-    pub(crate) fn from_step(line: String, within: &HostOrRouterNetns, step: RouterStep) -> Self {
-        Self::new(line, vec![within.wrap_step(step)])
+    pub(crate) fn from_step(line: String, netns: &HostOrRouterNetns, step: RouterStep) -> Self {
+        Self::new(line, vec![netns.wrap_step(step)])
     }
 
-    pub(crate) fn for_missing_object(within: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
+    pub(crate) fn for_missing_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
         Self::from_step(
             item.format_missing_message(),
-            within,
+            netns,
             RouterStep::Add(item.clone()),
         )
     }
 
-    pub(crate) fn for_extra_object(within: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
+    pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
         let line = format!("no record asks for {item}");
-        Self::from_step(line, within, RouterStep::Del(item.clone()))
+        Self::from_step(line, netns, RouterStep::Del(item.clone()))
     }
 
     /// A change of a network's bridge, which may have failed to be planned. None without steps.

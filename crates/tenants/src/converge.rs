@@ -593,8 +593,8 @@ fn lock_and_read_networks(
 }
 
 /// Whether NAT differs in more than its published ports and tunnels. It reads no attachment.
-fn has_nat_drift(ctx: &Context, served: &ManagedNetworks) -> Result<bool> {
-    Ok(!nat::compare::plan_nat_changes(ctx, served, false)?.has_nothing_to_apply())
+fn has_nat_drift(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<bool> {
+    Ok(!nat::compare::plan_nat_changes(ctx, managed_networks, false)?.has_nothing_to_apply())
 }
 
 fn apply_tenant_router_changes(
@@ -622,15 +622,16 @@ fn converge_hub_then_apply_changes(
 
 fn converge_hub_and_nat(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     focus: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
     let mut changed =
         ctx.fabric_overlay().is_some() && hub::compare::converge_fabric_hub_netns(ctx)?;
-    changed |= nat::compare::plan_nat_changes(ctx, served, true)?.apply(ctx, focus)?;
+    changed |= nat::compare::plan_nat_changes(ctx, managed_networks, true)?.apply(ctx, focus)?;
     // A bridge that has lost its gateway in the first round need not forward any longer.
-    if has_nat_drift(ctx, served)? {
-        changed |= nat::compare::plan_nat_changes(ctx, served, true)?.apply(ctx, focus)?;
+    if has_nat_drift(ctx, managed_networks)? {
+        changed |=
+            nat::compare::plan_nat_changes(ctx, managed_networks, true)?.apply(ctx, focus)?;
     }
     Ok(changed)
 }

@@ -49,17 +49,17 @@ pub fn read_managed_network(ctx: &Context, name: &NetworkName) -> Result<Managed
 /// A served network's traffic to the outside as the host sees it, for each subnet.
 fn build_outbound_test_flows(
     survey: &mut FirewallBlockerCollector<'_>,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     name: &NetworkName,
 ) -> Result<Vec<SimulatedFlow>> {
-    let Some(spec) = served
+    let Some(spec) = managed_networks
         .networks
         .get(name)
         .filter(|spec| spec.has_outbound_nat())
     else {
         return Ok(Vec::new());
     };
-    let number = served.tenant_number_of(spec);
+    let number = managed_networks.tenant_number_of(spec);
     let mut flows = Vec::new();
     for &own in &spec.subnets {
         let ipv6 = own.is_ipv6();
@@ -69,9 +69,12 @@ fn build_outbound_test_flows(
                 "tenants".to_owned(),
                 (
                     names::host_uplink_ifname(number),
-                    served.uplinks.tenant_address(number, ipv6),
+                    managed_networks.uplinks.tenant_address(number, ipv6),
                 ),
-                (names::UPLINK_IFNAME_PATTERN, served.uplinks.subnet(ipv6)),
+                (
+                    names::UPLINK_IFNAME_PATTERN,
+                    managed_networks.uplinks.subnet(ipv6),
+                ),
             ),
             (None, Some(bridge)) => (
                 format!("network `{name}`"),
@@ -105,10 +108,10 @@ fn build_outbound_test_flows(
 /// A network's outbound access, if netpipe provides it.
 pub fn check_outbound_access(
     survey: &mut FirewallBlockerCollector<'_>,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     name: &NetworkName,
 ) -> Result<()> {
-    for flow in build_outbound_test_flows(survey, served, name)? {
+    for flow in build_outbound_test_flows(survey, managed_networks, name)? {
         let found = survey.find_blocking_rules(&flow)?;
         let is_closed = !found.is_empty();
         survey.add_findings(found);
@@ -134,7 +137,7 @@ fn build_published_port_test_flow(outbound: &SimulatedFlow, name: &NetworkName) 
 /// Connections from other hosts to the ports that an attachment publishes.
 pub fn check_published_ports(
     survey: &mut FirewallBlockerCollector<'_>,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
 ) -> Result<()> {
     let Some(name) = record.network.as_ref().filter(|_| record.firewall) else {
@@ -145,20 +148,28 @@ pub fn check_published_ports(
     for port in &mut record.publish {
         port.fabric = false;
     }
-    collect_port_forward_blockers(survey, served, name, served.build_port_forwards(&[record]))
+    collect_port_forward_blockers(
+        survey,
+        managed_networks,
+        name,
+        managed_networks.build_port_forwards(&[record]),
+    )
 }
 
 /// The same for the ports that this host opens for the backends of all hosts.
 pub fn check_ports_published_on_all_hosts(
     survey: &mut FirewallBlockerCollector<'_>,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     open: &BTreeSet<PortForward>,
 ) -> Result<()> {
-    for (name, spec) in &served.networks {
-        let number = served.tenant_number_of(spec);
+    for (name, spec) in &managed_networks.networks {
+        let number = managed_networks.tenant_number_of(spec);
         let is_its = |port: &PortForward| {
             number.is_some_and(|it| {
-                served.uplinks.tenant_address(it, port.to.is_ipv6()) == port.to.ip()
+                managed_networks
+                    .uplinks
+                    .tenant_address(it, port.to.is_ipv6())
+                    == port.to.ip()
             })
         };
         let own = PortForwardMaps {
@@ -166,7 +177,7 @@ pub fn check_ports_published_on_all_hosts(
             ..PortForwardMaps::default()
         };
         if !own.host.is_empty() {
-            collect_port_forward_blockers(survey, served, name, own)?;
+            collect_port_forward_blockers(survey, managed_networks, name, own)?;
         }
     }
     Ok(())
@@ -174,11 +185,11 @@ pub fn check_ports_published_on_all_hosts(
 
 fn collect_port_forward_blockers(
     survey: &mut FirewallBlockerCollector<'_>,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     name: &NetworkName,
     all: PortForwardMaps,
 ) -> Result<()> {
-    let outbound = build_outbound_test_flows(survey, served, name)?;
+    let outbound = build_outbound_test_flows(survey, managed_networks, name)?;
     let open = all
         .host
         .into_iter()

@@ -54,10 +54,10 @@ impl PatchableNftTableDefinition {
         &self,
         store: StoreId,
         tenant: &TenantName,
-        seen: &NftTableSnapshot,
+        snapshot: &NftTableSnapshot,
         wanted: DesiredChainsAndElements,
     ) -> Option<PlannedChange> {
-        let patch = NftTablePatch::from_diff((self.layout)(store), seen, wanted);
+        let patch = NftTablePatch::from_diff((self.layout)(store), snapshot, wanted);
         (!patch.is_empty())
             .then(|| self.patch_to_change(store, tenant, (self.describe)(&patch), patch))
     }

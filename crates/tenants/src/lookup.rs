@@ -80,14 +80,17 @@ pub fn host_needs_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<bo
 /// ports on every host, or with a bridge of somebody's choice that may have its machines behind it.
 pub(crate) fn host_needs_router_for_networks(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let (Some(_), Some(number)) = (&served.overlay, served.tenants.get(tenant)) else {
+    let (Some(_), Some(number)) = (
+        &managed_networks.overlay,
+        managed_networks.tenants.get(tenant),
+    ) else {
         return Ok(true);
     };
     let registry = ctx.registry()?;
-    let specs = served.networks_of_tenant(tenant);
+    let specs = managed_networks.networks_of_tenant(tenant);
     for bridge in specs.filter_map(|(_, spec)| spec.bridge.as_ref()) {
         let is_its = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
         if is_user_created_bridge(ctx, bridge)?
@@ -105,14 +108,15 @@ pub(crate) fn host_needs_router_for_networks(
 /// Refuses to connect a router to a later tenant of its name, while containers of the removed one are on it.
 pub(crate) fn reject_reuse_of_removed_tenants_router(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
 ) -> Result<()> {
-    let tunnel = there.link_by_name(&names::routed_vxlan_ifname());
-    let vni = tunnel.and_then(|link| there.encaps.get(&link.index)?.id);
+    let tunnel = router_state.link_by_name(&names::routed_vxlan_ifname());
+    let vni = tunnel.and_then(|link| router_state.encaps.get(&link.index)?.id);
     let former = vni.map(names::vni_to_tenant_number);
-    let Some(former) = former.filter(|number| served.tenants.get(tenant) != Some(number)) else {
+    let Some(former) = former.filter(|number| managed_networks.tenants.get(tenant) != Some(number))
+    else {
         return Ok(());
     };
     let is_its = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
@@ -133,12 +137,12 @@ pub(crate) fn reject_reuse_of_removed_tenants_router(
 /// Whether this host of a fabric has a tenant's router without needing it.
 pub(crate) fn is_router_unused(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    Ok(served.overlay.is_some()
+    Ok(managed_networks.overlay.is_some()
         && open_router_netns(ctx, tenant)?.is_some()
-        && !host_needs_router_for_networks(ctx, served, tenant)?)
+        && !host_needs_router_for_networks(ctx, managed_networks, tenant)?)
 }
 
 pub fn open_fabric_hub_netns(ctx: &Context) -> Result<Option<Netns>> {

@@ -26,8 +26,8 @@ const REPLY_ROUTING_TABLE: u32 = 0x6e70;
 pub const INTERNAL_DEFAULT_ROUTE_METRIC: u32 = 2048;
 
 /// The metric that leaves a container's default routes first; none if it has none that lead outside.
-pub fn metric_after_default_routes(inside: &NetnsSnapshot) -> Option<u32> {
-    let defaults = inside.routes.iter().filter(|route| route.is_default());
+pub fn metric_after_default_routes(netns_state: &NetnsSnapshot) -> Option<u32> {
+    let defaults = netns_state.routes.iter().filter(|route| route.is_default());
     let defaults = defaults.filter(|route| route.metric < INTERNAL_DEFAULT_ROUTE_METRIC);
     defaults.map(|route| route.metric + 1).max()
 }

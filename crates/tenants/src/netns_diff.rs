@@ -29,17 +29,20 @@ pub(crate) fn plan_empty_netns_creation(name: &str) -> PlannedChange {
 
 /// The names of the links that `is_meant` picks.
 pub(crate) fn link_names_matching(
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
     is_meant: fn(&str) -> bool,
 ) -> BTreeSet<IfName> {
-    let links = there.links.values().filter(|link| is_meant(&link.name));
+    let links = router_state
+        .links
+        .values()
+        .filter(|link| is_meant(&link.name));
     links.filter_map(|link| link.name.parse().ok()).collect()
 }
 
-fn netlink_dump_to_config_objects(there: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
-    let name = |index: u32| there.links.get(&index)?.name.parse::<IfName>().ok();
+fn netlink_dump_to_config_objects(router_state: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
+    let name = |index: u32| router_state.links.get(&index)?.name.parse::<IfName>().ok();
     let mut all = BTreeSet::new();
-    for link in there.links.values() {
+    for link in router_state.links.values() {
         let Some(own) = name(link.index) else {
             continue;
         };
@@ -55,27 +58,27 @@ fn netlink_dump_to_config_objects(there: &RouterNetlinkDump) -> BTreeSet<NetnsCo
         all.extend(is_uplink.then(|| NetnsConfigObject::Mtu(own.clone(), link.mtu)));
         all.extend(link.up.then_some(NetnsConfigObject::Up(own)));
     }
-    let addresses = there
+    let addresses = router_state
         .addresses
         .iter()
         .filter(|address| is_not_loopback_or_link_local6(address));
     all.extend(
         addresses.filter_map(|held| Some(NetnsConfigObject::Address(name(held.link)?, held.ip))),
     );
-    all.extend(there.routes.iter().filter_map(|route| {
+    all.extend(router_state.routes.iter().filter_map(|route| {
         let link = route
             .link
             .map_or(Some(None), |index| name(index).map(Some))?;
         Some(NetnsConfigObject::Route(route.with_link(link)))
     }));
-    all.extend(there.marked.iter().filter_map(|(mark, route)| {
+    all.extend(router_state.marked.iter().filter_map(|(mark, route)| {
         Some(NetnsConfigObject::MarkedRoute(
             *mark,
             route.with_link(Some(name(route.link?)?)),
         ))
     }));
-    let fdb = there.fdb.iter();
-    let neighbours = there.neighbours.iter();
+    let fdb = router_state.fdb.iter();
+    let neighbours = router_state.neighbours.iter();
     all.extend(
         fdb.filter_map(|(link, mac, to)| Some(NetnsConfigObject::Fdb(name(*link)?, *mac, *to))),
     );
@@ -122,9 +125,9 @@ impl NetnsDiff {
         name: &str,
         wanted: BTreeSet<NetnsConfigObject>,
         netns: Option<&Netns>,
-        there: &RouterNetlinkDump,
+        router_state: &RouterNetlinkDump,
     ) -> Result<Self> {
-        let mut has = netlink_dump_to_config_objects(there);
+        let mut has = netlink_dump_to_config_objects(router_state);
         if let Some(netns) = netns {
             has.extend(netns.run_inside(|| change_plan::find_sysctls_already_set(&wanted))?);
         }
@@ -147,14 +150,14 @@ impl NetnsDiff {
     pub fn plan_tunnel_changes(
         &mut self,
         wanted: &[DesiredOverlayLink],
-        there: &RouterNetlinkDump,
+        router_state: &RouterNetlinkDump,
     ) -> Vec<PlannedChange> {
         let mut changes = Vec::new();
         for tunnel in wanted {
             let name = &tunnel.name;
-            let found = there.link_by_name(name);
+            let found = router_state.link_by_name(name);
             let is_same = found.is_some_and(|link| {
-                there.encaps.get(&link.index) == tunnel.encap.as_ref()
+                router_state.encaps.get(&link.index) == tunnel.encap.as_ref()
                     && link.mtu == tunnel.mtu
                     && tunnel.mac.is_none_or(|mac| link.mac == Some(mac))
             });

@@ -46,7 +46,7 @@ pub(crate) fn plan_rules_only_table_change(
 
 /// Replaces the table, or edits its elements if only they differ. `translated` are the subnets behind its NAT.
 pub(crate) fn plan_table_change(
-    within: &HostOrRouterNetns,
+    netns: &HostOrRouterNetns,
     found: Option<NftTableSnapshot>,
     table: NftTable,
     translated: Vec<IpNetwork>,
@@ -65,7 +65,7 @@ pub(crate) fn plan_table_change(
                     edit,
                     is_quiet,
                 };
-                return Some(PlannedChange::from_step(line, within, step));
+                return Some(PlannedChange::from_step(line, netns, step));
             }
         },
     };
@@ -75,7 +75,7 @@ pub(crate) fn plan_table_change(
         before,
         translated,
     };
-    Some(PlannedChange::from_step(line, within, step))
+    Some(PlannedChange::from_step(line, netns, step))
 }
 
 /// Deletes a table of the host that `nobody` needs.

@@ -133,32 +133,32 @@ impl<'g> ContainerBox<'g> {
 
 pub(super) fn build_container_box_text_labels(
     card: &ContainerBox<'_>,
-    place: Rect,
+    area: Rect,
 ) -> Vec<TextLabel> {
-    let name = FontStyle::Name.truncate_to_width(&card.node.name, place.w - 18);
+    let name = FontStyle::Name.truncate_to_width(&card.node.name, area.w - 18);
     let mut labels = vec![new_text_label(
-        place.x + 10,
-        place.y + 17,
+        area.x + 10,
+        area.y + 17,
         FontStyle::Name,
         name,
         false,
     )];
     let indent = card.address_column_offset();
     for (nth, row) in card.rows.iter().enumerate() {
-        let y = place.y + 33 + ROW_HEIGHT_PX * i32::try_from(nth).unwrap_or(0);
+        let y = area.y + 33 + ROW_HEIGHT_PX * i32::try_from(nth).unwrap_or(0);
         if !row.ifname.is_empty() {
             let ifname = FontStyle::Code.truncate_to_width(&row.ifname, MAX_IFNAME_WIDTH_PX);
             labels.push(new_text_label(
-                place.x + 10,
+                area.x + 10,
                 y,
                 FontStyle::Code,
                 ifname,
                 false,
             ));
         }
-        let text = FontStyle::Code.truncate_to_width(&row.text, place.w - indent - 10);
+        let text = FontStyle::Code.truncate_to_width(&row.text, area.w - indent - 10);
         labels.push(new_text_label(
-            place.x + indent,
+            area.x + indent,
             y,
             FontStyle::Code,
             text,

@@ -117,17 +117,17 @@ fn left_edge_anchor(plug: &Rect, y: i32) -> (i32, i32) {
 
 /// The labels of a box with a name and, below it, what has that name.
 fn build_box_name_and_subtitle_labels(
-    place: Rect,
+    area: Rect,
     indent: i32,
     most: i32,
     name: &str,
     about: &str,
 ) -> Vec<TextLabel> {
-    let x = place.x + indent;
+    let x = area.x + indent;
     let text = |y: i32, face: FontStyle, text: &str, faint| {
         new_text_label(
             x,
-            place.y + y,
+            area.y + y,
             face,
             face.truncate_to_width(text, most),
             faint,
@@ -295,18 +295,18 @@ impl<'g> HostDrawingBuilder<'g> {
         self.picture.blocks.insert(0, block);
     }
 
-    fn draw_segment_box(&mut self, parent: &ParentDeviceBox<'g>, part: &'g GraphNode, place: Rect) {
+    fn draw_segment_box(&mut self, parent: &ParentDeviceBox<'g>, part: &'g GraphNode, area: Rect) {
         let (first, second) = format_vlan_or_network_labels(parent, part);
         let two = i32::from(!second.is_empty());
-        let x = place.x + 10;
-        let y = place.center_y() + 4 - 7 * two;
-        let text = FontStyle::Plain.truncate_to_width(&first, place.w - 16);
+        let x = area.x + 10;
+        let y = area.center_y() + 4 - 7 * two;
+        let text = FontStyle::Plain.truncate_to_width(&first, area.w - 16);
         let mut labels = vec![new_text_label(x, y, FontStyle::Plain, text, false)];
         if !second.is_empty() {
-            let second = FontStyle::Small.truncate_to_width(&second, place.w - 16);
+            let second = FontStyle::Small.truncate_to_width(&second, area.w - 16);
             labels.push(new_text_label(x, y + 14, FontStyle::Small, second, false));
         }
-        self.plugs.insert(&part.id, place);
+        self.plugs.insert(&part.id, area);
         let title = match part.kind {
             NodeKind::Vlan => format!("VLAN {} of {}\n{second}", part.name, parent.node.name),
             NodeKind::Network => format!("network {first} of {}\n{second}", parent.node.name),
@@ -314,7 +314,7 @@ impl<'g> HostDrawingBuilder<'g> {
         };
         self.picture.blocks.push(DiagramBox {
             look: DiagramBoxKind::Segment,
-            place,
+            place: area,
             colour: self.palette.colour_for(part.network.as_deref()),
             state: part.state,
             title,
@@ -322,12 +322,12 @@ impl<'g> HostDrawingBuilder<'g> {
         });
     }
 
-    fn lay_out_parent_box(&mut self, node: &'g GraphNode, place: Rect) -> DiagramBox {
-        self.plugs.entry(&node.id).or_insert(place);
+    fn lay_out_parent_box(&mut self, node: &'g GraphNode, area: Rect) -> DiagramBox {
+        self.plugs.entry(&node.id).or_insert(area);
         let addresses: String = node.addresses.iter().map(|ip| ip.clone() + "\n").collect();
         DiagramBox {
             look: DiagramBoxKind::Parent,
-            place,
+            place: area,
             colour: self.palette.colour_for(None),
             state: node.state,
             title: format!(
@@ -338,9 +338,9 @@ impl<'g> HostDrawingBuilder<'g> {
                 node.state.as_str()
             ),
             labels: build_box_name_and_subtitle_labels(
-                place,
+                area,
                 10,
-                place.w - 20,
+                area.w - 20,
                 &node.name,
                 &format_kind_and_first_address(node),
             ),
@@ -402,7 +402,7 @@ impl<'g> HostDrawingBuilder<'g> {
         }
     }
 
-    fn draw_port_box(&mut self, node: &'g GraphNode, place: Rect) {
+    fn draw_port_box(&mut self, node: &'g GraphNode, area: Rect) {
         let colour = self.palette.colour_for(node.network.as_deref());
         for edge in edges_of_kind(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
             let Some(&plug) = edge.to.as_deref().and_then(|to| self.plugs.get(to)) else {
@@ -411,7 +411,7 @@ impl<'g> HostDrawingBuilder<'g> {
             let from = (plug.right(), self.port_line_start_y(&plug, Some(edge)));
             self.picture.lines.push(ConnectorLine {
                 from,
-                to: (place.x, place.center_y()),
+                to: (area.x, area.center_y()),
                 swing: (18, -18),
                 thick: false,
                 colour: colour.clone(),
@@ -425,33 +425,33 @@ impl<'g> HostDrawingBuilder<'g> {
             });
         }
         self.doors
-            .insert(node.id.clone(), (place.right(), place.center_y()));
+            .insert(node.id.clone(), (area.right(), area.center_y()));
         let kind = node.kind.label();
         let about = node.about.as_deref().unwrap_or(kind);
         self.picture.blocks.push(DiagramBox {
             look: DiagramBoxKind::Port,
-            place,
+            place: area,
             colour,
             state: node.state,
             title: format!("{kind} {}\n{about}\n{}", node.name, node.state.as_str()),
             labels: build_box_name_and_subtitle_labels(
-                place,
+                area,
                 9,
-                place.w - 16,
+                area.w - 16,
                 &format_node_title(node),
                 &format_port_address_and_kind(node),
             ),
         });
     }
 
-    fn draw_container_box(&mut self, card: &ContainerBox<'g>, place: Rect) {
+    fn draw_container_box(&mut self, card: &ContainerBox<'g>, area: Rect) {
         let mut title = vec![card.node.name.clone()];
         let mut networks = Vec::new();
         for (row, edge, far) in &card.starts {
-            let y = place.y + 29 + ROW_HEIGHT_PX * i32::try_from(*row).unwrap_or(0);
+            let y = area.y + 29 + ROW_HEIGHT_PX * i32::try_from(*row).unwrap_or(0);
             let (name, _) = edge_ifname_and_addresses(edge, *far);
             let socket = (card.node.id.as_str(), name.unwrap_or_default().to_owned());
-            self.sockets.insert(socket, (place.x, y));
+            self.sockets.insert(socket, (area.x, y));
             title.push(format_edge_tooltip(edge, *far));
             networks.push(edge.network.as_deref());
         }
@@ -460,14 +460,14 @@ impl<'g> HostDrawingBuilder<'g> {
             [network] => network,
             _ => None,
         };
-        self.plugs.insert(&card.node.id, place);
+        self.plugs.insert(&card.node.id, area);
         self.picture.blocks.push(DiagramBox {
             look: DiagramBoxKind::Container,
-            place,
+            place: area,
             colour: self.palette.colour_for(network),
             state: card.node.state,
             title: title.join("\n"),
-            labels: build_container_box_text_labels(card, place),
+            labels: build_container_box_text_labels(card, area),
         });
     }
 }

@@ -143,13 +143,13 @@ fn mean_tunnel_anchor_y(graph: &NetworkGraph, peer: &GraphNode, doors: &TunnelAn
     ys.iter().sum::<i32>() / count
 }
 
-fn build_peer_box(peer: &GraphNode, place: Rect, palette: &NetworkPalette<'_>) -> DiagramBox {
+fn build_peer_box(peer: &GraphNode, area: Rect, palette: &NetworkPalette<'_>) -> DiagramBox {
     let text = |face: FontStyle, y: i32, text: &str, faint| {
-        new_text_label(place.x + 12, place.y + y, face, text.to_owned(), faint)
+        new_text_label(area.x + 12, area.y + y, face, text.to_owned(), faint)
     };
     DiagramBox {
         look: DiagramBoxKind::Peer,
-        place,
+        place: area,
         colour: palette.colour_for(None),
         state: GraphElementState::Recorded,
         title: format!("{} {}", remote_tunnel_endpoint_caption(peer), peer.name),
@@ -219,17 +219,16 @@ fn draw_title_and_legend(
 ) -> Diagram {
     let what = format_object_counts(graph, palette.networks().len());
     let mut picture = Diagram::default();
-    let mut put =
-        |place: Rect, labels: Vec<TextLabel>, colour: String, state: GraphElementState| {
-            picture.blocks.push(DiagramBox {
-                look: DiagramBoxKind::Key,
-                place,
-                colour,
-                state,
-                title: String::new(),
-                labels,
-            });
-        };
+    let mut put = |area: Rect, labels: Vec<TextLabel>, colour: String, state: GraphElementState| {
+        picture.blocks.push(DiagramBox {
+            look: DiagramBoxKind::Key,
+            place: area,
+            colour,
+            state,
+            title: String::new(),
+            labels,
+        });
+    };
     let x = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
     let place = Rect::new(MARGIN_PX, 16, 0, 0);
     let labels = vec![

@@ -77,19 +77,19 @@ impl AnnouncedEndpointsByEngine {
 
 /// Lists the services of an engine's containers, and has them published if they have changed.
 pub(super) fn rescan_engine_and_queue_publish(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
-    let ctx = work.open_read_context(Some(socket))?;
+    let ctx = shared.open_read_context(Some(socket))?;
     if !ctx.records.is_shared() {
         return Ok(WorkOutcome::Done);
     }
-    let memory = &work.memory.services;
+    let memory = &shared.memory.services;
     let before = lock_ignoring_poison(&memory.of_engines)
         .get(socket)
         .cloned();
     let before = before.unwrap_or_default();
-    let (now, outcome) = match work
+    let (now, outcome) = match shared
         .probe_engine_or_queue_recheck(socket)
         .then(|| memory.rescan_engine(&ctx, socket))
     {
@@ -103,7 +103,7 @@ pub(super) fn rescan_engine_and_queue_publish(
     };
     if now != before {
         lock_ignoring_poison(&memory.of_engines).insert(socket.into(), now);
-        work.inbox.add(WorkKey::Presence, Duration::ZERO);
+        shared.inbox.add(WorkKey::Presence, Duration::ZERO);
     }
     Ok(outcome)
 }

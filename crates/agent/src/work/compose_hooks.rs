@@ -10,8 +10,8 @@ use netpipe_context::undo::first_error_with_rest_as_hints;
 use netpipe_spec::ComposeName;
 use netpipe_topology::hooks;
 
-pub(super) fn queue_projects_with_hooks(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    let records = match work
+pub(super) fn queue_projects_with_hooks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    let records = match shared
         .open_read_context(None)
         .and_then(|ctx| ctx.registry()?.list_hooks())
     {
@@ -23,7 +23,7 @@ pub(super) fn queue_projects_with_hooks(work: &AgentSharedResources) -> Result<W
     let mut outcome = Ok(WorkOutcome::Done);
     for record in records {
         match record {
-            Ok(record) => work
+            Ok(record) => shared
                 .inbox
                 .add(WorkKey::Hooks(record.project), Duration::ZERO),
             Err(error) => outcome = Err(error),
@@ -34,22 +34,24 @@ pub(super) fn queue_projects_with_hooks(work: &AgentSharedResources) -> Result<W
 
 /// A project without hooks costs one look at the cache.
 pub(super) fn apply_project_hooks(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     project: &ComposeName,
 ) -> Result<WorkOutcome> {
-    let reader = work.open_read_context(None)?;
+    let reader = shared.open_read_context(None)?;
     let Some(record) = reader.registry()?.find_hooks(project)? else {
         return Ok(WorkOutcome::Done);
     };
-    if !work.probe_engine_or_queue_recheck(reader.resolve_engine_socket(&record.engine).as_ref()) {
+    if !shared.probe_engine_or_queue_recheck(reader.resolve_engine_socket(&record.engine).as_ref())
+    {
         return Ok(WorkOutcome::Done);
     }
-    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
+    if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
 
-    let ctx = work.open_write_context(None)?;
-    let report = work.flush_context(&ctx, hooks::reconcile_compose_project_hooks(&ctx, project))?;
+    let ctx = shared.open_write_context(None)?;
+    let report =
+        shared.flush_context(&ctx, hooks::reconcile_compose_project_hooks(&ctx, project))?;
     if report.errors.is_empty() {
         Ok(WorkOutcome::Done)
     } else {

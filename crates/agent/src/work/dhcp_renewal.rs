@@ -56,25 +56,27 @@ impl RenewerThread {
 
 /// Adds the key for the leases of an object that asks for some, or did so.
 pub(super) fn queue_if_using_dhcp(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     id: &ObjectId,
     record: Option<&AttachmentRecord>,
 ) {
     let asks = record.is_some_and(|record| !record.leasing.asks.is_empty());
-    if asks || lock_ignoring_poison(&work.memory.leases.0).contains_key(id) {
-        work.inbox.add(WorkKey::Leases(id.clone()), Duration::ZERO);
+    if asks || lock_ignoring_poison(&shared.memory.leases.0).contains_key(id) {
+        shared
+            .inbox
+            .add(WorkKey::Leases(id.clone()), Duration::ZERO);
     }
 }
 
 /// Starts or ends the thread of an attachment. A pause does not count here: a lease would run out in it.
 pub(super) fn start_or_stop_renewer(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
 ) -> Result<WorkOutcome> {
-    let ctx = work.open_read_context(None)?;
+    let ctx = shared.open_read_context(None)?;
     let object = id.load_object(&ctx)?;
-    let threads = || lock_ignoring_poison(&work.memory.leases.0);
+    let threads = || lock_ignoring_poison(&shared.memory.leases.0);
     let before = threads().remove(id).flatten();
     let record = object
         .as_ref()
@@ -88,8 +90,8 @@ pub(super) fn start_or_stop_renewer(
     let kept = before.filter(|thread| !has_holder && thread.is_current_for(record));
     let is_served = has_holder || kept.is_some();
     threads().insert(id.clone(), kept);
-    if !is_served && let Some(place) = resolve_target_if_link_exists(work, &ctx, record)? {
-        let thread = spawn_renewer_thread(work, id, place, record)?;
+    if !is_served && let Some(place) = resolve_target_if_link_exists(shared, &ctx, record)? {
+        let thread = spawn_renewer_thread(shared, id, place, record)?;
         threads().insert(id.clone(), Some(thread));
     }
     Ok(WorkOutcome::Done)
@@ -97,7 +99,7 @@ pub(super) fn start_or_stop_renewer(
 
 /// The place of an attachment whose link is there. The repair of any other adds the key again.
 fn resolve_target_if_link_exists(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Option<ResolvedTarget>> {
@@ -105,7 +107,7 @@ fn resolve_target_if_link_exists(
         return Ok(None);
     }
     let answers = |socket: &String| {
-        work.probe_engine_or_queue_recheck(ctx.resolve_engine_socket(socket).as_ref())
+        shared.probe_engine_or_queue_recheck(ctx.resolve_engine_socket(socket).as_ref())
     };
     let may_ask = !needs_engine_lookup(record) || record.engine.as_ref().is_some_and(answers);
     let place = match may_ask.then(|| target_state::query_for_record(ctx, record)) {
@@ -123,9 +125,9 @@ fn resolve_target_if_link_exists(
 
 /// Returns once the thread's sockets are open, so that the queue backs off from a failure.
 fn spawn_renewer_thread(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     id: &ObjectId,
-    place: ResolvedTarget,
+    resolved_target: ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<RenewerThread> {
     // Each thread has about ten descriptors.
@@ -134,10 +136,10 @@ fn spawn_renewer_thread(
     let (stop, stopped) = UnixStream::pair().or_fail_with(cannot)?;
     stopped.set_nonblocking(true).or_fail_with(cannot)?;
     let (started, alive) = mpsc::channel();
-    let settings = work.settings.clone();
-    let interrupt = work.interrupt.clone();
-    let inbox = work.inbox.clone();
-    let reporter = work.reporter.clone();
+    let settings = shared.settings.clone();
+    let interrupt = shared.interrupt.clone();
+    let inbox = shared.inbox.clone();
+    let reporter = shared.reporter.clone();
     let key = WorkKey::Leases(id.clone());
     let own = record.clone();
     let renew = move || {
@@ -145,7 +147,8 @@ fn spawn_renewer_thread(
         let opened = settings
             .build_context(StoreAccessMode::RESTORE, interrupt)
             .and_then(|ctx| {
-                let holding = LeaseRenewer::start(&ctx, RenewerMode::Agent(stopped), place, own)?;
+                let holding =
+                    LeaseRenewer::start(&ctx, RenewerMode::Agent(stopped), resolved_target, own)?;
                 Ok((ctx, holding))
             });
         let (ctx, holding) = match opened {

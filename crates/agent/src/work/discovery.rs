@@ -9,13 +9,13 @@ use netpipe_context::agent::{UnrepairedProblemReport, replace_active_warnings};
 
 /// Finds an engine's askers. A wrong label, or one from the image, is reported with the other labels.
 pub(super) fn register_labelled_discovery_clients(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
-    if !work.probe_engine_or_queue_recheck(socket) {
+    if !shared.probe_engine_or_queue_recheck(socket) {
         return Ok(WorkOutcome::Done);
     }
-    let ctx = work.open_read_context(Some(socket))?;
+    let ctx = shared.open_read_context(Some(socket))?;
     let all = match ctx
         .connect_engine()
         .and_then(|mut it| it.list_discovery_clients(&ctx.interrupt))
@@ -27,8 +27,8 @@ pub(super) fn register_labelled_discovery_clients(
     let mut ignored = Vec::new();
     for (id, asks) in all {
         match asks {
-            Ok(true) => work.discovery.add_client(&id),
-            Err(name) if !work.discovery.is_client(&id) => {
+            Ok(true) => shared.discovery.add_client(&id),
+            Err(name) if !shared.discovery.is_client(&id) => {
                 let why = format!("container `{name}` gets no discovery: its image is gone");
                 ignored.push(UnrepairedProblemReport::new(
                     "engine",
@@ -41,14 +41,14 @@ pub(super) fn register_labelled_discovery_clients(
         }
     }
     replace_active_warnings(&socket.to_string_lossy(), ignored)
-        .inspect(|it| work.reporter.warn(it));
+        .inspect(|it| shared.reporter.warn(it));
     Ok(WorkOutcome::Done)
 }
 
-pub(super) fn refresh_store_outage_state(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    match work
+pub(super) fn refresh_store_outage_state(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    match shared
         .discovery
-        .refresh_outage_state(|| work.open_write_context(None))
+        .refresh_outage_state(|| shared.open_write_context(None))
     {
         // The store is reported by its own key, and its return starts a full pass.
         Err(error) if error.kind() == ErrorKind::Unreachable => Ok(WorkOutcome::Done),

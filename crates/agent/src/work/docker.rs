@@ -31,26 +31,27 @@ const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Retries a failed call of Docker's. An unreachable store is reported by its own key.
 pub(super) fn retry_failed_cleanup(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     cleanup: &DockerCleanupTask,
 ) -> Result<WorkOutcome> {
-    if work.cache.is_store_unavailable() {
+    if shared.cache.is_store_unavailable() {
         return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
     }
     // A request would start a Docker that systemd has stopped. `requeue_and_free_ips_on_connect` does the same work at its
     // return.
     if *cleanup == DockerCleanupTask::Addresses
-        && mirrored_network::running_docker_sockets(&work.engines)
+        && mirrored_network::running_docker_sockets(&shared.engines)
             .next()
             .is_none()
     {
         return Ok(WorkOutcome::Done);
     }
-    work.docker
-        .run_cleanup_task(cleanup, work.interrupt.clone())?;
+    shared
+        .docker
+        .run_cleanup_task(cleanup, shared.interrupt.clone())?;
     // Docker's `ReleaseAddress` came while the endpoint still had the address, and had no effect.
     if let DockerCleanupTask::Endpoint(_) = cleanup {
-        work.inbox.add(
+        shared.inbox.add(
             WorkKey::Cleanup(DockerCleanupTask::Addresses),
             REMOVED_CONTAINER_GRACE,
         );
@@ -59,14 +60,17 @@ pub(super) fn retry_failed_cleanup(
 }
 
 /// Asks an engine a question that locks no container, and remembers if it does not answer.
-pub(super) fn probe_and_mark_hung_engine(work: &AgentSharedResources, socket: &Path) -> Result<()> {
-    let ctx = work.open_write_context(Some(socket))?;
+pub(super) fn probe_and_mark_hung_engine(
+    shared: &AgentSharedResources,
+    socket: &Path,
+) -> Result<()> {
+    let ctx = shared.open_write_context(Some(socket))?;
     match ctx
         .connect_engine()?
         .is_container_running(&"0".repeat(64), &ctx.interrupt)
     {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
-            lock_ignoring_poison(&work.memory.silent_engines).insert(socket.into());
+            lock_ignoring_poison(&shared.memory.silent_engines).insert(socket.into());
             Err(error)
         }
         _ => Ok(()),
@@ -75,66 +79,67 @@ pub(super) fn probe_and_mark_hung_engine(work: &AgentSharedResources, socket: &P
 
 /// Finds out whether an engine answers, and catches up with what it did while nobody listened.
 pub(super) fn probe_and_resync_engine(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
     let is_there = engine_status::is_engine_running(socket);
     if is_there {
-        probe_and_mark_hung_engine(work, socket)?;
+        probe_and_mark_hung_engine(shared, socket)?;
     }
-    if lock_ignoring_poison(&work.memory.silent_engines).remove(socket) {
-        work.inbox.add(WorkKey::All, Duration::ZERO);
+    if lock_ignoring_poison(&shared.memory.silent_engines).remove(socket) {
+        shared.inbox.add(WorkKey::All, Duration::ZERO);
     }
-    let ctx = work.open_write_context(Some(socket))?;
+    let ctx = shared.open_write_context(Some(socket))?;
     if is_there {
-        work.flush_context(&ctx, resync_and_free_unclaimed(work, &ctx, socket))
+        shared.flush_context(&ctx, resync_and_free_unclaimed(shared, &ctx, socket))
     } else {
         Ok(WorkOutcome::Done)
     }
 }
 
 fn resync_and_free_unclaimed(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     ctx: &Context,
     socket: &Path,
 ) -> Result<WorkOutcome> {
     let differences = sync::compare_records_with_docker(ctx)?;
     for container in differences.containers {
         let key = WorkKey::Endpoints(socket.into(), container);
-        work.inbox.add(key, Duration::ZERO);
+        shared.inbox.add(key, Duration::ZERO);
     }
-    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
+    if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
-    let keeps_addresses = || remaining_boot_address_grace(work).is_some();
-    let again = work
-        .docker
-        .free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
+    let keeps_addresses = || remaining_boot_address_grace(shared).is_some();
+    let again =
+        shared
+            .docker
+            .free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
     Ok(again.map_or(WorkOutcome::Done, WorkOutcome::Again))
 }
 
 /// The time for which removed containers still keep their addresses because of a reboot.
-pub(super) fn remaining_boot_address_grace(work: &AgentSharedResources) -> Option<Duration> {
-    let is_new_boot = work.docker.boot.is_new.load(Ordering::Relaxed);
-    work.memory.boot.remaining_grace(is_new_boot)
+pub(super) fn remaining_boot_address_grace(shared: &AgentSharedResources) -> Option<Duration> {
+    let is_new_boot = shared.docker.boot.is_new.load(Ordering::Relaxed);
+    shared.memory.boot.remaining_grace(is_new_boot)
 }
 
 /// Frees what containers have kept that went while nobody listened, before others start.
 pub(super) fn requeue_and_free_ips_on_connect(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
-    agent::connect_and_write_dns_request(&work.settings.state_dir, &DnsControlRequest::FollowAll);
-    for key in std::mem::take(&mut *lock_ignoring_poison(&work.memory.docker.postponed)) {
-        work.inbox.add(key, Duration::ZERO);
+    agent::connect_and_write_dns_request(&shared.settings.state_dir, &DnsControlRequest::FollowAll);
+    for key in std::mem::take(&mut *lock_ignoring_poison(&shared.memory.docker.postponed)) {
+        shared.inbox.add(key, Duration::ZERO);
     }
-    if work.retry_outcome_if_paused(&[])?.is_none()
+    if shared.retry_outcome_if_paused(&[])?.is_none()
         && engine_status::is_engine_running(socket)
-        && remaining_boot_address_grace(work).is_none()
+        && remaining_boot_address_grace(shared).is_none()
     {
-        let ctx = work.open_write_context(Some(socket))?;
+        let ctx = shared.open_write_context(Some(socket))?;
         // After a failure, `WorkKey::Engine` does the same later, and reports.
-        let _ = work.flush_context(
+        let _ = shared.flush_context(
             &ctx,
             address_owner::free_or_retain_unused_addresses(&ctx, &[], true),
         );
@@ -144,30 +149,33 @@ pub(super) fn requeue_and_free_ips_on_connect(
 
 /// Brings the records of a container's links and addresses to what Docker says.
 pub(super) fn sync_or_postpone_endpoints(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     socket: &Path,
     container: &str,
 ) -> Result<WorkOutcome> {
-    let hint = work.inbox.take_container_hint(container);
-    let ctx = work.open_write_context(Some(socket))?;
+    let hint = shared.inbox.take_container_hint(container);
+    let ctx = shared.open_write_context(Some(socket))?;
     let is_awake = !engine_status::is_only_systemd_listening(socket);
-    match is_awake
-        .then(|| work.flush_context(&ctx, sync_container_endpoints(work, &ctx, container, hint)))
-    {
+    match is_awake.then(|| {
+        shared.flush_context(
+            &ctx,
+            sync_container_endpoints(shared, &ctx, container, hint),
+        )
+    }) {
         Some(Ok(())) => {}
         // The container has been removed.
         Some(Err(error)) if error.kind() == ErrorKind::NotFound => {}
         Some(Err(error)) if engine_status::is_engine_running(socket) => return Err(error),
         _ => {
             let key = WorkKey::Endpoints(socket.into(), container.into());
-            lock_ignoring_poison(&work.memory.docker.postponed).insert(key);
+            lock_ignoring_poison(&shared.memory.docker.postponed).insert(key);
         }
     }
     Ok(WorkOutcome::Done)
 }
 
 pub(super) fn sync_container_endpoints(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     ctx: &Context,
     container: &str,
     hint: ContainerStateHint,
@@ -180,7 +188,7 @@ pub(super) fn sync_container_endpoints(
     {
         return Ok(());
     }
-    let all = work.docker.sync_container(ctx, container)?;
+    let all = shared.docker.sync_container(ctx, container)?;
     let has_new_link = hint == ContainerStateHint::Nothing || all.iter().any(Result::is_ok);
     let mut outcome = if has_new_link || hint == ContainerStateHint::Changed {
         dns::refresh_container_nameserver(ctx, container, has_new_link)
@@ -194,72 +202,73 @@ pub(super) fn sync_container_endpoints(
                 let network = network.map_or_else(String::new, |network| network.name.to_string());
                 let event =
                     AgentEvent::for_attachment(AgentEventKind::Attached, &record.owner, &network);
-                work.reporter.emit_event(&event);
+                shared.reporter.emit_event(&event);
             }
             Err(error) => outcome = Err(error),
         }
     }
-    outcome.and(work.docker.record_address_owners(ctx, container))
+    outcome.and(shared.docker.record_address_owners(ctx, container))
 }
 
 /// Warns of labels that have no effect. An engine or a store that fails is reported by its own key.
 pub(super) fn warn_of_ineffective_labels(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     socket: &Path,
     container: Option<&str>,
 ) -> WorkOutcome {
     let look = || {
-        find_ineffective_label_warnings(&work.open_read_context(Some(socket)).ok()?, container).ok()
+        find_ineffective_label_warnings(&shared.open_read_context(Some(socket)).ok()?, container)
+            .ok()
     };
-    let warnings = work
+    let warnings = shared
         .probe_engine_or_queue_recheck(socket)
         .then(look)
         .flatten();
     for warning in warnings.into_iter().flatten() {
-        work.reporter.warn(&warning.text);
+        shared.reporter.warn(&warning.text);
     }
     WorkOutcome::Done
 }
 
 /// Frees the addresses that a removed container has kept in Docker's networks.
 pub(super) fn free_removed_container_ips(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     socket: &Path,
     container: &str,
 ) -> Result<WorkOutcome> {
-    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
+    if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
-    if work.probe_engine_or_queue_recheck(socket) {
-        let ctx = work.open_write_context(Some(socket))?;
+    if shared.probe_engine_or_queue_recheck(socket) {
+        let ctx = shared.open_write_context(Some(socket))?;
         let held = address_owner::list_reservations_of_container(&ctx, container)?;
         if let Some(left) = (!held.is_empty())
-            .then(|| remaining_boot_address_grace(work))
+            .then(|| remaining_boot_address_grace(shared))
             .flatten()
         {
             return Ok(WorkOutcome::Again(left));
         }
-        work.flush_context(&ctx, address_owner::free_or_pass_to_successor(&ctx, held))?;
+        shared.flush_context(&ctx, address_owner::free_or_pass_to_successor(&ctx, held))?;
     }
     Ok(WorkOutcome::Done)
 }
 
 /// The engines to keep networks in. One that is away starts a full pass when it returns.
-fn engines_for_mirrored_networks(work: &AgentSharedResources) -> Vec<&PathBuf> {
-    if !work.docker.is_serving {
+fn engines_for_mirrored_networks(shared: &AgentSharedResources) -> Vec<&PathBuf> {
+    if !shared.docker.is_serving {
         return Vec::new();
     }
-    let awake = mirrored_network::running_docker_sockets(&work.engines);
+    let awake = mirrored_network::running_docker_sockets(&shared.engines);
     awake
-        .filter(|socket| work.probe_engine_or_queue_recheck(socket))
+        .filter(|socket| shared.probe_engine_or_queue_recheck(socket))
         .collect()
 }
 
-pub(super) fn sync_docker_declared_networks(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    if engines_for_mirrored_networks(work).is_empty() {
+pub(super) fn sync_docker_declared_networks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    if engines_for_mirrored_networks(shared).is_empty() {
         return Ok(WorkOutcome::Done);
     }
-    run_store_write_unless_paused(work, |ctx| {
+    run_store_write_unless_paused(shared, |ctx| {
         let new = agent::replace_active_warnings(
             "declared networks",
             tenant::join_new_and_delete_gone_networks(ctx)?,
@@ -269,13 +278,13 @@ pub(super) fn sync_docker_declared_networks(work: &AgentSharedResources) -> Resu
     })
 }
 
-pub(super) fn remove_unused_tenant_networks(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    match work
+pub(super) fn remove_unused_tenant_networks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    match shared
         .open_read_context(None)
         .and_then(|ctx| docker_declared::find_unused_networks(&ctx))
     {
         Ok(unused) if !unused.is_empty() => {
-            run_store_write_unless_paused(work, docker_declared::remove_unused_networks)
+            run_store_write_unless_paused(shared, docker_declared::remove_unused_networks)
         }
         // A store that cannot be read is reported by its own key, and its return starts a full pass.
         _ => Ok(WorkOutcome::Done),
@@ -284,15 +293,15 @@ pub(super) fn remove_unused_tenant_networks(work: &AgentSharedResources) -> Resu
 
 /// Does work that needs the store itself. An unreachable engine or store is reported by its own key.
 fn run_store_write_unless_paused(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     change: fn(&Context) -> Result<()>,
 ) -> Result<WorkOutcome> {
-    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
+    if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
-    match work
+    match shared
         .open_write_context(None)
-        .and_then(|ctx| work.flush_context(&ctx, change(&ctx)))
+        .and_then(|ctx| shared.flush_context(&ctx, change(&ctx)))
     {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
             Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY))
@@ -302,10 +311,12 @@ fn run_store_write_unless_paused(
 }
 
 /// Adds the keys of the networks that differ.
-pub(super) fn queue_drifted_mirrored_networks(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    for socket in engines_for_mirrored_networks(work) {
+pub(super) fn queue_drifted_mirrored_networks(
+    shared: &AgentSharedResources,
+) -> Result<WorkOutcome> {
+    for socket in engines_for_mirrored_networks(shared) {
         let names = match mirrored_network::list_out_of_sync_network_names(
-            &work.open_read_context(None)?,
+            &shared.open_read_context(None)?,
             socket,
         ) {
             // An unreachable engine or store is reported by its own key.
@@ -315,23 +326,23 @@ pub(super) fn queue_drifted_mirrored_networks(work: &AgentSharedResources) -> Re
             names => names?,
         };
         for name in names {
-            work.inbox.add_in_background(WorkKey::KeptNetwork(name));
+            shared.inbox.add_in_background(WorkKey::KeptNetwork(name));
         }
     }
     Ok(WorkOutcome::Done)
 }
 
 pub(super) fn sync_mirrored_network(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     name: &NetworkName,
 ) -> Result<WorkOutcome> {
     let mut taken = None;
-    for socket in engines_for_mirrored_networks(work) {
-        if let Some(paused) = work.retry_outcome_if_paused(&[name.to_string()])? {
+    for socket in engines_for_mirrored_networks(shared) {
+        if let Some(paused) = shared.retry_outcome_if_paused(&[name.to_string()])? {
             return Ok(paused);
         }
-        let ctx = work.open_write_context(None)?;
-        match work.flush_context(
+        let ctx = shared.open_write_context(None)?;
+        match shared.flush_context(
             &ctx,
             mirrored_network::sync_mirrored_network(&ctx, socket, name),
         ) {
@@ -342,6 +353,6 @@ pub(super) fn sync_mirrored_network(
         }
     }
     agent::replace_active_warnings(&format!("network {name}"), taken)
-        .inspect(|it| work.reporter.warn(it));
+        .inspect(|it| shared.reporter.warn(it));
     Ok(WorkOutcome::Done)
 }

@@ -98,18 +98,19 @@ fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<Pa
 
 /// Has the namespaces of an attachment watched. If one cannot be entered, the comparison says why.
 fn watch_attachment_namespaces(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<()> {
     for end in record.peer_view().iter().chain([record]) {
         if !end.is_host_target()
-            && !work.watches.has_namespace(end.netns_cookie)
+            && !shared.watches.has_namespace(end.netns_cookie)
             && let Ok(Some(place)) =
                 target_state::query_for_record(ctx, end).map(|state| state.into_resolved())
         {
             let mut netlink = ctx.open_host_netlink()?;
-            work.watches
+            shared
+                .watches
                 .add_namespace(&mut netlink, &place.netns, None)?;
         }
     }
@@ -119,7 +120,7 @@ fn watch_attachment_namespaces(
 /// Marks a backend or a listed container as stopped whose namespace has ended, so that it is sent nothing. Its engine
 /// may not report that, and a namespace has no engine.
 fn mark_dead_backend_stopped(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     reader: &Context,
     record: &AttachmentRecord,
 ) -> Result<()> {
@@ -128,19 +129,19 @@ fn mark_dead_backend_stopped(
         .is_none_or(|it| it == BackendHealth::Stopped)
         || record.awaits_engine_move()
         || record.is_unfinished()
-        || work.watches.has_namespace(record.netns_cookie)
+        || shared.watches.has_namespace(record.netns_cookie)
         || record.boot_id == reader.boot_id()?
             && reader.find_netns_path(record.netns_cookie).is_some()
     {
         return Ok(());
     }
-    let ctx = work.open_write_context(None)?;
+    let ctx = shared.open_write_context(None)?;
     let _lock = ctx.lock_target(&record.owner.target)?;
     // A restart may have given it a new namespace meanwhile.
     if ctx.registry()?.attachment(&record.owner)?.as_ref() == Some(record) {
         let written =
             backend::record_health_and_sync_router(&ctx, &record.owner, BackendHealth::Stopped);
-        work.flush_context(&ctx, written)?;
+        shared.flush_context(&ctx, written)?;
     }
     Ok(())
 }
@@ -160,46 +161,48 @@ fn diff_and_choose_action(
 
 /// Brings one object to its record. The first look costs the store nothing, and mostly ends it.
 pub(super) fn reconcile_one_object(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
 ) -> Result<WorkOutcome> {
-    if !work.inbox.take_full_check_request(id) {
-        return compare_to_depth_and_repair_one(work, id, subject, ComparisonDepth::Frame);
+    if !shared.inbox.take_full_check_request(id) {
+        return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Frame);
     }
-    let outcome = compare_to_depth_and_repair_one(work, id, subject, ComparisonDepth::Whole);
+    let outcome = compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Whole);
     if !matches!(outcome, Ok(WorkOutcome::Done)) {
-        work.inbox
+        shared
+            .inbox
             .request_full_router_check(&WorkKey::Object(id.clone()));
     }
     outcome
 }
 
 fn compare_to_depth_and_repair_one(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     id: &ObjectId,
     subject: &mut WorkSubject,
     depth: ComparisonDepth,
 ) -> Result<WorkOutcome> {
     let key = WorkKey::Object(id.clone());
-    let gone_since = lock_ignoring_poison(&work.memory.gone).remove(id);
-    let reader = work.open_read_context(None)?;
+    let gone_since = lock_ignoring_poison(&shared.memory.gone).remove(id);
+    let reader = shared.open_read_context(None)?;
     let Some(object) = id.load_object(&reader)? else {
-        work.inbox.unsubscribe(&key);
-        dhcp_renewal::queue_if_using_dhcp(work, id, None);
+        shared.inbox.unsubscribe(&key);
+        dhcp_renewal::queue_if_using_dhcp(shared, id, None);
         return Ok(WorkOutcome::Done);
     };
     subject.label = object.label();
-    let is_new = work.subscribe_key_to_topics(key, object.watch_keys(&reader));
+    let is_new = shared.subscribe_key_to_topics(key, object.watch_keys(&reader));
     let name = object.name().and_then(|name| name.parse().ok());
     let tenant = name.filter(|_| id.kind == netpipe_reconcile::ObjectKind::Router);
     if let Some(netns) = object.open_netns(&reader) {
-        work.watches
+        shared
+            .watches
             .add_namespace(&mut reader.open_host_netlink()?, &netns, tenant.clone())?;
     }
-    dhcp_renewal::queue_if_using_dhcp(work, id, object.attachment_record());
+    dhcp_renewal::queue_if_using_dhcp(shared, id, object.attachment_record());
     if let Some(tenant) = tenant.filter(|_| reader.fabric_overlay().is_some()) {
-        work.inbox.add(WorkKey::Idle(tenant), IDLE_ROUTER_TIMEOUT);
+        shared.inbox.add(WorkKey::Idle(tenant), IDLE_ROUTER_TIMEOUT);
     }
     let mut engines = Vec::new();
     if let Some(record) = object.attachment_record() {
@@ -207,27 +210,27 @@ fn compare_to_depth_and_repair_one(
         engines = self::attachment_engine_sockets(&reader, record);
         let may_ask = engines
             .iter()
-            .all(|socket| work.probe_engine_or_queue_recheck(socket));
+            .all(|socket| shared.probe_engine_or_queue_recheck(socket));
         // A watched namespace needs no scan. Later, the end of one must not wait for an engine.
         if is_new && may_ask && record.tracked_health().is_some() {
-            watch_attachment_namespaces(work, &reader, record)?;
+            watch_attachment_namespaces(shared, &reader, record)?;
         }
-        mark_dead_backend_stopped(work, &reader, record)?;
+        mark_dead_backend_stopped(shared, &reader, record)?;
         if !may_ask {
             return Ok(WorkOutcome::Done);
         }
-        watch_attachment_namespaces(work, &reader, record)?;
+        watch_attachment_namespaces(shared, &reader, record)?;
     }
     let Some((action, diff)) =
-        work.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
+        shared.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
     else {
         return Ok(WorkOutcome::Done);
     };
     let is_unknown = diff.remedy == Some(DriftRemedy::Unknown);
     for socket in engines.iter().filter(|_| is_unknown) {
         // An engine that hangs is one problem, and not one for each of its containers.
-        if docker::probe_and_mark_hung_engine(work, &canonical_socket_path(socket)).is_err() {
-            work.inbox.add(
+        if docker::probe_and_mark_hung_engine(shared, &canonical_socket_path(socket)).is_err() {
+            shared.inbox.add(
                 WorkKey::Engine(canonical_socket_path(socket)),
                 Duration::ZERO,
             );
@@ -236,24 +239,24 @@ fn compare_to_depth_and_repair_one(
     }
     if action == ReconcileAction::PruneAfterGrace {
         let since = gone_since.unwrap_or_else(Instant::now);
-        lock_ignoring_poison(&work.memory.gone).insert(id.clone(), since);
+        lock_ignoring_poison(&shared.memory.gone).insert(id.clone(), since);
         let boot_id = reader.boot_id()?;
         let is_old = object
             .attachment_record()
             .is_some_and(|one| one.boot_id != boot_id);
         let left = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
-        if let Some(left) = left.or_else(|| work.memory.boot.remaining_grace(is_old)) {
+        if let Some(left) = left.or_else(|| shared.memory.boot.remaining_grace(is_old)) {
             return Ok(WorkOutcome::Again(left));
         }
     }
-    let ctx = work.open_write_context(None)?;
+    let ctx = shared.open_write_context(None)?;
     match object.wait_for_running_commands(&ctx) {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
             return Ok(WorkOutcome::Again(LOCK_BUSY_RETRY_DELAY));
         }
         waited => waited?,
     }
-    if let Some(paused) = work.retry_outcome_if_paused(
+    if let Some(paused) = shared.retry_outcome_if_paused(
         &netpipe_reconcile::list_names_referring_to_object(&ctx, &*object),
     )? {
         return Ok(paused);
@@ -265,7 +268,7 @@ fn compare_to_depth_and_repair_one(
     {
         // Docker may be taking the link away. It answers when it has, and the record goes then.
         match docker::sync_container_endpoints(
-            work,
+            shared,
             &ctx,
             &record.owner.target.to_string(),
             ContainerStateHint::Started,
@@ -273,12 +276,12 @@ fn compare_to_depth_and_repair_one(
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(WorkOutcome::Done),
             Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
             // One link's failure is reported by the container's own key.
-            synced => drop(work.flush_context(&ctx, synced)),
+            synced => drop(shared.flush_context(&ctx, synced)),
         }
     }
-    work.flush_context(
+    shared.flush_context(
         &ctx,
-        recheck_then_repair_or_prune(work, &ctx, id, depth, action, subject),
+        recheck_then_repair_or_prune(shared, &ctx, id, depth, action, subject),
     )
 }
 
@@ -321,7 +324,7 @@ fn has_live_peer_in_unnamed_netns(ctx: &Context, object: &dyn ReconciledObject) 
 
 /// Looks again, now that no command is at work, and acts if the action is still the same.
 fn recheck_then_repair_or_prune(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     ctx: &Context,
     id: &ObjectId,
     depth: ComparisonDepth,
@@ -340,7 +343,11 @@ fn recheck_then_repair_or_prune(
         return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY));
     }
     let differences = diff.lines.join("; ");
-    let report = |what, detail: &str| work.reporter.emit_event(&subject.build_event(what, detail));
+    let report = |what, detail: &str| {
+        shared
+            .reporter
+            .emit_event(&subject.build_event(what, detail))
+    };
     match seen {
         ReconcileAction::Report => Ok(WorkOutcome::Failed(differences)),
         ReconcileAction::PruneAfterGrace if has_live_peer_in_unnamed_netns(ctx, &*object)? => {
@@ -358,7 +365,7 @@ fn recheck_then_repair_or_prune(
             }
             // Its addresses are still reserved for Docker.
             for socket in engines.into_iter().flatten() {
-                work.inbox.add(WorkKey::Engine(socket), Duration::ZERO);
+                shared.inbox.add(WorkKey::Engine(socket), Duration::ZERO);
             }
             Ok(WorkOutcome::Done)
         }
@@ -389,11 +396,11 @@ fn recheck_then_repair_or_prune(
 /// Has a router repaired if a command was killed after it had recorded an attachment's new lists, names or health. If that
 /// cannot be told, the router's comparison reports why.
 pub(super) fn queue_routers_if_rules_outdated(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     owner: &AttachmentId,
 ) -> WorkOutcome {
     let differs = || -> Result<bool> {
-        let ctx = work.open_read_context(None)?;
+        let ctx = shared.open_read_context(None)?;
         let record = ctx.registry()?.attachment(owner)?;
         let record = record.filter(|it| !it.is_unfinished());
         record.map_or(Ok(false), |it| {
@@ -402,7 +409,7 @@ pub(super) fn queue_routers_if_rules_outdated(
         })
     };
     if differs().unwrap_or(true) {
-        work.inbox.add(
+        shared.inbox.add(
             WorkKey::Kind(netpipe_reconcile::ObjectKind::Router),
             Duration::ZERO,
         );
@@ -412,41 +419,42 @@ pub(super) fn queue_routers_if_rules_outdated(
 
 /// Has a whole router compared, unless the link that has changed is as it should be.
 pub(super) fn queue_router_if_port_differs(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     tenant: &TenantName,
     cookie: u64,
     index: u32,
 ) -> WorkOutcome {
     let is_right = |ctx| router::compare::is_container_veth_or_lo_in_sync(&ctx, tenant, index);
-    if !work
+    if !shared
         .open_read_context(None)
         .and_then(is_right)
         .unwrap_or(false)
     {
-        work.inbox
+        shared
+            .inbox
             .enqueue_subscribers(&[WatchKey::Namespace(cookie)].into());
     }
     WorkOutcome::Done
 }
 
 /// It changes no list, so a pause does not hold it up.
-pub(super) fn recheck_open_connections(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    access::recheck_open_connections(&work.open_read_context(None)?).map(|()| WorkOutcome::Done)
+pub(super) fn recheck_open_connections(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    access::recheck_open_connections(&shared.open_read_context(None)?).map(|()| WorkOutcome::Done)
 }
 
 /// Removes a router that has had no container for a while. That is no repair, so it is not reported.
 pub(super) fn remove_idle_router(
-    work: &AgentSharedResources,
+    shared: &AgentSharedResources,
     tenant: &TenantName,
 ) -> Result<WorkOutcome> {
-    if let Some(paused) = work.retry_outcome_if_paused(&[tenant.to_string()])? {
+    if let Some(paused) = shared.retry_outcome_if_paused(&[tenant.to_string()])? {
         return Ok(paused);
     }
-    if !lookup::host_needs_tenant_router(&work.open_read_context(None)?, tenant)? {
-        let ctx = work.open_write_context(None)?;
+    if !lookup::host_needs_tenant_router(&shared.open_read_context(None)?, tenant)? {
+        let ctx = shared.open_write_context(None)?;
         let force = false;
         let scope = ConvergeScope::UnusedRouter { tenant, force };
-        work.flush_context(&ctx, netpipe_tenants::converge(&ctx, scope))?;
+        shared.flush_context(&ctx, netpipe_tenants::converge(&ctx, scope))?;
     }
     Ok(WorkOutcome::Done)
 }

@@ -16,18 +16,19 @@ use netpipe_tenants::{ConvergeScope, converge, host_member};
 const BUSY_PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves and binds the ports, keeps them out of the translation of `host-gateway`, and has those opened whose holder is gone.
-pub(super) fn save_and_bind_published_ports(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    let ctx = work.open_read_context(None)?;
+pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    let ctx = shared.open_read_context(None)?;
     port_claims::write_port_claims_file(&ctx, &port_claims::read_fabric_port_claims(&ctx)?)?;
     let share = LocalFabricPorts::read_for_host(&ctx)?;
     let is_member = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
     let has_any = is_member || !share.forwards.is_empty() || !share.conflicts.is_empty();
-    work.subscribe_key_to_topics(
+    shared.subscribe_key_to_topics(
         WorkKey::Ports,
         Vec::from_iter(has_any.then_some(WatchKey::Firewall)),
     );
     if share.is_due {
-        work.inbox
+        shared
+            .inbox
             .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
     }
     // The cache may lag behind a call of Docker's that has just bound or freed a port.
@@ -35,7 +36,7 @@ pub(super) fn save_and_bind_published_ports(work: &AgentSharedResources) -> Resu
         &ctx,
         &ctx.registry()?.attachments_publishing_ports()?,
     )? {
-        let ctx = work.open_write_context(None)?;
+        let ctx = shared.open_write_context(None)?;
         let _lock = ctx.lock_routes()?;
         reservation_sockets::sync_sockets_with_published_ports(
             &ctx,
@@ -43,10 +44,15 @@ pub(super) fn save_and_bind_published_ports(work: &AgentSharedResources) -> Resu
         )?;
     }
     if is_member && !host_member::compare::plan_host_gateway_dnat_changes(&ctx, &[])?.is_empty() {
-        if let Some(paused) = work.retry_outcome_if_paused(&[netpipe_spec::HOST_KEYWORD.into()])? {
+        if let Some(paused) =
+            shared.retry_outcome_if_paused(&[netpipe_spec::HOST_KEYWORD.into()])?
+        {
             return Ok(paused);
         }
-        converge(&work.open_write_context(None)?, ConvergeScope::HostGateway)?;
+        converge(
+            &shared.open_write_context(None)?,
+            ConvergeScope::HostGateway,
+        )?;
     }
     Ok(if share.conflicts.iter().all(|one| one.is_open) {
         WorkOutcome::Done
@@ -56,15 +62,15 @@ pub(super) fn save_and_bind_published_ports(work: &AgentSharedResources) -> Resu
 }
 
 /// Removes the ports that no backend has any more. Every host does so, because the last backend's host may be gone.
-pub(super) fn remove_ports_without_backends(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    let reader = work.open_read_context(None)?;
+pub(super) fn remove_ports_without_backends(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    let reader = shared.open_read_context(None)?;
     if reader.records.is_offline() || reader.registry()?.read_port_claims()?.0.is_empty() {
         return Ok(WorkOutcome::Done);
     }
-    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
+    if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
-    let ctx = work.open_write_context(None)?;
-    work.flush_context(&ctx, fabric_port::release_and_close_unused_ports(&ctx))?;
+    let ctx = shared.open_write_context(None)?;
+    shared.flush_context(&ctx, fabric_port::release_and_close_unused_ports(&ctx))?;
     Ok(WorkOutcome::Done)
 }

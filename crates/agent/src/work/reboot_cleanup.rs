@@ -16,12 +16,12 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, drain, hub, lookup};
 /// The time between two looks at the backends that start while the store is unreachable.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn stop_old_backends_if_rebooted(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    if !has_pre_reboot_drain_or_health(&work.open_read_context(None)?)? {
+pub(super) fn stop_old_backends_if_rebooted(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    if !has_pre_reboot_drain_or_health(&shared.open_read_context(None)?)? {
         return Ok(WorkOutcome::Done);
     }
-    let ctx = work.open_write_context(None)?;
-    work.flush_context(&ctx, stop_old_backends_and_end_drain(&ctx))
+    let ctx = shared.open_write_context(None)?;
+    shared.flush_context(&ctx, stop_old_backends_and_end_drain(&ctx))
 }
 
 fn does_hub_tell_peers_not_ready(ctx: &Context) -> Result<bool> {

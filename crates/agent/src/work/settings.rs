@@ -52,16 +52,16 @@ fn hash_settings_and_tls_files(settings: &ResolvedHostOptions) -> Vec<u8> {
 }
 
 /// Settings that cannot be used are a problem, and the agent goes on with those that it has.
-pub(super) fn restart_agent_if_changed(work: &AgentSharedResources) -> Result<WorkOutcome> {
-    let options = &work.origin.options;
+pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    let options = &shared.origin.options;
     let root = settings_file::resolve_setup_root(options.custom_state_dir());
     // `fabric leave` deletes this directory, which ends the watches in it, and `fabric join` makes a new one.
     // It is subscribed to first, so that it cannot appear unnoticed while the files in it are looked for.
-    let directory = membership::fabric_dir_path(&work.settings.state_dir);
-    work.subscribe_key_to_topics(WorkKey::Settings, vec![WatchKey::File(directory.clone())]);
+    let directory = membership::fabric_dir_path(&shared.settings.state_dir);
+    shared.subscribe_key_to_topics(WorkKey::Settings, vec![WatchKey::File(directory.clone())]);
     let mut files = vec![root.join(settings_file::SETTINGS_FILE), directory];
     let of_fabric = [FabricFileName::Membership, FabricFileName::Certificate];
-    files.extend(of_fabric.map(|file| file.path(&work.settings.state_dir)));
+    files.extend(of_fabric.map(|file| file.path(&shared.settings.state_dir)));
     if let Ok(HostGlobalOptions { remote, .. }) = options.with_settings_file_defaults() {
         let named = [
             remote.kv_cacert,
@@ -76,10 +76,10 @@ pub(super) fn restart_agent_if_changed(work: &AgentSharedResources) -> Result<Wo
         .filter_map(|it| it.canonicalize().ok())
         .collect();
     let topics = files.into_iter().chain(targets).map(WatchKey::File);
-    work.subscribe_key_to_topics(WorkKey::Settings, topics.collect());
+    shared.subscribe_key_to_topics(WorkKey::Settings, topics.collect());
     let settings = options.load_settings()?;
     let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
-    if hash_settings_and_tls_files(&settings) == work.origin.digest {
+    if hash_settings_and_tls_files(&settings) == shared.origin.digest {
         return setup::ensure_settings_file_and_cdi_symlink(&ctx, options)
             .map(|()| WorkOutcome::Done);
     }
@@ -96,7 +96,7 @@ pub(super) fn restart_agent_if_changed(work: &AgentSharedResources) -> Result<Wo
         "the settings have changed: starting again",
     );
     event.state = Some("restarting".into());
-    work.reporter.emit_event(&event);
-    work.inbox.request_shutdown(Ok(()));
+    shared.reporter.emit_event(&event);
+    shared.inbox.request_shutdown(Ok(()));
     Ok(WorkOutcome::Done)
 }

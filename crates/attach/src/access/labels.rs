@@ -23,13 +23,13 @@ use netpipe_spec::{
 type NetworksByName = BTreeMap<NetworkName, NetworkSpec>;
 
 /// The lists in the labels of a target. Its engine is asked only if it has such labels.
-pub fn read_access_lists(ctx: &Context, place: &ResolvedTarget) -> Result<AccessLists> {
-    if !place.labels.has_access_lists() {
+pub fn read_access_lists(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<AccessLists> {
+    if !resolved_target.labels.has_access_lists() {
         return Ok(AccessLists::default());
     }
-    let mut labels = place.labels.clone();
+    let mut labels = resolved_target.labels.clone();
     if labels.image_needing_label_check().is_some() {
-        let socket = place
+        let socket = resolved_target
             .engine
             .as_ref()
             .map(|it| ctx.resolve_engine_socket(it));
@@ -42,10 +42,10 @@ pub fn read_access_lists(ctx: &Context, place: &ResolvedTarget) -> Result<Access
 /// Completes the lists from `--in` and `--out` with those of the labels. An option takes precedence over a label.
 pub fn merge_option_and_label_lists(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     asked: AccessLists,
 ) -> Result<AccessLists> {
-    let labelled = read_access_lists(ctx, place)?;
+    let labelled = read_access_lists(ctx, resolved_target)?;
     let lists = asked.with_defaults(labelled.clone());
     if !ctx.origin.is_from_engine()
         && labelled.without_image_lists().with_defaults(lists.clone()) != lists
@@ -53,7 +53,7 @@ pub fn merge_option_and_label_lists(
         ctx.warn_once(format!(
             "the specified access list replaces the label of `{}` on this link, but the label may \
              apply again at the container's next start",
-            place.target
+            resolved_target.target
         ));
     }
     Ok(lists)
@@ -63,13 +63,13 @@ pub fn merge_option_and_label_lists(
 /// record if it may have changed.
 pub(crate) fn save_lists_of_recreated_container(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    if place.container == record.container || !place.labels.has_access_lists() {
+    if resolved_target.container == record.container || !resolved_target.labels.has_access_lists() {
         return Ok(None);
     }
-    let lists = read_access_lists(ctx, place)?.with_defaults(record.own_access_lists());
+    let lists = read_access_lists(ctx, resolved_target)?.with_defaults(record.own_access_lists());
     access::set_access_lists_and_names(ctx, record, lists, |_| {}).map(Some)
 }
 

@@ -60,11 +60,11 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
 /// ones come from the network's pool. `record` is the attachment without the new addresses.
 pub fn choose_and_validate_ips(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     missing: &AttachRequestDiff,
     record: &AttachmentRecord,
-    on: &AttachPoint,
+    attach_point: &AttachPoint,
     networks: &NamedNetworkSpecs,
 ) -> Result<Vec<IpNetwork>> {
     let network = record.network.as_ref();
@@ -84,10 +84,16 @@ pub fn choose_and_validate_ips(
     if let Some(name) = network.filter(|_| missing.auto) {
         let is_unprobed = record.kind == LinkKind::Ovs
             || record.vlan.is_some()
-                && ip_and_mac_in_use::find_host_link_on_segment(request, on).is_none();
+                && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none();
         let unprobed = Segment::from_attachment(record).filter(|_| is_unprobed);
         addresses.extend(choose_auto_ips_from_pool(
-            ctx, site, request, &wanted, name, record, unprobed,
+            ctx,
+            open_target,
+            request,
+            &wanted,
+            name,
+            record,
+            unprobed,
         )?);
     }
     let replaced = record
@@ -103,20 +109,20 @@ pub fn choose_and_validate_ips(
         let vlan = request.port_vlan();
         neighbour_probe::find_probe_link(
             ctx,
-            &mut site.host,
+            &mut open_target.host,
             request.nic_mode(),
             vlan.as_ref(),
-            on,
+            attach_point,
         )?
     };
     let wanted = AddressConflictQuery {
         ips: &ips,
-        near: ip_and_mac_in_use::find_host_link_on_segment(request, on)
+        near: ip_and_mac_in_use::find_host_link_on_segment(request, attach_point)
             .filter(|_| !request.no_probe),
         asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
         ..wanted
     };
-    address::reclaim_check_and_queue_probes(ctx, &mut site.host, &wanted)?;
+    address::reclaim_check_and_queue_probes(ctx, &mut open_target.host, &wanted)?;
     // A new member has a stricter check of its own, whose hint fits the host.
     if record.is_host_target() && record.addresses.is_empty() {
         return Ok(addresses);
@@ -124,7 +130,8 @@ pub fn choose_and_validate_ips(
     let new = || IfName::eth_numbered(u32::MAX);
     let dev = request.ifname.clone().unwrap_or_else(new);
     for address in &addresses {
-        site.inside
+        open_target
+            .inside
             .check_address_free(*address, &dev, request.same_subnet)?;
     }
     Ok(addresses)
@@ -132,15 +139,15 @@ pub fn choose_and_validate_ips(
 
 fn choose_auto_ips_from_pool(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
     name: &NetworkName,
     record: &AttachmentRecord,
     unprobed: Option<Segment>,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
-    let spec = wanted.networks.iter().find(|(known, _)| known == name);
+    let spec = query.networks.iter().find(|(known, _)| known == name);
     let mut network = pool_spec_for_request(spec.map(|(_, spec)| spec), request)?;
     let subnets = network.subnets.clone();
     let kept = take_previous_auto_ips(request, record, &mut network);
@@ -150,10 +157,10 @@ fn choose_auto_ips_from_pool(
 
     // The replaced attachment's addresses may be reused.
     let own = record.replaces.as_ref().map(|_| &record.owner);
-    let mut beside = wanted.spaces.to_vec();
+    let mut beside = query.spaces.to_vec();
     beside.retain(|space| space != name);
-    let mut used = list_unregistered_ips_in_use(ctx, site, request, own)?;
-    used.extend(wanted.segment_gateways().map(|(_, ip)| ip));
+    let mut used = list_unregistered_ips_in_use(ctx, open_target, request, own)?;
+    used.extend(query.segment_gateways().map(|(_, ip)| ip));
     let pool = pool::AddressPool {
         from_top: ctx.records.is_awaiting_hosts_after_restore()?,
         name,
@@ -162,22 +169,24 @@ fn choose_auto_ips_from_pool(
         used: &used,
         own,
     };
-    let chosen = pool.find_free_addresses(&registry, site.lost).map(|new| {
-        let mut all = [kept, new].concat();
-        all.sort_by_key(|own| subnets.iter().position(|it| it.contains(own.ip())));
-        all
-    });
+    let chosen = pool
+        .find_free_addresses(&registry, open_target.lost)
+        .map(|new| {
+            let mut all = [kept, new].concat();
+            all.sort_by_key(|own| subnets.iter().position(|it| it.contains(own.ip())));
+            all
+        });
     if let Some(segment) = unprobed.filter(|_| chosen.is_ok()) {
         ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &network);
     }
     chosen.map_err(|error| match error.kind() {
         ErrorKind::Conflict => {
-            site.full = beside;
-            site.full.push(name.clone());
-            registry.add_offline_host_hints(name, add_full_pool_hint(ctx, &site.full, error))
+            open_target.full = beside;
+            open_target.full.push(name.clone());
+            registry.add_offline_host_hints(name, add_full_pool_hint(ctx, &open_target.full, error))
         }
         ErrorKind::Usage if network.subnets.is_empty() => {
-            add_missing_subnet_hint(site, request, name, error)
+            add_missing_subnet_hint(open_target, request, name, error)
         }
         _ => error,
     })
@@ -273,15 +282,15 @@ fn add_full_pool_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Er
 
 /// For a network without subnets, suggests the subnet of its link.
 fn add_missing_subnet_hint(
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     name: &NetworkName,
     error: Error,
 ) -> Error {
-    let Ok(Some(link)) = links::find(&mut site.host, &request.link.name) else {
+    let Ok(Some(link)) = links::find(&mut open_target.host, &request.link.name) else {
         return error;
     };
-    let held = links::list_addresses(&mut site.host).unwrap_or_default();
+    let held = links::list_addresses(&mut open_target.host).unwrap_or_default();
     let mut own = held.into_iter().filter(|held| held.link == link.index);
     let subnet = own.find(|held| !held.link_scope && check_assignable_address(held.ip).is_ok());
     let Some(ip) = subnet.map(|held| held.ip) else {
@@ -311,7 +320,7 @@ pub fn outside_subnet_warnings(
 /// The addresses that are in use although no address space records them.
 fn list_unregistered_ips_in_use(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     own: Option<&AttachmentId>,
 ) -> Result<Vec<IpAddr>> {
@@ -321,13 +330,13 @@ fn list_unregistered_ips_in_use(
         // An attachment that gains addresses keeps its gateways.
         let known = ctx
             .registry()?
-            .attachment(&ctx.attachment_id(&site.place.target, ifname))?;
+            .attachment(&ctx.attachment_id(&open_target.place.target, ifname))?;
         used.extend(known.into_iter().flat_map(|record| record.gateways));
     }
     let own_link = own
-        .and_then(|owner| site.inside.link(&owner.ifname))
+        .and_then(|owner| open_target.inside.link(&owner.ifname))
         .map(|link| link.index);
-    let elsewhere = site
+    let elsewhere = open_target
         .inside
         .addresses
         .iter()
@@ -337,7 +346,7 @@ fn list_unregistered_ips_in_use(
     if request.link.kind != Some(LinkKind::Routed) {
         used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
-            &mut site.host,
+            &mut open_target.host,
         )?);
     }
     used.extend(ctx.probes.addresses_in_use());

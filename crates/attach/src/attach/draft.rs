@@ -41,8 +41,8 @@ use netpipe_tenants::{access, services};
 /// A new attachment's interface name: the requested one, or the first free one.
 pub fn choose_ifname(
     request: &AttachRequest,
-    place: &ResolvedTarget,
-    inside: &NetnsSnapshot,
+    resolved_target: &ResolvedTarget,
+    netns_state: &NetnsSnapshot,
     records: &[AttachmentRecord],
     veths: &[(IfName, AttachmentId)],
 ) -> IfName {
@@ -51,7 +51,7 @@ pub fn choose_ifname(
         .chain(veths.iter().map(|(name, _)| name))
         .cloned()
         .collect();
-    let chosen = || inside.first_free_ifname(place, &taken);
+    let chosen = || netns_state.first_free_ifname(resolved_target, &taken);
     request.ifname.clone().unwrap_or_else(chosen)
 }
 
@@ -71,21 +71,27 @@ pub struct AttachmentDraft {
 /// The owner of the new attachment, if its interface name is free.
 fn choose_free_container_ifname_as_id(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     request: &AttachRequest,
     records: &[AttachmentRecord],
 ) -> Result<AttachmentId> {
-    let ifname = choose_ifname(request, site.place, &site.inside, records, &site.veths);
-    let owner = ctx.attachment_id(&site.place.target, &ifname);
-    reject_ifname_taken_by_veth_peer(site, &owner)?;
-    check_ifname_free(site, &ifname)?;
+    let ifname = choose_ifname(
+        request,
+        open_target.place,
+        &open_target.inside,
+        records,
+        &open_target.veths,
+    );
+    let owner = ctx.attachment_id(&open_target.place.target, &ifname);
+    reject_ifname_taken_by_veth_peer(open_target, &owner)?;
+    check_ifname_free(open_target, &ifname)?;
     Ok(owner)
 }
 
 /// A bridge falls to the MTU of its narrowest port, and below 1280 the kernel deletes its IPv6 addresses
 /// (`addrconf_notify` in net/ipv6/addrconf.c).
 fn find_mtu_floor_for_bridge_ipv6(
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     attach_point: &AttachPoint,
     mtu: u32,
 ) -> Result<Option<u32>> {
@@ -93,7 +99,7 @@ fn find_mtu_floor_for_bridge_ipv6(
         && let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = attach_point
     {
         let addresses = linux_bridge::global_addresses_of_link(
-            &links::list_addresses(&mut site.host)?,
+            &links::list_addresses(&mut open_target.host)?,
             bridge.index,
         );
         return Ok(addresses
@@ -129,23 +135,24 @@ impl AttachmentDraft {
     /// nothing.
     pub fn new(
         ctx: &Context,
-        site: &mut OpenTarget<'_>,
+        open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
         records: &[AttachmentRecord],
         segment: AttachPointAndMissingRules,
-        common: &HostLinksAndNetworks,
+        host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
         let mut attach_point = segment.attach_point;
         let rules = segment.rules;
-        let owner = choose_free_container_ifname_as_id(ctx, site, request, records)?;
+        let owner = choose_free_container_ifname_as_id(ctx, open_target, request, records)?;
         let on_nic = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
-        let home = snapshot_nic_if_moved_to_target(ctx, site, request, &attach_point, &owner)?;
+        let home =
+            snapshot_nic_if_moved_to_target(ctx, open_target, request, &attach_point, &owner)?;
         let peer = request
             .peer
             .as_ref()
-            .map(|_| veth::build_peer_end_record(ctx, site, &owner, request));
-        let cookie = site.inside.cookie;
+            .map(|_| veth::build_peer_end_record(ctx, open_target, &owner, request));
+        let cookie = open_target.inside.cookie;
         let peer = peer.transpose()?;
         let mut record = build_initial_attachment_record(
             request,
@@ -154,33 +161,37 @@ impl AttachmentDraft {
             &attach_point,
             on_nic,
             peer,
-            &common.networks,
+            &host_snapshot.networks,
         )?;
         inherit_lowest_neighbour_mtu(ctx, request, &mut record)?;
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
-            container: site.place.container.clone(),
-            engine: site.place.engine.clone(),
-            sandbox: site.place.sandbox.clone(),
+            container: open_target.place.container.clone(),
+            engine: open_target.place.engine.clone(),
+            sandbox: open_target.place.sandbox.clone(),
             engine_network: ctx.origin.engine_network().cloned(),
-            described_in: site.place.described_in.clone(),
-            service: site.place.service.clone(),
-            compose: site.place.compose.clone(),
+            described_in: open_target.place.described_in.clone(),
+            service: open_target.place.service.clone(),
+            compose: open_target.place.compose.clone(),
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),
-            host_ifname: choose_host_ifname(site, request, &record)?,
-            least_port_mtu: find_mtu_floor_for_bridge_ipv6(site, &attach_point, record.mtu)?,
+            host_ifname: choose_host_ifname(open_target, request, &record)?,
+            least_port_mtu: find_mtu_floor_for_bridge_ipv6(open_target, &attach_point, record.mtu)?,
             filters: vlan_filtering::is_enabled_only_for_attachments(ctx, request, &attach_point)?,
             home: home.map(Box::new),
             rules: rules.clone(),
             topology: ctx.origin.topology_name().cloned(),
             pipework_for: (request.is_from_pipework)
-                .then(|| site.place.container.clone().unwrap_or_default()),
+                .then(|| open_target.place.container.clone().unwrap_or_default()),
             ..record
         };
         // pipework always sends the container's name, by which the LAN's DNS then knows the container.
         if !record.leasing.asks.is_empty() && !request.is_from_pipework {
-            let given = site.place.hostname.as_deref().filter(|it| *it != ctx.host);
+            let given = open_target
+                .place
+                .hostname
+                .as_deref()
+                .filter(|it| *it != ctx.host);
             record.leasing.hostname = given.and_then(|it| {
                 it.parse()
                     .ok()
@@ -190,22 +201,29 @@ impl AttachmentDraft {
         if request.mac.is_none() && !record.shares_parent_mac() {
             record.mac = choose_default_mac(ctx, record.home.as_deref(), &record.owner)?;
         }
-        nic::validate_parent_and_load_shim(ctx, &mut site.host, &mut attach_point, &record)?;
-        health::set_initial_status(ctx, site.place, &mut record);
-        let draft =
-            Self::with_network_settings(ctx, site, request, record, records, attach_point, common)?;
+        nic::validate_parent_and_load_shim(ctx, &mut open_target.host, &mut attach_point, &record)?;
+        health::set_initial_status(ctx, open_target.place, &mut record);
+        let draft = Self::with_network_settings(
+            ctx,
+            open_target,
+            request,
+            record,
+            records,
+            attach_point,
+            host_snapshot,
+        )?;
         Ok(Self { rules, ..draft })
     }
 
     /// Drafts the record, with its addresses, of an attachment that keeps its link and gets the request's settings.
     pub(super) fn for_in_place_change(
         ctx: &Context,
-        site: &mut OpenTarget<'_>,
+        open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
         before: &AttachmentRecord,
         others: &[AttachmentRecord],
         attach_point: AttachPoint,
-        common: &HostLinksAndNetworks,
+        host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
         validate_link_options(request, &attach_point)?;
         let mut record = copy_record_with_new_settings(request, before);
@@ -222,16 +240,23 @@ impl AttachmentDraft {
             }
         }
         if before.backend.is_none() {
-            health::set_initial_status(ctx, site.place, &mut record);
+            health::set_initial_status(ctx, open_target.place, &mut record);
         }
 
         record.replaces = Some(Box::new(before.clone()));
-        let mut draft =
-            Self::with_network_settings(ctx, site, request, record, others, attach_point, common)?;
+        let mut draft = Self::with_network_settings(
+            ctx,
+            open_target,
+            request,
+            record,
+            others,
+            attach_point,
+            host_snapshot,
+        )?;
         // The link keeps its port, and its rank among the target's default routes.
         draft.record.router_port.clone_from(&before.router_port);
         draft.yields &= before.metric.is_some() || before.gateways.is_empty();
-        draft.choose_addresses(ctx, site, request)?;
+        draft.choose_addresses(ctx, open_target, request)?;
         draft.record.replaces = None;
         check_gateways_and_mtu(&draft.record)?;
         if before.is_host_target() && draft.record.addresses != before.addresses {
@@ -256,15 +281,15 @@ impl AttachmentDraft {
     /// Adds what the network gives to its members, and checks that it admits this one.
     fn with_network_settings(
         ctx: &Context,
-        site: &OpenTarget<'_>,
+        open_target: &OpenTarget<'_>,
         request: &AttachRequest,
         mut record: AttachmentRecord,
         records: &[AttachmentRecord],
         attach_point: AttachPoint,
-        common: &HostLinksAndNetworks,
+        host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
-        let network = common.network_by_name(record.network.as_ref())?;
-        let all = common.networks.iter().map(|(_, spec)| spec);
+        let network = host_snapshot.network_by_name(record.network.as_ref())?;
+        let all = host_snapshot.networks.iter().map(|(_, spec)| spec);
         if managed_network::requires_port_security(ctx, &record, network.as_ref(), all) {
             record.port_security.get_or_insert(true);
         }
@@ -277,9 +302,12 @@ impl AttachmentDraft {
         record.inherited = network
             .as_ref()
             .map(|it| InheritedAndOwnSettings::new(request, it).into());
-        let lists =
-            labels::merge_option_and_label_lists(ctx, site.place, record.own_access_lists())?
-                .applicable_to_network(network.as_ref());
+        let lists = labels::merge_option_and_label_lists(
+            ctx,
+            open_target.place,
+            record.own_access_lists(),
+        )?
+        .applicable_to_network(network.as_ref());
         (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
         let named = record.network.as_ref().zip(network.as_ref());
         if record.is_host_target() {
@@ -294,7 +322,7 @@ impl AttachmentDraft {
             yields: needs_backup_route_metric(ctx, request, records, network.as_ref()),
             others: Vec::from_iter(records.iter().filter(|_| record.backend.is_some()).cloned()),
             network,
-            networks: Rc::clone(&common.networks),
+            networks: Rc::clone(&host_snapshot.networks),
             record,
             attach_point,
             rules: Vec::new(),
@@ -305,11 +333,11 @@ impl AttachmentDraft {
     pub fn choose_addresses_and_plan(
         mut self,
         ctx: &Context,
-        site: &mut OpenTarget<'_>,
+        open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
     ) -> Result<PlannedAttachment> {
         let mut warnings = self.link_warnings();
-        self.choose_addresses(ctx, site, request)?;
+        self.choose_addresses(ctx, open_target, request)?;
         if self.record.is_host_target() {
             warnings.extend(host_target::check_subnets_against_host_routes(
                 ctx,
@@ -318,7 +346,7 @@ impl AttachmentDraft {
         }
         let network = self.record.network.as_ref().zip(self.network.as_ref());
         warnings.extend(outside_subnet_warnings(network, &self.record.addresses));
-        let steps = self.plan_steps(site)?;
+        let steps = self.plan_steps(open_target)?;
         warnings.extend(replaced_default_route_warning(&self.record, &steps));
         Ok(PlannedAttachment {
             record: self.record,
@@ -374,7 +402,7 @@ impl AttachmentDraft {
     fn choose_addresses(
         &mut self,
         ctx: &Context,
-        site: &mut OpenTarget<'_>,
+        open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
     ) -> Result<()> {
         let record = &self.record;
@@ -387,7 +415,7 @@ impl AttachmentDraft {
             ..AttachRequestDiff::default()
         };
         self.record.addresses =
-            choose_and_validate_ips(ctx, site, request, &all, record, on, networks)?;
+            choose_and_validate_ips(ctx, open_target, request, &all, record, on, networks)?;
         managed_network::fill_routes_and_check_ports(
             &mut self.record,
             self.network.as_ref(),
@@ -407,8 +435,11 @@ impl AttachmentDraft {
                 &self.others,
             );
         }
-        let found =
-            gateway::find_for_default_route(&mut site.host, &self.record, &self.attach_point)?;
+        let found = gateway::find_for_default_route(
+            &mut open_target.host,
+            &self.record,
+            &self.attach_point,
+        )?;
         self.record.gateways.extend(found);
         if self.yields && !self.record.gateways.is_empty() {
             self.record
@@ -419,17 +450,20 @@ impl AttachmentDraft {
     }
 
     /// Plans the steps, and saves what they displace in the record.
-    fn plan_steps(&mut self, site: &OpenTarget<'_>) -> Result<Vec<Step>> {
+    fn plan_steps(&mut self, open_target: &OpenTarget<'_>) -> Result<Vec<Step>> {
         check_gateways_and_mtu(&self.record)?;
-        policy_routing_step::reject_route_held_by_other_link(&self.record, &site.inside)?;
+        policy_routing_step::reject_route_held_by_other_link(&self.record, &open_target.inside)?;
         let defaults = default_routes::list_in_attachment_record(&self.record);
-        let far = site.far.as_ref().map(OpenVethPeerTarget::as_peer_end);
+        let far = open_target
+            .far
+            .as_ref()
+            .map(OpenVethPeerTarget::as_peer_end);
         let steps = steps::plan_attachment(
             &self.record,
             &defaults,
             &self.attach_point,
             &self.rules,
-            &site.inside,
+            &open_target.inside,
             far,
         )?;
         self.record.saved = displaced_config::collect_from_steps(&self.record, &steps);
@@ -597,18 +631,19 @@ fn build_initial_lease_state(
 /// The name of the host's end, if there is one. A requested name must be free. pipework's name is
 /// used only if it fits and is free, and stays when the container's process id changes.
 fn choose_host_ifname(
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<Option<IfName>> {
-    let mut is_free = |name: &IfName| links::find(&mut site.host, name).map(|link| link.is_none());
+    let mut is_free =
+        |name: &IfName| links::find(&mut open_target.host, name).map(|link| link.is_none());
     if let Some(name) = &request.host_ifname {
         if !is_free(name)? {
             return Err(Error::conflict(format!("`{name}` is on the host already"))
                 .with_hint("specify another name with --host-ifname, or leave it out"));
         }
     } else if record.kind.has_host_end()
-        && let Some(pid) = site.place.pid().filter(|_| request.pid_names)
+        && let Some(pid) = open_target.place.pid().filter(|_| request.pid_names)
         && let Ok(name) = format!("v{}pl{pid}", record.owner.ifname).parse()
         && is_free(&name).unwrap_or(false)
     {
@@ -619,7 +654,7 @@ fn choose_host_ifname(
 
 fn snapshot_nic_if_moved_to_target(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     attach_point: &AttachPoint,
     owner: &AttachmentId,
@@ -629,7 +664,7 @@ fn snapshot_nic_if_moved_to_target(
     };
     physical_nic::validate_and_snapshot_nic(
         ctx,
-        &mut site.host,
+        &mut open_target.host,
         link,
         owner,
         request.take_default_route,

@@ -43,7 +43,7 @@ pub fn dry_run_with_given_networks(
     request: &AttachRequest,
     wait: Option<Duration>,
     anew: bool,
-    mut common: HostLinksAndNetworks,
+    mut host_snapshot: HostLinksAndNetworks,
 ) -> Result<Vec<String>> {
     let (place, far) = veth::resolve_target_and_peer(ctx, request, wait)?;
     let request = &veth::with_canonical_peer_name(request, far.as_ref());
@@ -57,7 +57,7 @@ pub fn dry_run_with_given_networks(
             }
             if let Some(services) = &difference.services {
                 ctx.origin.reject_engine_managed_link(record)?;
-                let network = common.network_by_name(record.network.as_ref())?;
+                let network = host_snapshot.network_by_name(record.network.as_ref())?;
                 let network = record.network.as_ref().zip(network.as_ref());
                 services::allocate::check_services_can_be_allocated(ctx, services, network, &[])?;
             }
@@ -76,22 +76,30 @@ pub fn dry_run_with_given_networks(
             } else {
                 Cow::Owned(build_replacement_request(request, record))
             };
-            plan_replacement(ctx, &mut site, &mut common, &wanted, record, &records)?
+            plan_replacement(
+                ctx,
+                &mut site,
+                &mut host_snapshot,
+                &wanted,
+                record,
+                &records,
+            )?
         }
         None => {
-            let segment = common.resolve_link_cached(ctx, &mut site.host, request)?;
-            let draft = AttachmentDraft::new(ctx, &mut site, request, &records, segment, &common)?;
+            let segment = host_snapshot.resolve_link_cached(ctx, &mut site.host, request)?;
+            let draft =
+                AttachmentDraft::new(ctx, &mut site, request, &records, segment, &host_snapshot)?;
             let mut planned = draft.choose_addresses_and_plan(ctx, &mut site, request)?;
             address::check_attachment_ips_for_dry_run(
                 ctx,
                 &planned.record,
-                &common.networks,
+                &host_snapshot.networks,
                 |_| false,
             )?;
             services::allocate::check_record_services_allocatable(
                 ctx,
                 &planned.record,
-                &common.networks,
+                &host_snapshot.networks,
             )?;
             let foreseen = lease::dry_run_user_route_steps(&planned.record, &site.inside)?;
             planned.steps.extend(foreseen);
@@ -105,11 +113,11 @@ pub fn dry_run_with_given_networks(
 /// continues.
 fn plan_teardown_for_replacement(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
     wanted: &AttachRequest,
 ) -> Result<Vec<Step>> {
-    let mut steps = detach::plan_teardown(ctx, record, &site.inside)?;
+    let mut steps = detach::plan_teardown(ctx, record, &open_target.inside)?;
     let given_up = dhcp::find_leases_to_release(record, wanted);
     let mut kept = record.leasing.asks.clone();
     kept.retain(|kind| !given_up.contains(kind));
@@ -121,16 +129,16 @@ fn plan_teardown_for_replacement(
 /// The steps that take a recorded attachment down and create its replacement.
 fn plan_replacement(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
-    common: &mut HostLinksAndNetworks,
+    open_target: &mut OpenTarget<'_>,
+    host_snapshot: &mut HostLinksAndNetworks,
     wanted: &AttachRequest,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    let mut steps = plan_teardown_for_replacement(ctx, site, record, wanted)?;
-    site.inside.remove_link(&record.owner.ifname);
-    steps::simulate_steps_on_snapshot(&mut site.inside, &steps);
-    if let (Some(far), Some(peer)) = (&mut site.far, &record.peer)
+    let mut steps = plan_teardown_for_replacement(ctx, open_target, record, wanted)?;
+    open_target.inside.remove_link(&record.owner.ifname);
+    steps::simulate_steps_on_snapshot(&mut open_target.inside, &steps);
+    if let (Some(far), Some(peer)) = (&mut open_target.far, &record.peer)
         && far.place.target == peer.target
     {
         far.inside.remove_link(&peer.ifname);
@@ -150,18 +158,22 @@ fn plan_replacement(
             record.kind,
             home.to_link(&record.link),
         )),
-        None => common.resolve_link_cached(ctx, &mut site.host, &anew)?,
+        None => host_snapshot.resolve_link_cached(ctx, &mut open_target.host, &anew)?,
     };
-    let mut draft = AttachmentDraft::new(ctx, site, &anew, &others, segment, common)?;
+    let mut draft = AttachmentDraft::new(ctx, open_target, &anew, &others, segment, host_snapshot)?;
     draft.record.host_ifname = keep.or(draft.record.host_ifname);
     draft.record.home = home.cloned().or(draft.record.home);
     draft.record.replaces = Some(Box::new(record.clone()));
-    let planned = draft.choose_addresses_and_plan(ctx, site, &anew)?;
-    services::allocate::check_record_services_allocatable(ctx, &planned.record, &common.networks)?;
+    let planned = draft.choose_addresses_and_plan(ctx, open_target, &anew)?;
+    services::allocate::check_record_services_allocatable(
+        ctx,
+        &planned.record,
+        &host_snapshot.networks,
+    )?;
     steps.extend(planned.steps);
     steps.extend(lease::dry_run_user_route_steps(
         &planned.record,
-        &site.inside,
+        &open_target.inside,
     )?);
     Ok(steps)
 }

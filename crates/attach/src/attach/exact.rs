@@ -79,23 +79,23 @@ fn plan_neighbour_mtu_update(
 
 fn create_or_update_attachment(
     ctx: &Context,
-    mut site: OpenTarget<'_>,
+    mut open_target: OpenTarget<'_>,
     request: &AttachRequest,
     records: &[AttachmentRecord],
 ) -> Result<AttachOutcome> {
     let Some((record, _)) = find_matching_attachment(request, records) else {
-        return create_attachment(ctx, &mut site, request, records, None);
+        return create_attachment(ctx, &mut open_target, request, records, None);
     };
     ctx.origin.reject_engine_managed_link(record)?;
 
     let mut record = record.clone();
     let mut common = HostLinksAndNetworks::read(ctx, HostLinksByName::new())?;
     if can_change_in_place(request, &record, &common.networks)
-        && update::is_link_in_target(ctx, &site, &record)?
+        && update::is_link_in_target(ctx, &open_target, &record)?
     {
         match repair::repair_attachment(
             ctx,
-            &mut site,
+            &mut open_target,
             &record,
             records,
             repair::NetAdminRepairMode::Skip,
@@ -107,7 +107,9 @@ fn create_or_update_attachment(
                     before: &record,
                     records,
                 };
-                if let Some(mut outcome) = change_in_place(ctx, &mut site, &mut common, edit)? {
+                if let Some(mut outcome) =
+                    change_in_place(ctx, &mut open_target, &mut common, edit)?
+                {
                     if repaired.is_some() && outcome.change == AttachChangeKind::Unchanged {
                         outcome.change = AttachChangeKind::Repaired;
                     }
@@ -120,19 +122,19 @@ fn create_or_update_attachment(
         }
     }
 
-    remove::free_nic_if_gone_target_holds_it(ctx, &mut site, request)?;
-    recreate_link(ctx, site, request, &record)
+    remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
+    recreate_link(ctx, open_target, request, &record)
 }
 
 /// After a command, the new link still belongs to the topology or the container's label that has made the old one.
 fn recreate_link(
     ctx: &Context,
-    site: OpenTarget<'_>,
+    open_target: OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
     if !matches!(ctx.origin, RequestOrigin::Typed(_)) {
-        return replace_attachment(ctx, site, request, record);
+        return replace_attachment(ctx, open_target, request, record);
     }
 
     let mut request = request.clone();
@@ -141,22 +143,22 @@ fn recreate_link(
         .topology
         .clone()
         .map_or_else(|| ctx.origin.clone(), RequestOrigin::Topology);
-    replace_attachment(&ctx.for_origin(origin), site, &request, record)
+    replace_attachment(&ctx.for_origin(origin), open_target, &request, record)
 }
 
 /// Returns none, with nothing changed, if the new record turns out to need a new link.
 fn change_in_place(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
-    common: &mut HostLinksAndNetworks,
+    open_target: &mut OpenTarget<'_>,
+    host_snapshot: &mut HostLinksAndNetworks,
     edit: ExactChangeInput<'_>,
 ) -> Result<Option<AttachOutcome>> {
     let ExactChangeInput {
         request, before, ..
     } = edit;
-    let change = classify_in_place_change_for_report(ctx, request, before, common);
-    retry_on_address_conflict(ctx, site, request, |site| {
-        let Some(planned) = plan_in_place_change(ctx, site, common, edit)? else {
+    let change = classify_in_place_change_for_report(ctx, request, before, host_snapshot);
+    retry_on_address_conflict(ctx, open_target, request, |site| {
+        let Some(planned) = plan_in_place_change(ctx, site, host_snapshot, edit)? else {
             return Ok(Ok(None));
         };
         ctx.probes.fail_and_schedule_if_pending()?;
@@ -182,11 +184,11 @@ fn classify_in_place_change_for_report(
     ctx: &Context,
     request: &AttachRequest,
     record: &AttachmentRecord,
-    common: &HostLinksAndNetworks,
+    host_snapshot: &HostLinksAndNetworks,
 ) -> AttachChangeKind {
     let found = diff_request_against_record(request, record);
     if !found.conflicts.is_empty()
-        || !describe_unrequested_settings(ctx, request, record, &common.networks).is_empty()
+        || !describe_unrequested_settings(ctx, request, record, &host_snapshot.networks).is_empty()
     {
         AttachChangeKind::Replaced
     } else if found.addresses.is_empty() {
@@ -199,8 +201,8 @@ fn classify_in_place_change_for_report(
 /// The new record and the steps to it; none if it needs a new link.
 fn plan_in_place_change(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
-    common: &mut HostLinksAndNetworks,
+    open_target: &mut OpenTarget<'_>,
+    host_snapshot: &mut HostLinksAndNetworks,
     edit: ExactChangeInput<'_>,
 ) -> Result<Option<PlannedAttachment>> {
     let ExactChangeInput {
@@ -211,8 +213,8 @@ fn plan_in_place_change(
     let attach_point = match &before.home {
         Some(home) => AttachPoint::Nic(before.kind, home.to_link(&before.link)),
         None => {
-            common
-                .resolve_link_cached(ctx, &mut site.host, request)?
+            host_snapshot
+                .resolve_link_cached(ctx, &mut open_target.host, request)?
                 .attach_point
         }
     };
@@ -221,19 +223,19 @@ fn plan_in_place_change(
     }
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
-    site.inside.is_self_managed = is_target_self_managed(ctx, site, before)?;
+    open_target.inside.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
     let draft = AttachmentDraft::for_in_place_change(
         ctx,
-        site,
+        open_target,
         request,
         before,
         &others,
         attach_point,
-        common,
+        host_snapshot,
     );
-    site.inside.is_self_managed = false;
+    open_target.inside.is_self_managed = false;
     let draft = draft?;
-    let is_renamed = site.inside.link(&before.owner.ifname).is_none();
+    let is_renamed = open_target.inside.link(&before.owner.ifname).is_none();
     if needs_new_link(before, &draft.record)
         || is_renamed && update_steps::netns_config_differs(before, &draft.record)
         || must_reclaim_default_route(before, &draft.record, &others)
@@ -244,7 +246,7 @@ fn plan_in_place_change(
     let mut warnings = draft.in_place_change_warnings(before);
     let mut record = draft.record;
     record.saved = routes_and_sysctls_still_displaced(before, &record);
-    let mut site = OpenTarget::open(ctx, site.place, |inside| {
+    let mut site = OpenTarget::open(ctx, open_target.place, |inside| {
         update_steps::list_needed_sysctl_keys(before, &record, inside)
     })?;
     let plan = update_steps::plan_in_place_link_update(
@@ -299,7 +301,7 @@ fn must_reclaim_default_route(
 pub fn dry_run_exact_attach(
     ctx: &Context,
     request: &AttachRequest,
-    mut common: HostLinksAndNetworks,
+    mut host_snapshot: HostLinksAndNetworks,
     may_leave: impl Fn(&AddressRecord) -> bool,
 ) -> Result<Vec<String>> {
     let (place, far) = veth::resolve_target_and_peer(ctx, request, None)?;
@@ -312,12 +314,12 @@ pub fn dry_run_exact_attach(
         .unwrap_or_default();
 
     if let Some((record, _)) = find_matching_attachment(request, &records)
-        && can_change_in_place(request, record, &common.networks)
+        && can_change_in_place(request, record, &host_snapshot.networks)
         && update::is_link_in_target(ctx, &site, record)?
         && let Some(planned) = plan_in_place_change(
             ctx,
             &mut site,
-            &mut common,
+            &mut host_snapshot,
             ExactChangeInput {
                 request,
                 before: &record.to_active(),
@@ -328,13 +330,13 @@ pub fn dry_run_exact_attach(
         netpipe_host::address::check_attachment_ips_for_dry_run(
             ctx,
             &planned.record,
-            &common.networks,
+            &host_snapshot.networks,
             may_leave,
         )?;
         services::allocate::check_record_services_allocatable(
             ctx,
             &planned.record,
-            &common.networks,
+            &host_snapshot.networks,
         )?;
         lines.extend(steps_to_shell_commands(
             &planned.steps,
@@ -342,7 +344,11 @@ pub fn dry_run_exact_attach(
         ));
     } else {
         lines.extend(dry_run_with_given_networks(
-            ctx, request, None, true, common,
+            ctx,
+            request,
+            None,
+            true,
+            host_snapshot,
         )?);
     }
     Ok(lines)

@@ -58,7 +58,7 @@ fn copy_record_with_added_addresses(
 /// Plans the addresses and leases that a request adds to an attachment.
 pub fn plan_address_additions(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
     difference: &AttachRequestDiff,
@@ -70,24 +70,25 @@ pub fn plan_address_additions(
     };
     // A moved NIC can no longer be looked up on the host.
     let on = if difference.adds_addresses() && record.kind != LinkKind::Phys {
-        nic::resolve_request_attach_point(ctx, &mut site.host, request, None)?
+        nic::resolve_request_attach_point(ctx, &mut open_target.host, request, None)?
     } else {
         AttachPoint::Nothing
     };
     let mut named = request.clone();
     named.ifname = Some(record.owner.ifname.clone());
-    let added = choose_and_validate_ips(ctx, site, &named, difference, record, &on, &networks)?;
+    let added =
+        choose_and_validate_ips(ctx, open_target, &named, difference, record, &on, &networks)?;
     let mut pending = copy_record_with_added_addresses(record, request, difference, &added);
     check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
     managed_network::check_addresses_fit_network(&pending, network)?;
-    policy_routing_step::reject_route_held_by_other_link(&pending, &site.inside)?;
-    let mut steps = steps::plan_addresses_and_routes(&pending, &[], &added, &site.inside)?;
+    policy_routing_step::reject_route_held_by_other_link(&pending, &open_target.inside)?;
+    let mut steps = steps::plan_addresses_and_routes(&pending, &[], &added, &open_target.inside)?;
     // The attachment's routes exist already.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
     steps.splice(..0, update::host_side_update_steps(Some(record), &pending)?);
     steps.extend(nic_side::plan_shim_routes(
-        &mut site.host,
+        &mut open_target.host,
         &pending,
         &added,
     )?);
@@ -108,7 +109,7 @@ pub fn plan_address_additions(
     steps.extend(lease::dhcp_or_slaac_request_steps(
         &pending,
         &difference.asks,
-        &site.inside,
+        &open_target.inside,
     ));
     pending.saved = displaced_config::merge_saved_routes_and_sysctls(
         &record.saved,

@@ -23,9 +23,9 @@ use netpipe_sys::route;
 pub fn find_for_default_route(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
-    on: &AttachPoint,
+    attach_point: &AttachPoint,
 ) -> Result<Vec<IpAddr>> {
-    if !record.default_route || !is_multi_access_link(record, on) {
+    if !record.default_route || !is_multi_access_link(record, attach_point) {
         return Ok(Vec::new());
     }
     let is_given = |ip: &&IpNetwork| {
@@ -46,14 +46,14 @@ pub fn find_for_default_route(
         return Ok(Vec::new());
     };
     let mut found: Vec<IpAddr> = Vec::new();
-    for own in list_bridge_addresses(host, on, record.vlan.as_ref())? {
+    for own in list_bridge_addresses(host, attach_point, record.vlan.as_ref())? {
         let is_new = !found.iter().any(|other| other.is_ipv4() == own.is_ipv4());
         if is_new && open.iter().any(|ip| ip.contains(own)) {
             found.push(own);
         }
     }
     if found.is_empty() && record.gateways.is_empty() {
-        Err(no_gateway_error(host, record, on, *first)?)
+        Err(no_gateway_error(host, record, attach_point, *first)?)
     } else {
         Ok(found)
     }
@@ -61,8 +61,8 @@ pub fn find_for_default_route(
 
 /// Whether the link is a shared segment. A point-to-point, dummy or host-routed link accepts
 /// packets for any destination.
-fn is_multi_access_link(record: &AttachmentRecord, on: &AttachPoint) -> bool {
-    match on {
+fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -> bool {
+    match attach_point {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
         AttachPoint::OnNic(_) => !record
             .nic_mode()
@@ -75,10 +75,10 @@ fn is_multi_access_link(record: &AttachmentRecord, on: &AttachPoint) -> bool {
 
 fn list_bridge_addresses(
     host: &mut NetlinkSocket,
-    on: &AttachPoint,
+    attach_point: &AttachPoint,
     vlan: Option<&PortVlanMode>,
 ) -> Result<Vec<IpAddr>> {
-    let link = match on {
+    let link = match attach_point {
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
             if is_host_in_vlan(vlan, link) =>
         {
@@ -99,11 +99,11 @@ fn list_bridge_addresses(
 fn no_gateway_error(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
-    on: &AttachPoint,
+    attach_point: &AttachPoint,
     ip: IpNetwork,
 ) -> Result<Error> {
     let name = escape_and_truncate(record.link.as_str());
-    let refused = Error::usage(if on.host_link().is_some_and(Link::is_bridge) {
+    let refused = Error::usage(if attach_point.host_link().is_some_and(Link::is_bridge) {
         format!(
             "--default-route needs a gateway, and `{name}` has no address in the subnet of {ip}"
         )
@@ -112,7 +112,7 @@ fn no_gateway_error(
     });
     let routes =
         route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
-    let link = on.host_link().map(|link| link.index);
+    let link = attach_point.host_link().map(|link| link.index);
     let mut near = routes.iter().filter(|route| Some(route.link) == link);
     let near = near.find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));
     Ok(match near {

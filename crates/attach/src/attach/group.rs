@@ -240,21 +240,22 @@ impl OpenTargetWithRequests<'_, '_> {
     fn plan_attachments(
         &mut self,
         ctx: &Context,
-        common: &mut HostLinksAndNetworks,
+        host_snapshot: &mut HostLinksAndNetworks,
         alone: bool,
     ) -> Result<TargetAttachPlan> {
         let site = &mut *self.site;
         let mut plan = TargetAttachPlan::default();
         let mut known = Cow::Borrowed(self.records);
         for request in self.requests {
-            let segment = common.resolve_link_cached(ctx, &mut site.host, request)?;
+            let segment = host_snapshot.resolve_link_cached(ctx, &mut site.host, request)?;
             // Whether two links can share a NIC is known only once the first exists.
             if !alone
                 && (segment.is_on_nic() || find_matching_attachment(request, &known).is_some())
             {
                 return Err(not_batchable_error());
             }
-            let mut draft = AttachmentDraft::new(ctx, site, request, &known, segment, common)?;
+            let mut draft =
+                AttachmentDraft::new(ctx, site, request, &known, segment, host_snapshot)?;
             let before = self.replaced.map(|replaced| replaced.before);
             draft.record.replaces = before.cloned().map(Box::new);
             let boot_id = &draft.record.boot_id;
@@ -300,7 +301,7 @@ impl OpenTargetWithRequests<'_, '_> {
 
 /// A warning for a container in a VLAN that is also on a network which is not netpipe's.
 fn other_network_bypasses_vlan_warning(
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     request: &AttachRequest,
     known: &[AttachmentRecord],
 ) -> Option<String> {
@@ -308,7 +309,7 @@ fn other_network_bypasses_vlan_warning(
         return None;
     };
     request.port_vlan()?;
-    let inside = &site.inside;
+    let inside = &open_target.inside;
     let own = |link: &Link| {
         known
             .iter()
@@ -348,23 +349,23 @@ fn step_prevents_batching(step: &Step) -> bool {
 
 /// Applies the steps to the target's snapshot, as far as the next attachment's plan needs it.
 pub fn add_planned_link_to_snapshot(
-    inside: &mut NetnsSnapshot,
+    netns_state: &mut NetnsSnapshot,
     record: &AttachmentRecord,
     steps: &[Step],
 ) {
     let dev = &record.owner.ifname;
     // A fake index that cannot collide: the kernel's have 31 bits.
-    let index = u32::MAX - u32::try_from(inside.links.len()).unwrap_or_default();
-    inside.links.push(Link {
+    let index = u32::MAX - u32::try_from(netns_state.links.len()).unwrap_or_default();
+    netns_state.links.push(Link {
         index,
         name: dev.to_string(),
         mac: Some(record.mac),
         mtu: record.mtu,
         up: true,
-        ipv6: inside.has_ipv6() && record.mtu >= netpipe_spec::IPV6_MIN_MTU,
+        ipv6: netns_state.has_ipv6() && record.mtu >= netpipe_spec::IPV6_MIN_MTU,
         ..Link::default()
     });
-    steps::simulate_steps_on_snapshot(inside, steps);
+    steps::simulate_steps_on_snapshot(netns_state, steps);
 }
 
 /// Adds a hint to a conflict with another attachment's subnet: without `--ifname`, a request

@@ -71,8 +71,8 @@ pub(super) fn reject_isolation_on_mesh(ctx: &Context, request: &AttachRequest) -
     Ok(())
 }
 
-pub(super) fn check_ifname_free(site: &OpenTarget<'_>, ifname: &IfName) -> Result<()> {
-    if site.inside.link(ifname).is_none() {
+pub(super) fn check_ifname_free(open_target: &OpenTarget<'_>, ifname: &IfName) -> Result<()> {
+    if open_target.inside.link(ifname).is_none() {
         return Ok(());
     }
     Err(Error::conflict(format!(
@@ -83,10 +83,10 @@ pub(super) fn check_ifname_free(site: &OpenTarget<'_>, ifname: &IfName) -> Resul
 
 /// Refuses the name of a veth pair's recorded far end, even if that link is missing.
 pub(super) fn reject_ifname_taken_by_veth_peer(
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     owner: &AttachmentId,
 ) -> Result<()> {
-    let mut veths = site.veths.iter();
+    let mut veths = open_target.veths.iter();
     let Some((ifname, near)) = veths.find(|(name, _)| *name == owner.ifname) else {
         return Ok(());
     };

@@ -191,12 +191,12 @@ fn attach_or_update(
 
 fn create_update_or_replace(
     ctx: &Context,
-    mut site: OpenTarget<'_>,
+    mut open_target: OpenTarget<'_>,
     request: &AttachRequest,
     records: &[AttachmentRecord],
 ) -> Result<AttachOutcome> {
     let Some((record, difference)) = find_matching_attachment(request, records) else {
-        return create_attachment(ctx, &mut site, request, records, None);
+        return create_attachment(ctx, &mut open_target, request, records, None);
     };
     if !difference.is_satisfied() {
         let allowed = ctx.origin.reject_engine_managed_link(record);
@@ -207,15 +207,22 @@ fn create_update_or_replace(
         })?;
     }
     if difference.conflicts.is_empty() {
-        return update_and_repair_in_place(ctx, &mut site, request, record, records, difference);
+        return update_and_repair_in_place(
+            ctx,
+            &mut open_target,
+            request,
+            record,
+            records,
+            difference,
+        );
     }
-    remove::free_nic_if_gone_target_holds_it(ctx, &mut site, request)?;
+    remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
     if !request.replace {
         return Err(already_attached_error(record, &difference));
     }
     replace_attachment(
         ctx,
-        site,
+        open_target,
         &build_replacement_request(request, record),
         record,
     )
@@ -300,25 +307,28 @@ fn add_was_repaired_hint(error: Error, did: bool, what: &str) -> Error {
 /// Retries while other processes take the addresses that `auto` chose.
 fn retry_on_address_conflict<T>(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     mut attempt: impl FnMut(&mut OpenTarget<'_>) -> Result<Result<T, AddressConflict>>,
 ) -> Result<T> {
     // No link is locked between attempts: freeing an address may need the same lock, and probes are
     // slow.
-    while site.lost < MAX_CAS_ATTEMPTS {
-        match attempt(site) {
+    while open_target.lost < MAX_CAS_ATTEMPTS {
+        match attempt(open_target) {
             Ok(Ok(outcome)) => return Ok(outcome),
             Ok(Err(taken)) => free_conflicting_ip_or_fail(ctx, request, taken)?,
             Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => continue,
             Err(_)
-                if recover::reclaim_abandoned_addresses(ctx, &std::mem::take(&mut site.full))? =>
+                if recover::reclaim_abandoned_addresses(
+                    ctx,
+                    &std::mem::take(&mut open_target.full),
+                )? =>
             {
                 continue;
             }
             Err(error) => return Err(error),
         }
-        site.lost += 1;
+        open_target.lost += 1;
     }
     Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
 }
@@ -326,12 +336,12 @@ fn retry_on_address_conflict<T>(
 /// Creates a new attachment, possibly in place of a removed one.
 fn create_attachment(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     records: &[AttachmentRecord],
     replaced: Option<ReplacedRecord<'_>>,
 ) -> Result<AttachOutcome> {
-    retry_on_address_conflict(ctx, site, request, |site| {
+    retry_on_address_conflict(ctx, open_target, request, |site| {
         let new = OpenTargetWithRequests {
             site,
             requests: &[request],
@@ -351,41 +361,43 @@ fn create_attachment(
 fn free_conflicting_ip_or_fail(
     ctx: &Context,
     request: &AttachRequest,
-    taken: AddressConflict,
+    conflict: AddressConflict,
 ) -> Result<()> {
-    let given = request.static_ips_of_both_ends().any(|ip| ip == taken.ip);
-    if !given || recover::try_free_abandoned_address(ctx, &taken)? {
+    let given = request
+        .static_ips_of_both_ends()
+        .any(|ip| ip == conflict.ip);
+    if !given || recover::try_free_abandoned_address(ctx, &conflict)? {
         return Ok(());
     }
-    if taken.held.holder.is_some()
-        || taken.held.service_name().is_some()
-        || (taken.held.is_engine_reservation() && ctx.origin.engine_network().is_none())
+    if conflict.held.holder.is_some()
+        || conflict.held.service_name().is_some()
+        || (conflict.held.is_engine_reservation() && ctx.origin.engine_network().is_none())
     {
-        return Err(taken.into());
+        return Err(conflict.into());
     }
-    match (&taken.held.owner, request.reserved) {
+    match (&conflict.held.owner, request.reserved) {
         // The reservation changed concurrently.
         (None, true) => Ok(()),
-        (None, false) => Err(Error::from(taken).with_hint(
+        (None, false) => Err(Error::from(conflict).with_hint(
             "to use the reserved address, pass --reserved, or `reserved: true` in a topology",
         )),
-        (Some(_), _) => Err(taken.into()),
+        (Some(_), _) => Err(conflict.into()),
     }
 }
 
 /// Updates `named`, `unprobed` and `own_port_security` from a repeated request. Returns the record if it changed.
 fn write_request_flags_to_store(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
     let mut told = record.clone();
-    if request.ifname.is_some() && !record.is_in_netns(ctx.boot_id()?, site.inside.cookie) {
+    if request.ifname.is_some() && !record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie) {
         told.named = Some(true);
     }
     if request.is_from_pipework && told.pipework_for.is_some() {
-        told.pipework_for = Some(site.place.container.clone().unwrap_or_default());
+        told.pipework_for = Some(open_target.place.container.clone().unwrap_or_default());
     }
     told.leasing.unprobed |= request.no_probe;
     if let Some(inherited) = &mut told.inherited {
@@ -402,14 +414,14 @@ fn write_request_flags_to_store(
 /// a link which is repaired or extended never has the earlier ones.
 fn update_and_repair_in_place(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
     mut difference: AttachRequestDiff,
 ) -> Result<AttachOutcome> {
     if !difference.changes_lists_or_services() {
-        return repair_and_add_addresses(ctx, site, request, record, records, &difference);
+        return repair_and_add_addresses(ctx, open_target, request, record, records, &difference);
     }
     let lists = difference.lists.take();
     let services = difference.services.take();
@@ -423,7 +435,8 @@ fn update_and_repair_in_place(
             updated = access::set_access_lists_and_names(ctx, record, lists, |_| {})?;
         }
         if let Some(services) = &services {
-            updated = service_labels::set_services_and_reply_routes(ctx, site, record, services)?;
+            updated =
+                service_labels::set_services_and_reply_routes(ctx, open_target, record, services)?;
         }
         let current = |one: &AttachmentRecord| {
             if one.owner == updated.owner {
@@ -433,7 +446,7 @@ fn update_and_repair_in_place(
             }
         };
         let records = Vec::from_iter(records.iter().map(current));
-        repair_and_add_addresses(ctx, site, request, &updated, &records, &difference)
+        repair_and_add_addresses(ctx, open_target, request, &updated, &records, &difference)
     };
     match update() {
         Ok(outcome) if outcome.change == AttachChangeKind::Unchanged => Ok(AttachOutcome {
@@ -463,16 +476,21 @@ fn update_and_repair_in_place(
 /// missing.
 fn repair_and_add_addresses(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
     difference: &AttachRequestDiff,
 ) -> Result<AttachOutcome> {
-    let told = write_request_flags_to_store(ctx, site, request, record)?;
+    let told = write_request_flags_to_store(ctx, open_target, request, record)?;
     let record = told.as_ref().unwrap_or(record);
-    let repaired =
-        repair::repair_attachment(ctx, site, record, records, repair::NetAdminRepairMode::Skip)?;
+    let repaired = repair::repair_attachment(
+        ctx,
+        open_target,
+        record,
+        records,
+        repair::NetAdminRepairMode::Skip,
+    )?;
     let record = repaired.as_ref().unwrap_or(record);
     if difference.is_satisfied() {
         let change = match repaired {
@@ -481,7 +499,7 @@ fn repair_and_add_addresses(
         };
         return Ok(AttachOutcome::new(change, record.clone()));
     }
-    retry_on_address_conflict(ctx, site, request, |site| {
+    retry_on_address_conflict(ctx, open_target, request, |site| {
         let extension = plan_address_additions(ctx, site, request, record, difference)?;
         ctx.probes.fail_and_schedule_if_pending()?;
         let reservation = PendingRecordAndNewIps {
@@ -514,7 +532,7 @@ fn repair_and_add_addresses(
 /// them is always recorded, and the old addresses stay reserved until the new one is complete.
 fn replace_attachment(
     ctx: &Context,
-    site: OpenTarget<'_>,
+    open_target: OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
@@ -538,9 +556,9 @@ fn replace_attachment(
             error
         }
     })?;
-    let keeps_own_default = has_container_moved_default_route(ctx, &site, record)?;
-    let place = site.place;
-    let far = site.far.map(|far| far.place);
+    let keeps_own_default = has_container_moved_default_route(ctx, &open_target, record)?;
+    let place = open_target.place;
+    let far = open_target.far.map(|far| far.place);
     // The old attachment's far end may be in a third target.
     let _locks = ctx.lock_target_and_peer(record)?;
     let given_up = dhcp::find_leases_to_release(record, request);
@@ -595,17 +613,17 @@ fn replace_attachment(
 /// Restores the old attachment, retrying while the store is unreachable.
 fn restore_with_retries(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<()> {
     ctx.interrupt.clear_received_signal();
-    let mut back = restore_torn_down_attachment(ctx, place, record);
+    let mut back = restore_torn_down_attachment(ctx, resolved_target, record);
     for _ in 0..MAX_RESTORE_RETRIES {
         let away = matches!(&back, Err(why) if why.kind() == ErrorKind::Unreachable);
         if !away || ctx.interrupt.sleep_for(Duration::from_secs(1)).is_err() {
             break;
         }
-        back = restore_torn_down_attachment(ctx, place, record);
+        back = restore_torn_down_attachment(ctx, resolved_target, record);
     }
     back
 }
@@ -613,15 +631,15 @@ fn restore_with_retries(
 /// Restores an attachment, however much of it has been taken down.
 pub fn restore_torn_down_attachment(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(now) = registry.attachment(&record.owner)? else {
         return Err(Error::failed("its record no longer exists"));
     };
-    let mut site = OpenTarget::open_for_record(ctx, place, &now)?;
-    let records = registry.attachments_of_target(&place.target)?;
+    let mut site = OpenTarget::open_for_record(ctx, resolved_target, &now)?;
+    let records = registry.attachments_of_target(&resolved_target.target)?;
     match repair::repair_attachment(
         ctx,
         &mut site,

@@ -17,13 +17,16 @@ use netpipe_spec::{AttachRequest, IfName};
 /// end in it from the store.
 pub fn open_target_for_requests<'a>(
     ctx: &Context,
-    place: &'a ResolvedTarget,
+    resolved_target: &'a ResolvedTarget,
     far: Option<ResolvedTarget>,
     requests: &[&AttachRequest],
     records: &[AttachmentRecord],
 ) -> Result<OpenTarget<'a>> {
-    let veths = ctx.registry()?.veth_peers_in_target(&place.target)?;
-    let mut site = open_target_with_known_peer_ends(ctx, place, requests, records, veths)?;
+    let veths = ctx
+        .registry()?
+        .veth_peers_in_target(&resolved_target.target)?;
+    let mut site =
+        open_target_with_known_peer_ends(ctx, resolved_target, requests, records, veths)?;
     let pair = requests.iter().find(|request| request.peer.is_some());
     if let (Some(pair), Some(far)) = (pair, far) {
         site.far = Some(OpenVethPeerTarget::open_for_request(
@@ -37,16 +40,16 @@ pub fn open_target_for_requests<'a>(
 /// Like [`open_target_for_requests`], with the veth pairs' far ends supplied by the caller.
 pub fn open_target_with_known_peer_ends<'a>(
     ctx: &Context,
-    place: &'a ResolvedTarget,
+    resolved_target: &'a ResolvedTarget,
     requests: &[&AttachRequest],
     records: &[AttachmentRecord],
     veths: Vec<(IfName, AttachmentId)>,
 ) -> Result<OpenTarget<'a>> {
     ctx.require_supported_kernel()?;
-    let site = OpenTarget::open(ctx, place, |inside| {
-        let keys = requests
-            .iter()
-            .flat_map(|request| list_needed_sysctl_keys(request, place, inside, records, &veths));
+    let site = OpenTarget::open(ctx, resolved_target, |inside| {
+        let keys = requests.iter().flat_map(|request| {
+            list_needed_sysctl_keys(request, resolved_target, inside, records, &veths)
+        });
         // Deduplicate, since each costs a read from the kernel.
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
@@ -57,8 +60,8 @@ pub fn open_target_with_known_peer_ends<'a>(
 /// one.
 fn list_needed_sysctl_keys(
     request: &AttachRequest,
-    place: &ResolvedTarget,
-    inside: &NetnsSnapshot,
+    resolved_target: &ResolvedTarget,
+    netns_state: &NetnsSnapshot,
     records: &[AttachmentRecord],
     veths: &[(IfName, AttachmentId)],
 ) -> Vec<String> {
@@ -70,15 +73,15 @@ fn list_needed_sysctl_keys(
     let families =
         IpFamilySet::from_addresses(request.static_addresses().map(|address| address.ip)) | given;
     let of = |dev: &IfName, is_there| {
-        addressing::sysctl_keys_to_read(dev, families, &request.sysctls, inside, is_there)
+        addressing::sysctl_keys_to_read(dev, families, &request.sysctls, netns_state, is_there)
     };
     let Some((record, _)) = find_matching_attachment(request, records) else {
-        let dev = choose_ifname(request, place, inside, records, veths);
-        return of(&dev, inside.link(&dev).is_some());
+        let dev = choose_ifname(request, resolved_target, netns_state, records, veths);
+        return of(&dev, netns_state.link(&dev).is_some());
     };
     let dev = &record.owner.ifname;
-    let mut settings = addressing::sysctl_keys_to_read_for_attachment(record, inside);
-    settings.extend(of(dev, inside.link(dev).is_some()));
+    let mut settings = addressing::sysctl_keys_to_read_for_attachment(record, netns_state);
+    settings.extend(of(dev, netns_state.link(dev).is_some()));
     if request.replace {
         // A recreated interface starts with the defaults.
         settings.extend(of(dev, false));

@@ -15,18 +15,21 @@ use netpipe_spec::AttachRequest;
 /// Runs `work` with the target's remaining records, and restores the removed links if it fails.
 pub(super) fn run_with_inherited_links_removed<T>(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     request: &AttachRequest,
     records: Vec<AttachmentRecord>,
     work: impl FnOnce(&[AttachmentRecord]) -> Result<T>,
 ) -> Result<T> {
     let mut removed = Vec::new();
-    let remaining = remove_inherited_pipework_links(ctx, place, request, records, &mut removed);
+    let remaining =
+        remove_inherited_pipework_links(ctx, resolved_target, request, records, &mut removed);
     remaining
         .and_then(|records| work(&records))
         .map_err(|mut error| {
             for record in &removed {
-                if let Err(why) = restore_removed_link(&ctx.to_uninterruptible(), place, record) {
+                if let Err(why) =
+                    restore_removed_link(&ctx.to_uninterruptible(), resolved_target, record)
+                {
                     let ifname = &record.owner.ifname;
                     error = error.with_hint(format!(
                         "`{ifname}` of the earlier container is removed: {why}"
@@ -39,7 +42,7 @@ pub(super) fn run_with_inherited_links_removed<T>(
 
 fn restore_removed_link(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<()> {
     let pending = AttachmentRecord {
@@ -50,18 +53,18 @@ fn restore_removed_link(
     let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
     ctx.registry()?
         .reserve_attachment(&pending, None, &addresses)??;
-    super::restore_torn_down_attachment(ctx, place, record)
+    super::restore_torn_down_attachment(ctx, resolved_target, record)
 }
 
 /// Returns the target's remaining records. A link that is exactly as requested stays, and so keeps its leases.
 fn remove_inherited_pipework_links(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     request: &AttachRequest,
     records: Vec<AttachmentRecord>,
     removed: &mut Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let Some(container) = place
+    let Some(container) = resolved_target
         .container
         .as_ref()
         .filter(|_| request.is_from_pipework)
@@ -80,7 +83,7 @@ fn remove_inherited_pipework_links(
             .as_ref()
             .is_some_and(|id| id != container);
         if is_inherited && Some(&record.owner) != unchanged {
-            remove::remove_attachment(ctx, TargetPresence::Here(place), record)?;
+            remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), record)?;
             removed.push(record.clone());
         }
     }
@@ -89,7 +92,9 @@ fn remove_inherited_pipework_links(
     }
 
     // A removal passes what it has displaced on to the other records.
-    let mut remaining = ctx.registry()?.attachments_of_target(&place.target)?;
+    let mut remaining = ctx
+        .registry()?
+        .attachments_of_target(&resolved_target.target)?;
     remaining.retain(|now| records.iter().any(|it| it.owner == now.owner));
     Ok(remaining)
 }

@@ -88,30 +88,31 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
 /// name.
 pub fn recover_pending_records(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let mut active = Vec::new();
-    for record in registry.attachments_of_target(&place.target)? {
+    for record in registry.attachments_of_target(&resolved_target.target)? {
         target_state::reject_other_host_netns(ctx, &record)?;
-        if record.sandbox.is_some() != place.sandbox.is_some() {
+        if record.sandbox.is_some() != resolved_target.sandbox.is_some() {
             // Either the record or this command is an engine's, and the other the user's: leave it.
-            if record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?) {
+            if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) {
                 active.push(record);
             }
-        } else if record.container != place.container {
+        } else if record.container != resolved_target.container {
             target_state::reject_if_container_exists(ctx, &record)?;
             remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
-        } else if place.target.is_pid_based()
-            && !record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?)
+        } else if resolved_target.target.is_pid_based()
+            && !record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?)
         {
             // The process id was reused, so the record belongs to another process.
             remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
         } else if !record.is_unfinished() {
             active.push(record);
         } else {
-            active
-                .extend(complete_or_roll_back(ctx, Some(place), &record)?.into_remaining_record());
+            active.extend(
+                complete_or_roll_back(ctx, Some(resolved_target), &record)?.into_remaining_record(),
+            );
         }
     }
     Ok(active)
@@ -157,10 +158,10 @@ pub fn complete_or_roll_back(
 /// lock.
 pub fn roll_back_even_if_complete(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    let site = OpenTarget::open(ctx, place, |_| list_sysctl_keys(record))?;
+    let site = OpenTarget::open(ctx, resolved_target, |_| list_sysctl_keys(record))?;
     roll_back_pending_record(ctx, Some(site), record).map(drop)
 }
 
@@ -300,18 +301,18 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
 
 /// Frees a taken address if its holder is gone, or a netpipe on this host crashed while holding it.
 /// Returns whether it did. A target that is locked or in an unknown state is left alone.
-pub fn try_free_abandoned_address(ctx: &Context, taken: &AddressConflict) -> Result<bool> {
-    match free_address_if_abandoned(ctx, taken) {
+pub fn try_free_abandoned_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
+    match free_address_if_abandoned(ctx, conflict) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         freed => Ok(freed.unwrap_or(false)),
     }
 }
 
-fn free_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Result<bool> {
-    if let Some(entry) = taken.as_host_address() {
+fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
+    if let Some(entry) = conflict.as_host_address() {
         return ctx.registry()?.find_or_free_stale_address(&entry, true);
     }
-    let owner = taken.held.owner.as_ref();
+    let owner = conflict.held.owner.as_ref();
     let Some(owner) = owner.filter(|owner| owner.host == ctx.host) else {
         return Ok(false);
     };
@@ -330,7 +331,7 @@ fn free_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Result<b
         return Ok(false);
     }
     let (Some(record), Some(target_state)) = (record, target_state) else {
-        return registry.free_orphan_address(&taken.network, taken.ip, owner);
+        return registry.free_orphan_address(&conflict.network, conflict.ip, owner);
     };
     let _far = match &record.peer {
         Some(peer) => match ctx.try_lock_target(&peer.target)? {
@@ -347,7 +348,7 @@ fn free_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Result<b
     } else {
         return Ok(false);
     }
-    Ok(!registry.is_address_used(&taken.network, taken.ip)?)
+    Ok(!registry.is_address_used(&conflict.network, conflict.ip)?)
 }
 
 /// Frees those of a request's ports that attachments of other targets hold which are gone or were never finished.

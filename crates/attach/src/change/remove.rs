@@ -151,12 +151,12 @@ fn restore_target_routes_and_sysctls(
 /// Warns of each failed step in a target. Returns the injected faults instead, which stay errors.
 fn downgrade_failures_to_warnings(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     what: &str,
     mut failed: FailedSteps,
 ) -> FailedSteps {
     for (step, why) in failed.extract_if(.., |(_, why)| !fault_injection::is_injected_error(why)) {
-        let command = step.to_shell_command(&place.nsenter_command());
+        let command = step.to_shell_command(&resolved_target.nsenter_command());
         ctx.warn(format!("{what}: `{command}`: {why}"));
     }
     failed
@@ -410,7 +410,7 @@ pub fn remove_attachment(
 /// which keeps its addresses, and is returned.
 pub fn tear_down_for_replacement(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let _lock = ctx.lock_bridge(&record.link)?;
@@ -419,7 +419,7 @@ pub fn tear_down_for_replacement(
     leaving.state = RecordState::Pending;
     leaving.restoring = true;
     ctx.registry()?.update_attachment(record, &leaving)?;
-    tear_down_kernel_state(ctx, TargetPresence::Here(place), &leaving)?;
+    tear_down_kernel_state(ctx, TargetPresence::Here(resolved_target), &leaving)?;
     Ok(leaving)
 }
 
@@ -457,12 +457,12 @@ pub fn may_gone_target_hold_nic(request: &AttachRequest, found: Option<&Option<L
 /// Calls [`free_nic_held_by_gone_target`] if the request's NIC may be away.
 pub fn free_nic_if_gone_target_holds_it(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
 ) -> Result<()> {
-    let found = links::find(&mut site.host, &request.link.name)?;
+    let found = links::find(&mut open_target.host, &request.link.name)?;
     if may_gone_target_hold_nic(request, Some(&found)) {
-        free_nic_held_by_gone_target(ctx, request, &site.place.target)
+        free_nic_held_by_gone_target(ctx, request, &open_target.place.target)
     } else {
         Ok(())
     }

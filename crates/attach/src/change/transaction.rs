@@ -94,13 +94,13 @@ pub fn reserve_apply_and_commit(
 /// The failed step; everything has been undone, unless the error says otherwise.
 pub fn reserve_apply_and_commit_one(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     steps: &[Step],
     reservation: PendingRecordAndNewIps<'_>,
     bridge: Option<FileLock>,
 ) -> Result<Result<AttachmentRecord, AddressConflict>> {
     let work = TargetStepsAndReservations {
-        site,
+        site: open_target,
         steps,
         reservations: vec![reservation],
     };
@@ -207,12 +207,12 @@ impl<'a> OpenTransaction<'a> {
             far,
             ..
         } = work.site;
-        let place: &ResolvedTarget = place;
+        let resolved_target: &ResolvedTarget = place;
         let far = far.as_mut();
         let (far_place, far) = far
             .map(|far| (&far.place, (&far.place.netns, &mut far.netlink)))
             .unzip();
-        let target = Some((&place.netns, target));
+        let target = Some((&resolved_target.netns, target));
         let (steps, later) = split_steps_before(work.steps, |step| {
             matches!(step, Step::AwaitForwarding { .. })
         });
@@ -222,7 +222,7 @@ impl<'a> OpenTransaction<'a> {
             reservations: work.reservations,
             leased: Vec::new(),
             later,
-            netns: &place.netns,
+            netns: &resolved_target.netns,
             needs_netpipe_dns: false,
         };
         let pending = Vec::from_iter(begun.pending_records());
@@ -237,7 +237,7 @@ impl<'a> OpenTransaction<'a> {
             .and_then(|_| begun.executor.run_steps(made))
             .and_then(|()| netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending)))
             .and_then(|_| begun.request_leases(asked, bridges))
-            .and_then(|()| place.require_alive())
+            .and_then(|()| resolved_target.require_alive())
             .and_then(|()| far_place.map_or(Ok(()), ResolvedTarget::require_alive))
             .and_then(|()| begun.apply_leases(ctx, inside));
         match done {
@@ -264,13 +264,13 @@ impl<'a> OpenTransaction<'a> {
         bypass_guard::block_docker_dns_for_new_link(record, network.as_ref(), self.netns)
     }
 
-    fn apply_leases(&mut self, ctx: &Context, inside: &NetnsSnapshot) -> Result<()> {
+    fn apply_leases(&mut self, ctx: &Context, netns_state: &NetnsSnapshot) -> Result<()> {
         for one in &mut self.reservations {
             let executor = &mut self.executor;
             let leased = dhcp::reserve_and_configure_leases(
                 ctx,
                 executor,
-                inside,
+                netns_state,
                 one.pending,
                 &mut one.fresh,
             )?;

@@ -309,22 +309,22 @@ impl<'p> PreparedUpdate<'p> {
 /// Whether the record's link is in the target's current namespace. A container with `NET_ADMIN` may have renamed it.
 pub(crate) fn is_link_in_target(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    if !record.is_in_netns(ctx.boot_id()?, site.inside.cookie) {
+    if !record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie) {
         return Ok(false);
     }
-    let link = site.inside.link(&record.owner.ifname);
+    let link = open_target.inside.link(&record.owner.ifname);
     if link.is_some_and(|link| inspect::is_attachment_link(record, link)) {
         return Ok(true);
     }
     Ok(
-        inspect::self_managed::is_target_self_managed(ctx, site, record)?
+        inspect::self_managed::is_target_self_managed(ctx, open_target, record)?
             && inspect::find_link_ignoring_name(
                 record,
                 &mut ctx.open_host_netlink()?,
-                &site.inside,
+                &open_target.inside,
             )?
             .is_some(),
     )

@@ -38,11 +38,12 @@ pub struct LinkUpdatePlan {
 pub fn list_needed_sysctl_keys(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<String> {
-    let mut keys = addressing::sysctl_keys_to_read_for_attachment(before, inside);
+    let mut keys = addressing::sysctl_keys_to_read_for_attachment(before, netns_state);
     keys.extend(addressing::sysctl_keys_to_read_for_attachment(
-        after, inside,
+        after,
+        netns_state,
     ));
     keys.extend(displaced_config::list_saved_sysctl_keys(before));
     keys.extend(
@@ -56,14 +57,14 @@ pub fn list_needed_sysctl_keys(
 /// Frames that CNI's `bandwidth` redirects skip port security. That plugin fails on a port that is secured from the
 /// start, so only a later change needs this check.
 fn reject_securing_tc_filtered_port(
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<()> {
     if !before.has_port_security()
         && let Some(port) = SecuredPort::from_record(after).filter(|port| port.is_chained)
-        && let Some(link) = links::find(&mut site.host, &port.name)?
-        && qdisc::has_ingress_filters(&mut site.host, link.index)
+        && let Some(link) = links::find(&mut open_target.host, &port.name)?
+        && qdisc::has_ingress_filters(&mut open_target.host, link.index)
             .or_fail_with(|| format!("cannot read the tc filters of `{}`", port.name))?
     {
         let why = format!("the tc filters of `{}` may bypass port security", port.name);
@@ -76,7 +77,7 @@ fn reject_securing_tc_filtered_port(
 
 pub fn plan_in_place_link_update(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     attach_point: &AttachPoint,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -84,7 +85,7 @@ pub fn plan_in_place_link_update(
     if let AttachPoint::Ovs(bridge) = attach_point {
         port_security::reject_userspace_ovs(after, bridge)?;
     }
-    reject_securing_tc_filtered_port(site, before, after)?;
+    reject_securing_tc_filtered_port(open_target, before, after)?;
 
     let router = match (attach_point, &after.router_port) {
         (AttachPoint::Router(router), Some(port)) => {
@@ -102,8 +103,8 @@ pub fn plan_in_place_link_update(
         ..LinkUpdatePlan::default()
     };
 
-    if !is_target_self_managed(ctx, site, before)? {
-        let inside = plan_netns_changes(ctx, before, after, &site.inside)?;
+    if !is_target_self_managed(ctx, open_target, before)? {
+        let inside = plan_netns_changes(ctx, before, after, &open_target.inside)?;
         plan.steps.extend(inside.steps);
         plan.heirs = inside.heirs;
     } else if netns_config_differs(before, after) {
@@ -111,11 +112,11 @@ pub fn plan_in_place_link_update(
             ctx.origin,
             RequestOrigin::Typed(_) | RequestOrigin::Topology(_)
         );
-        let mut planned = plan_netns_changes(ctx, before, after, &site.inside);
+        let mut planned = plan_netns_changes(ctx, before, after, &open_target.inside);
         if let Ok(inside) = &mut planned {
-            inside
-                .steps
-                .retain(|step| !step_would_bypass_vpn(step, before, &site.inside, is_requested));
+            inside.steps.retain(|step| {
+                !step_would_bypass_vpn(step, before, &open_target.inside, is_requested)
+            });
         }
         match planned {
             Ok(inside) if is_requested => {
@@ -129,7 +130,7 @@ pub fn plan_in_place_link_update(
         }
     }
 
-    let host_routes = nic_side::plan_shim_routes(&mut site.host, after, &after.addresses)?;
+    let host_routes = nic_side::plan_shim_routes(&mut open_target.host, after, &after.addresses)?;
     plan.steps.extend(host_routes);
     Ok(plan)
 }
@@ -139,7 +140,7 @@ pub fn plan_in_place_link_update(
 fn step_would_bypass_vpn(
     step: &Step,
     before: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     is_requested: bool,
 ) -> bool {
     let dev = &before.owner.ifname;
@@ -148,18 +149,18 @@ fn step_would_bypass_vpn(
         return false;
     }
 
-    let own_link = inside.link(dev).map(|link| link.index);
+    let own_link = netns_state.link(dev).map(|link| link.index);
     match step {
         Step::DelRoute(old) => old.route.is_default() && old.dev != *dev,
         Step::AddRoute(new) if new.route.is_default() => {
             let is_successor = given
                 .iter()
                 .any(|old| old.destination == new.route.destination);
-            let has_other_default = inside
+            let has_other_default = netns_state
                 .routes
                 .iter()
                 .any(|it| it.is_default() && Some(it.link) != own_link);
-            let has_removed_one = !given.iter().all(|old| inside.has_route(dev, old));
+            let has_removed_one = !given.iter().all(|old| netns_state.has_route(dev, old));
             has_removed_one || has_other_default && !is_successor && before.metric.is_none()
         }
         _ => false,
@@ -194,9 +195,9 @@ fn plan_netns_changes(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<LinkUpdatePlan> {
-    policy_routing_step::reject_route_held_by_other_link(after, inside)?;
+    policy_routing_step::reject_route_held_by_other_link(after, netns_state)?;
     let mut plan = LinkUpdatePlan::default();
 
     // What a detach would restore for the settings that go.
@@ -211,7 +212,7 @@ fn plan_netns_changes(
         .sysctls
         .retain(|it| !after.saved.sysctls.contains(it));
     let shared = displaced_config::load_shared_sysctl_keys(ctx, &released)?;
-    let restoring = teardown::restore_routes_and_sysctls_steps(&released, &shared, inside);
+    let restoring = teardown::restore_routes_and_sysctls_steps(&released, &shared, netns_state);
 
     let mut others = ctx
         .registry()?
@@ -227,11 +228,16 @@ fn plan_netns_changes(
     }
 
     plan.steps
-        .extend(plan_mtu_and_shaping(before, after, inside)?);
+        .extend(plan_mtu_and_shaping(before, after, netns_state)?);
     plan.steps.extend(plan_address_and_route_changes(
-        before, after, &others, restoring, inside,
+        before,
+        after,
+        &others,
+        restoring,
+        netns_state,
     )?);
-    plan.steps.extend(plan_disable_ipv6(before, after, inside));
+    plan.steps
+        .extend(plan_disable_ipv6(before, after, netns_state));
     Ok(plan)
 }
 
@@ -271,11 +277,11 @@ fn recompute_sibling_routes_to_restore(
 fn plan_mtu_and_shaping(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &after.owner.ifname;
     let mut steps = Vec::new();
-    let Some(link) = inside.link(dev) else {
+    let Some(link) = netns_state.link(dev) else {
         return Ok(steps);
     };
 
@@ -289,7 +295,7 @@ fn plan_mtu_and_shaping(
     }
     // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in net/ipv6/addrconf.c).
     let regains_ipv6 = link.mtu < IPV6_MIN_MTU && after.target_side_mtu() >= IPV6_MIN_MTU;
-    if regains_ipv6 && before.mtu < IPV6_MIN_MTU && inside.has_ipv6() && !after.accepts_ra() {
+    if regains_ipv6 && before.mtu < IPV6_MIN_MTU && netns_state.has_ipv6() && !after.accepts_ra() {
         let key = format!("net/ipv6/conf/{dev}/accept_ra");
         steps.push(Step::new_set_sysctl(
             NetnsSide::Target,
@@ -299,7 +305,7 @@ fn plan_mtu_and_shaping(
     }
 
     let wanted = shaping::desired_qdiscs(after)?;
-    let current = inside.root_qdisc(link.index).netpipe_shaping();
+    let current = netns_state.root_qdisc(link.index).netpipe_shaping();
     if (before.shape != after.shape || before.mtu != after.mtu)
         && !wanted.matches_within_rounding(&current)
     {
@@ -313,13 +319,13 @@ fn plan_address_and_route_changes(
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
     restoring: Vec<Step>,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &after.owner.ifname;
-    let index = inside.link(dev).map(|link| link.index);
+    let index = netns_state.link(dev).map(|link| link.index);
     let mut missing = after.addresses.clone();
     missing.retain(|ip| {
-        !inside
+        !netns_state
             .addresses
             .iter()
             .any(|it| Some(it.link) == index && it.ip == *ip)
@@ -331,13 +337,13 @@ fn plan_address_and_route_changes(
             if after.routes.iter().any(|it| it.table == Some(route.table)))
     };
     let removals =
-        policy_routing_step::plan_route_and_rule_removals(before, after, inside).into_iter();
+        policy_routing_step::plan_route_and_rule_removals(before, after, netns_state).into_iter();
     let (mut steps, old_tables): (Vec<Step>, Vec<Step>) =
         removals.map(Step::Policy).partition(is_in_the_way);
-    let stale = update::find_routes_to_delete_first(before, after, inside);
+    let stale = update::find_routes_to_delete_first(before, after, netns_state);
     steps.extend(stale.into_iter().map(Step::DelRoute));
     steps.extend(restoring);
-    let mut inside = inside.clone();
+    let mut inside = netns_state.clone();
     steps::simulate_steps_on_snapshot(&mut inside, &steps);
 
     let mut defaults = default_routes::list_not_displaced_by_other_attachment(after, others);
@@ -372,12 +378,12 @@ fn plan_address_and_route_changes(
 fn plan_disable_ipv6(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Option<Step> {
     let [had, has] = [before, after]
         .map(|it| it.addresses.iter().any(IpNetwork::is_ipv6) || it.leasing.requests_ipv6());
     let key = format!("net/ipv6/conf/{}/disable_ipv6", after.owner.ifname);
-    let default = inside.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
+    let default = netns_state.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
 
     let ends = had && !has && default != "0" && after.required_sysctl_value(&key).is_none();
     ends.then(|| Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, default.clone()), "0"))

@@ -25,12 +25,12 @@ use netpipe_sys::link::Link;
 pub fn plan_detach_commands(
     ctx: &Context,
     target: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<Vec<String>> {
     with_error_context(&format!("cannot detach `{target}`"), || {
-        let (own, veths) = detach::select_own_links_and_incoming_veths(ctx, target, which)?;
+        let (own, veths) = detach::select_own_links_and_incoming_veths(ctx, target, selector)?;
         let mut commands = if own {
-            plan_commands_for_target(ctx, target, which)?
+            plan_commands_for_target(ctx, target, selector)?
         } else {
             Vec::new()
         };
@@ -42,7 +42,7 @@ pub fn plan_detach_commands(
             )?);
         }
         if commands.is_empty() {
-            detach::reject_mistyped_names(ctx, target, which)?;
+            detach::reject_mistyped_names(ctx, target, selector)?;
         }
         Ok(commands)
     })
@@ -51,11 +51,11 @@ pub fn plan_detach_commands(
 fn plan_commands_for_target(
     ctx: &Context,
     target: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<Vec<String>> {
     let found = ctx.resolve_target(target, None);
     let name = detach::recorded_target_name(ctx, target, &found)?;
-    let (found, records) = detach::load_and_check_records_to_detach(ctx, found, &name, which)?;
+    let (found, records) = detach::load_and_check_records_to_detach(ctx, found, &name, selector)?;
     let Some(presence) = detach::target_lookup_to_presence(&found, &records) else {
         return found.map(|_| Vec::new());
     };

@@ -46,13 +46,13 @@ pub enum InterfaceSelector {
 pub fn detach_interfaces(
     ctx: &Context,
     target: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<DetachOutcome> {
     let outcome = with_error_context(&format!("cannot detach `{target}`"), || {
-        let (own, veths) = select_own_links_and_incoming_veths(ctx, target, which)?;
+        let (own, veths) = select_own_links_and_incoming_veths(ctx, target, selector)?;
         let mut outcome = DetachOutcome::default();
         if own {
-            outcome.removed = lock_target_and_detach_links(ctx, target, which)?;
+            outcome.removed = lock_target_and_detach_links(ctx, target, selector)?;
         }
         // A veth pair is detached by its near end, under the locks of both targets.
         for owner in veths {
@@ -65,7 +65,7 @@ pub fn detach_interfaces(
         }
         crate::disconnected::delete_eviction_markers(ctx, target)?;
         if outcome.removed.is_empty() {
-            reject_mistyped_names(ctx, target, which)?;
+            reject_mistyped_names(ctx, target, selector)?;
             outcome.others = list_target_ifnames(ctx, target)?;
         }
         Ok(outcome)
@@ -99,9 +99,9 @@ pub fn list_target_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>
 pub(crate) fn reject_mistyped_names(
     ctx: &Context,
     target: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<()> {
-    reject_target_as_ifname(ctx, target, which)?;
+    reject_target_as_ifname(ctx, target, selector)?;
     spelling::reject_misspelled_target(ctx, target)
 }
 
@@ -110,9 +110,9 @@ pub(crate) fn reject_mistyped_names(
 fn reject_target_as_ifname(
     ctx: &Context,
     target: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<()> {
-    let InterfaceSelector::Named(ifname) = which else {
+    let InterfaceSelector::Named(ifname) = selector else {
         return Ok(());
     };
     let other = match target {
@@ -135,7 +135,7 @@ fn reject_target_as_ifname(
 pub(crate) fn select_own_links_and_incoming_veths(
     ctx: &Context,
     target: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<(bool, Vec<AttachmentId>)> {
     let registry = ctx.registry()?;
     let name = ctx.recorded_target_name(target)?;
@@ -148,7 +148,7 @@ pub(crate) fn select_own_links_and_incoming_veths(
         .records
         .into_iter();
     let own: Vec<IfName> = own.map(|record| record.owner.ifname).collect();
-    match which {
+    match selector {
         InterfaceSelector::All => {}
         InterfaceSelector::Named(ifname) => veths.retain(|(end, _)| end == ifname),
         InterfaceSelector::Only if own.len() + veths.len() > 1 => {
@@ -158,7 +158,7 @@ pub(crate) fn select_own_links_and_incoming_veths(
         InterfaceSelector::Only => {}
     }
     let owners: Vec<AttachmentId> = veths.into_iter().map(|(_, owner)| owner).collect();
-    let is_own = match which {
+    let is_own = match selector {
         InterfaceSelector::Named(ifname) => own.contains(ifname) || owners.is_empty(),
         InterfaceSelector::Only => owners.is_empty(),
         InterfaceSelector::All => true,
@@ -176,12 +176,12 @@ fn ambiguous_interface_error<'n>(names: impl Iterator<Item = &'n IfName>) -> Err
 fn lock_target_and_peers(
     ctx: &Context,
     name: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<Vec<TargetLock>> {
     let registry = ctx.registry()?;
     let mut targets = vec![name.clone()];
     for record in registry.attachment_list_of_target(name)?.records {
-        let meant = match which {
+        let meant = match selector {
             InterfaceSelector::Named(ifname) => record.owner.ifname == *ifname,
             InterfaceSelector::Only | InterfaceSelector::All => true,
         };
@@ -193,11 +193,11 @@ fn lock_target_and_peers(
 fn lock_target_and_detach_links(
     ctx: &Context,
     target: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<Vec<AttachmentRecord>> {
     let mut found = ctx.resolve_target(target, None);
     let mut name = recorded_target_name(ctx, target, &found)?;
-    let mut lock = lock_target_and_peers(ctx, &name, which)?;
+    let mut lock = lock_target_and_peers(ctx, &name, selector)?;
     if found
         .as_ref()
         .is_ok_and(|place| !place.still_has_same_netns())
@@ -206,10 +206,10 @@ fn lock_target_and_detach_links(
         drop(lock);
         found = ctx.resolve_target(target, None);
         name = recorded_target_name(ctx, target, &found)?;
-        lock = lock_target_and_peers(ctx, &name, which)?;
+        lock = lock_target_and_peers(ctx, &name, selector)?;
     }
     let _lock = lock;
-    let (found, records) = load_and_check_records_to_detach(ctx, found, &name, which)?;
+    let (found, records) = load_and_check_records_to_detach(ctx, found, &name, selector)?;
     match target_lookup_to_presence(&found, &records) {
         Some(presence) => remove_attachments(ctx, presence, records),
         None => found.map(|_| Vec::new()),
@@ -221,9 +221,9 @@ pub fn load_and_check_records_to_detach(
     ctx: &Context,
     found: Result<ResolvedTarget>,
     name: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<(Result<ResolvedTarget>, Vec<AttachmentRecord>)> {
-    let records = load_selected_interface_records(ctx, name, which)?;
+    let records = load_selected_interface_records(ctx, name, selector)?;
     for record in &records {
         target_state::reject_other_host_netns(ctx, record)?;
         ctx.origin.reject_engine_managed_link(record)?;
@@ -297,16 +297,16 @@ pub fn recorded_target_name(
 fn load_selected_interface_records(
     ctx: &Context,
     target: &Target,
-    which: &InterfaceSelector,
+    selector: &InterfaceSelector,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    if let InterfaceSelector::Named(ifname) = which {
+    if let InterfaceSelector::Named(ifname) = selector {
         // Read only this record, so that a broken one of another interface does not matter.
         let named = registry.attachment(&ctx.attachment_id(target, ifname))?;
         return Ok(named.into_iter().collect());
     }
     let records = registry.attachments_of_target(target)?;
-    match which {
+    match selector {
         InterfaceSelector::Only if records.len() > 1 => Err(ambiguous_interface_error(
             records.iter().map(|record| &record.owner.ifname),
         )),
@@ -320,13 +320,15 @@ fn load_selected_interface_records(
 pub fn plan_teardown(
     ctx: &Context,
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let mut steps = lease::release_and_delete_address_steps(record, &record.leasing.asks);
     steps.extend(teardown::detach_link_steps(record)?);
     let shared = load_shared_sysctl_keys(ctx, record)?;
     steps.extend(teardown::restore_routes_and_sysctls_steps(
-        record, &shared, inside,
+        record,
+        &shared,
+        netns_state,
     ));
     Ok(steps)
 }

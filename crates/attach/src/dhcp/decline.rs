@@ -58,15 +58,15 @@ pub fn probe_leased_ipv4_for_conflict(
 /// The refusal for an address that is recorded for another owner.
 pub fn reason_from_registry_conflict(
     ctx: &Context,
-    taken: AddressConflict,
+    conflict: AddressConflict,
 ) -> Result<DeclineReason> {
-    let ip = taken.ip;
-    let holder = match &taken.held.owner {
+    let ip = conflict.ip;
+    let holder = match &conflict.held.owner {
         Some(owner) => ctx.registry()?.attachment(owner)?,
         None => None,
     };
     let mac = holder.map(|holder| holder.mac);
-    let why = address_in_use_error(ip, mac, taken.into());
+    let why = address_in_use_error(ip, mac, conflict.into());
     Ok(DeclineReason { ip, why })
 }
 

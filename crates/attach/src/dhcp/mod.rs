@@ -32,13 +32,13 @@ use validate::{LeaseValidator, response_to_valid_leases};
 fn responses_to_validated_leases(
     ctx: &Context,
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     given: &[DhcpOrSlaacResult],
 ) -> Result<Vec<AddressLease>> {
     let bench = LeaseValidator {
         record,
-        inside,
-        defaults: plan::accepts_offered_default_routes(record, inside),
+        inside: netns_state,
+        defaults: plan::accepts_offered_default_routes(record, netns_state),
     };
     let mut all: Vec<AddressLease> = Vec::new();
     for one in given {
@@ -70,24 +70,25 @@ impl LeaseUpdate {
         record: &AttachmentRecord,
         kinds: &[LeaseKind],
         new: Vec<AddressLease>,
-        inside: &NetnsSnapshot,
+        netns_state: &NetnsSnapshot,
     ) -> Result<Self> {
         let all = record.leasing.leases.iter().cloned();
         let (old, kept): (Vec<AddressLease>, Vec<AddressLease>) =
             all.partition(|lease| kinds.contains(&lease.kind));
-        let on_link = |lease: &AddressLease| plan::is_leased_address_on_link(record, lease, inside);
+        let on_link =
+            |lease: &AddressLease| plan::is_leased_address_on_link(record, lease, netns_state);
         // A recreated link has none of the old leases yet.
         let there: Vec<AddressLease> = old.iter().filter(|lease| on_link(lease)).cloned().collect();
         let change = plan::OldAndNewLeases {
             record,
             old: &there,
             new: &new,
-            inside,
+            inside: netns_state,
         };
-        let is_lifetime_only = inside.is_self_managed
+        let is_lifetime_only = netns_state.is_self_managed
             && !record.is_unfinished()
             && renews_same_unexpired_addresses(&old, &new)
-            && !has_new_router(record, &old, &new, inside);
+            && !has_new_router(record, &old, &new, netns_state);
         let mut steps = if is_lifetime_only {
             change.extend_lifetime_steps(unix_now_secs())
         } else {
@@ -148,11 +149,13 @@ fn has_new_router(
     record: &AttachmentRecord,
     old: &[AddressLease],
     new: &[AddressLease],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> bool {
     let [before, now] = [old, new].map(|all| all.iter().find_map(|lease| lease.default_via));
-    let link = inside.link(&record.owner.ifname).map(|link| link.index);
-    let mut defaults = inside
+    let link = netns_state
+        .link(&record.owner.ifname)
+        .map(|link| link.index);
+    let mut defaults = netns_state
         .routes
         .iter()
         .filter(|it| it.is_default() && Some(it.link) == link);
@@ -177,7 +180,7 @@ fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -
 pub fn reserve_and_configure_leases(
     ctx: &Context,
     executor: &mut Executor<'_>,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     record: &AttachmentRecord,
     fresh: &mut Vec<IpAddr>,
 ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
@@ -191,7 +194,7 @@ pub fn reserve_and_configure_leases(
             Some(refusal) => refusal,
             None => {
                 let (change, ways) =
-                    plan_lease_update(ctx, executor, inside, record, &given, &kept)?;
+                    plan_lease_update(ctx, executor, netns_state, record, &given, &kept)?;
                 let reserved = ctx.registry()?.reserve_attachment(
                     &change.after,
                     Some(record),
@@ -213,13 +216,13 @@ pub fn reserve_and_configure_leases(
 fn plan_lease_update(
     ctx: &Context,
     executor: &mut Executor<'_>,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     record: &AttachmentRecord,
     given: &[DhcpOrSlaacResult],
     kept: &[AddressLease],
 ) -> Result<(LeaseUpdate, Vec<Step>)> {
     let kinds: Vec<LeaseKind> = given.iter().map(response_to_lease_kind).collect();
-    let mut new = responses_to_validated_leases(ctx, record, inside, given)?;
+    let mut new = responses_to_validated_leases(ctx, record, netns_state, given)?;
     lease_fallback::backdate_reused_leases(ctx, record, &mut new, kept);
     for error in lease_dependent_routes::unreachable_gateway_errors(record, &new) {
         // A new attachment is all or nothing; an existing one survives a move to another subnet.
@@ -228,7 +231,7 @@ fn plan_lease_update(
         }
         ctx.warn(format!("left out: {error}"));
     }
-    let mut change = LeaseUpdate::plan(record, &kinds, new, inside)?;
+    let mut change = LeaseUpdate::plan(record, &kinds, new, netns_state)?;
     let added: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
     let ways = nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &added)?;
     let replaced = displaced_config::collect_from_steps(record, &change.steps);
@@ -251,21 +254,21 @@ fn response_to_lease_kind(given: &DhcpOrSlaacResult) -> LeaseKind {
 /// The failed step; everything is as before.
 pub fn obtain_and_apply_leases(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     questions: &[Step],
     given: Option<DhcpOrSlaacResult>,
 ) -> Result<AttachmentRecord> {
-    site.inside.is_self_managed = is_target_self_managed(ctx, site, record)?;
+    open_target.inside.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
     let registry = ctx.registry()?;
-    let target = Some((&site.place.netns, &mut site.target));
-    let mut executor = Executor::new(&mut site.host, target, &ctx.interrupt);
+    let target = Some((&open_target.place.netns, &mut open_target.target));
+    let mut executor = Executor::new(&mut open_target.host, target, &ctx.interrupt);
     let mut fresh = Vec::new();
     let done = executor.run_steps(questions).and_then(|()| {
         if let Some(given) = given {
             executor.add_acquired_lease(given);
         }
-        reserve_and_configure_leases(ctx, &mut executor, &site.inside, record, &mut fresh)
+        reserve_and_configure_leases(ctx, &mut executor, &open_target.inside, record, &mut fresh)
     });
     match done {
         Ok((after, gone)) => {
@@ -293,12 +296,12 @@ pub fn obtain_and_apply_leases(
 /// Removes leases from the link and the record. With `tell`, also releases them at the servers.
 fn remove_leases_from_link_and_record(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
     tell: bool,
 ) -> Result<AttachmentRecord> {
-    let inside = &site.inside;
+    let inside = &open_target.inside;
     let change = LeaseUpdate::plan(record, kinds, Vec::new(), inside)?;
     let mut steps = Vec::new();
     if tell {
@@ -309,9 +312,9 @@ fn remove_leases_from_link_and_record(
     }
     steps.extend(change.steps);
     // Continue despite failures: the end of a lease cannot be undone.
-    let failed = site.executor(ctx).run_steps_best_effort(&steps);
+    let failed = open_target.executor(ctx).run_steps_best_effort(&steps);
     for (step, why) in failed {
-        let command = step.to_shell_command(&site.place.nsenter_command());
+        let command = step.to_shell_command(&open_target.place.nsenter_command());
         ctx.warn(format!("not done: `{command}`: {why}"));
     }
     let registry = ctx.registry()?;
@@ -465,13 +468,13 @@ pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentR
 /// Releases the leases in an open namespace. The caller holds the target's lock.
 fn release_leases_in_target(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let mut kinds = record.leasing.asks.clone();
     // SLAAC addresses cannot be released.
     kinds.retain(|kind| *kind != LeaseKind::Slaac);
-    let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
+    let mut site = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
     remove_leases_from_link_and_record(ctx, &mut site, record, &kinds, true)
 }
 

@@ -70,13 +70,17 @@ pub fn find_target_by_netns_cookie(
 }
 
 /// The index of the record's link in its target, which may have renamed the link.
-pub fn find_link_index(place: &ResolvedTarget, record: &AttachmentRecord) -> Result<Option<u32>> {
-    if let Ok(index) =
-        link::require_index_by_name(&mut place.open_netlink()?, record.owner.ifname.as_str())
-    {
+pub fn find_link_index(
+    resolved_target: &ResolvedTarget,
+    record: &AttachmentRecord,
+) -> Result<Option<u32>> {
+    if let Ok(index) = link::require_index_by_name(
+        &mut resolved_target.open_netlink()?,
+        record.owner.ifname.as_str(),
+    ) {
         return Ok(Some(index));
     }
-    let (inside, _) = NetnsSnapshot::read(&place.netns, |_| Vec::new())?;
+    let (inside, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
     Ok(find_attachment_link(record, &inside).map(|link| link.index))
 }
 
@@ -95,17 +99,17 @@ impl LeaseRenewer {
     pub fn start(
         ctx: &Context,
         holder: RenewerMode,
-        place: ResolvedTarget,
+        resolved_target: ResolvedTarget,
         record: AttachmentRecord,
     ) -> Result<Self> {
         let cannot = || format!("cannot watch `{}`", record.owner.target);
-        let target = place.watch_for_exit().or_fail_with(cannot)?;
+        let target = resolved_target.watch_for_exit().or_fail_with(cannot)?;
         let dev = &record.owner.ifname;
-        let links = place
+        let links = resolved_target
             .netns
             .run_inside(LinkMonitor::subscribe)?
             .or_fail_with(cannot)?;
-        let link = find_link_index(&place, &record)?
+        let link = find_link_index(&resolved_target, &record)?
             .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
         let client = dhcp_client_identity(&record);
         let asks = |kind| record.leasing.asks.contains(&kind);
@@ -118,7 +122,7 @@ impl LeaseRenewer {
             (build_dhcp4_client_config(&client, dev, link), held)
         });
         let interrupt = &ctx.interrupt;
-        let keeper = place.netns.run_inside(|| {
+        let keeper = resolved_target.netns.run_inside(|| {
             let v6 = if asks(LeaseKind::Dhcp6) {
                 let end = Instant::now() + Duration::from_secs(10);
                 let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
@@ -131,7 +135,7 @@ impl LeaseRenewer {
         })??;
         Ok(Self {
             holder,
-            place,
+            place: resolved_target,
             record,
             link,
             keeper,

@@ -26,36 +26,42 @@ fn describe_lease_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     link: &Link,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     lease: &AddressLease,
 ) -> Option<String> {
     if let Some(expiry) = describe_if_expired(lease) {
         return Some(expiry);
     }
     let address = lease.address;
-    let mut held = inside.addresses_on_link(link.index);
+    let mut held = netns_state.addresses_on_link(link.index);
     if !held.any(|held| held.ip == address) {
         return Some(format!("address {address} is missing"));
     }
     let default = lease.default_via.filter(IpAddr::is_ipv4);
     let has_default = |via| {
-        is_default_route_satisfied(record, others, link, inside, DefaultRouteNextHop::Via(via))
+        is_default_route_satisfied(
+            record,
+            others,
+            link,
+            netns_state,
+            DefaultRouteNextHop::Via(via),
+        )
     };
     if default.is_some_and(|via| !has_default(via)) {
         return Some("its default route is missing".into());
     }
     let mut routes = lease.routes.iter();
-    let route = routes.find(|route| !link_has_route_with_any_metric(link, inside, route))?;
+    let route = routes.find(|route| !link_has_route_with_any_metric(link, netns_state, route))?;
     Some(format!("route `{}` is missing", route.destination))
 }
 
 /// Whether the link has the route, with any metric.
 pub fn link_has_route_with_any_metric(
     link: &Link,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     wanted: &RouteSpec,
 ) -> bool {
-    let mut own = inside.routes.iter().filter(|it| it.link == link.index);
+    let mut own = netns_state.routes.iter().filter(|it| it.link == link.index);
     own.any(|it| it.destination == wanted.destination && it.gateway == wanted.via)
 }
 
@@ -64,10 +70,10 @@ pub fn find_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     link: &Link,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
     collect_lease_drift(record, |lease| {
-        describe_lease_drift(record, others, link, inside, lease)
+        describe_lease_drift(record, others, link, netns_state, lease)
     })
 }
 
@@ -98,13 +104,13 @@ pub fn is_default_route_satisfied(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     link: &Link,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     default: DefaultRouteNextHop,
 ) -> bool {
     let Ok(wanted) = default.to_route(metrics_for_attachment(record)) else {
         return true;
     };
-    let present = inside.routes.iter().any(|route| {
+    let present = netns_state.routes.iter().any(|route| {
         route.link == link.index
             && route.is_default()
             && route.gateway == wanted.gateway

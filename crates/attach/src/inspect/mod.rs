@@ -97,16 +97,16 @@ pub fn find_attachment_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     host: &HostSideState,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
-    if !record.is_in_netns(boot_id, inside.cookie) {
+    if !record.is_in_netns(boot_id, netns_state.cookie) {
         return vec![Drift::NewNamespace];
     }
     let dev = &record.owner.ifname;
-    let link = if inside.is_self_managed {
-        find_attachment_link(record, inside)
+    let link = if netns_state.is_self_managed {
+        find_attachment_link(record, netns_state)
     } else {
-        inside
+        netns_state
             .link(dev)
             .filter(|link| is_attachment_link(record, link))
     };
@@ -126,7 +126,7 @@ pub fn find_attachment_drift(
         HostSideState::Nothing => Vec::new(),
         HostSideState::Far(drift) => drift.iter().map(far).collect(),
     };
-    if inside.is_self_managed {
+    if netns_state.is_self_managed {
         found.retain(|one| !matches!(one, Drift::Manner(..)));
         // The two ends of a veth pair exist together, whatever the container has done to its end.
         if link.is_none() && !record.kind.has_host_end() && record.kind != LinkKind::Routed {
@@ -137,9 +137,9 @@ pub fn find_attachment_drift(
     }
     match link {
         None => found.push(Drift::NoLink(dev.clone())),
-        Some(link) => found.extend(find_target_side_drift(record, others, link, inside)),
+        Some(link) => found.extend(find_target_side_drift(record, others, link, netns_state)),
     }
-    found.retain(|one| !cni_chain::may_be_plugin_change(record, inside, one));
+    found.retain(|one| !cni_chain::may_be_plugin_change(record, netns_state, one));
     found
 }
 
@@ -157,10 +157,10 @@ pub fn is_attachment_link(record: &AttachmentRecord, link: &Link) -> bool {
 /// Finds an attachment's link in a target, whatever its name is there.
 pub fn find_link_by_mac_or_alias<'i>(
     record: &AttachmentRecord,
-    inside: &'i NetnsSnapshot,
+    netns_state: &'i NetnsSnapshot,
 ) -> Option<&'i Link> {
     let mark = Some(record.owner_mark());
-    inside.links.iter().find(|link| {
+    netns_state.links.iter().find(|link| {
         if record.shares_parent_mac() {
             link.alias == mark
         } else {
@@ -172,13 +172,13 @@ pub fn find_link_by_mac_or_alias<'i>(
 /// Finds an attachment's link in a target that may have changed its name or its MAC.
 pub fn find_attachment_link<'i>(
     record: &AttachmentRecord,
-    inside: &'i NetnsSnapshot,
+    netns_state: &'i NetnsSnapshot,
 ) -> Option<&'i Link> {
     let mark = Some(record.owner_mark());
-    let by_name = inside.link(&record.owner.ifname);
+    let by_name = netns_state.link(&record.owner.ifname);
     // A bridge in the container takes the MAC of its port.
-    let by_mac = || find_link_by_mac_or_alias(record, inside).filter(|link| !link.is_bridge());
-    (inside.links.iter().find(|link| link.alias == mark))
+    let by_mac = || find_link_by_mac_or_alias(record, netns_state).filter(|link| !link.is_bridge());
+    (netns_state.links.iter().find(|link| link.alias == mark))
         .or_else(by_mac)
         .or(by_name.filter(|link| is_attachment_link(record, link)))
 }
@@ -188,12 +188,12 @@ pub fn find_attachment_link<'i>(
 pub fn find_link_ignoring_name<'i>(
     record: &AttachmentRecord,
     host: &mut NetlinkSocket,
-    inside: &'i NetnsSnapshot,
+    netns_state: &'i NetnsSnapshot,
 ) -> Result<Option<&'i Link>> {
     let mark = Some(record.owner_mark());
-    let marked = inside.links.iter().find(|link| link.alias == mark);
+    let marked = netns_state.links.iter().find(|link| link.alias == mark);
     // A bridge in the container takes the MAC of its port.
-    let by_mac = find_link_by_mac_or_alias(record, inside).filter(|link| !link.is_bridge());
+    let by_mac = find_link_by_mac_or_alias(record, netns_state).filter(|link| !link.is_bridge());
     if let Some(link) = marked.or(by_mac) {
         return Ok(Some(link));
     }
@@ -206,7 +206,7 @@ pub fn find_link_ignoring_name<'i>(
     };
     let is_other_end =
         |link: &&Link| link.peer == Some(port.index) && port.peer == Some(link.index);
-    Ok(inside.links.iter().find(is_other_end))
+    Ok(netns_state.links.iter().find(is_other_end))
 }
 
 fn find_parent_link_drift(
@@ -363,19 +363,19 @@ fn find_link_attribute_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drif
 /// plugin may have moved them to another table.
 pub fn find_missing_connected_routes(
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<Route> {
-    let link = inside.link(&record.owner.ifname);
+    let link = netns_state.link(&record.owner.ifname);
     let link = link
         .filter(|link| link.uses_main_route_table() && !cni_chain::allows_chained_plugins(record));
     let held = link
         .into_iter()
-        .flat_map(|link| inside.addresses_on_link(link.index));
+        .flat_map(|link| netns_state.addresses_on_link(link.index));
     let own = held
         .filter(|held| held.prefix_route)
         .map(|held| held.ip)
         .filter(|ip| record.addresses.contains(ip));
-    let mut lost = route::missing_connected_routes(own, &inside.routes);
+    let mut lost = route::missing_connected_routes(own, &netns_state.routes);
     lost.retain(|route| {
         record
             .routes
@@ -389,20 +389,20 @@ fn find_target_side_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     link: &Link,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
     let mut found = find_link_attribute_drift(record, link);
-    let held: Vec<_> = inside
+    let held: Vec<_> = netns_state
         .addresses_on_link(link.index)
         .map(|held| held.ip)
         .collect();
     let missing = record.addresses.iter().filter(|ip| !held.contains(ip));
     found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
-    let failed = inside.addresses_on_link(link.index);
+    let failed = netns_state.addresses_on_link(link.index);
     let failed = failed.filter(|held| held.duplicate && record.addresses.contains(&held.ip));
     found.extend(failed.map(|held| Drift::Duplicate(held.ip)));
-    found.extend(leases::find_drift(record, others, link, inside));
-    let lost = find_missing_connected_routes(record, inside).into_iter();
+    found.extend(leases::find_drift(record, others, link, netns_state));
+    let lost = find_missing_connected_routes(record, netns_state).into_iter();
     found
         .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
     let defaults = if record.is_routed_by_docker() {
@@ -411,28 +411,30 @@ fn find_target_side_drift(
         default_routes::list_not_displaced_by_other_attachment(record, others)
     };
     for default in defaults {
-        if !leases::is_default_route_satisfied(record, others, link, inside, default) {
+        if !leases::is_default_route_satisfied(record, others, link, netns_state, default) {
             let wanted = default.to_route(default_routes::metrics_for_attachment(record));
             found.extend(
                 wanted.map(|wanted| Drift::NoRoute(wanted.destination, wanted.to_string())),
             );
         }
-        let first = default_routes::find_overriding_engine_route(record, others, default, inside);
+        let first =
+            default_routes::find_overriding_engine_route(record, others, default, netns_state);
         found.extend(first.map(|first| Drift::Overtaken(first.to_string())));
     }
-    let policy = policy_routing_step::plan_route_and_rule_additions(record, inside).into_iter();
+    let policy =
+        policy_routing_step::plan_route_and_rule_additions(record, netns_state).into_iter();
     found.extend(policy.map(|step| Drift::NoPolicy(step.to_shell_command(""))));
     for wanted in record.routes.iter().filter(|route| route.table.is_none()) {
-        if !leases::link_has_route_with_any_metric(link, inside, wanted) {
+        if !leases::link_has_route_with_any_metric(link, netns_state, wanted) {
             found.push(Drift::NoRoute(
                 wanted.destination,
                 wanted.destination.to_string(),
             ));
         }
     }
-    let shape = shaping::find_qdisc_mismatch(record, link, inside);
+    let shape = shaping::find_qdisc_mismatch(record, link, netns_state);
     found.extend(shape.map(|differ| Drift::Shape(record.owner.ifname.clone(), differ)));
-    found.extend(find_sysctl_drift(record, others, inside));
+    found.extend(find_sysctl_drift(record, others, netns_state));
     found
 }
 
@@ -441,7 +443,7 @@ fn find_target_side_drift(
 fn find_sysctl_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
     let agreed = |setting: &&Sysctl| {
         others
@@ -451,7 +453,7 @@ fn find_sysctl_drift(
             .all(|needed| sysctl_values_equal(needed, &setting.value))
     };
     let changed = |setting: &Sysctl| {
-        let is = inside.sysctls.get(&setting.key)?;
+        let is = netns_state.sysctls.get(&setting.key)?;
         let differs = !sysctl_values_equal(is, &setting.value);
         differs.then(|| Drift::Sysctl(setting.clone(), is.clone()))
     };

@@ -18,11 +18,11 @@ pub fn is_self_managed(
     ctx: &Context,
     processes: Option<&NetnsInodeAndMainPid>,
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<bool> {
     if ctx.origin.forces_netns_repair()
         || record.is_unfinished()
-        || !record.is_in_netns(ctx.boot_id()?, inside.cookie)
+        || !record.is_in_netns(ctx.boot_id()?, netns_state.cookie)
     {
         return Ok(false);
     }
@@ -32,26 +32,26 @@ pub fn is_self_managed(
 /// The same for a target that is open.
 pub fn is_target_self_managed(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    let processes = site.place.container_processes();
-    is_self_managed(ctx, processes.as_ref(), record, &site.inside)
+    let processes = open_target.place.container_processes();
+    is_self_managed(ctx, processes.as_ref(), record, &open_target.inside)
 }
 
 /// Whether such a container has a default route on another link, although netpipe gave it one on the record's.
 pub fn has_container_moved_default_route(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
     let leases = &record.leasing.leases;
     let was_given_one = !default_routes_from_record(record).is_empty()
         || leases.iter().any(|it| it.default_via.is_some());
-    let own_link = find_attachment_link(record, &site.inside).map(|link| link.index);
-    let mut routes = site.inside.routes.iter();
+    let own_link = find_attachment_link(record, &open_target.inside).map(|link| link.index);
+    let mut routes = open_target.inside.routes.iter();
     let has_other = routes.any(|route| route.is_default() && Some(route.link) != own_link);
-    Ok(was_given_one && has_other && is_target_self_managed(ctx, site, record)?)
+    Ok(was_given_one && has_other && is_target_self_managed(ctx, open_target, record)?)
 }
 
 /// Compares a record with the kernel, and sets [`NetnsSnapshot::is_self_managed`] if that decides the result. The
@@ -62,20 +62,20 @@ pub fn find_drift_unless_self_managed(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     host: &HostSideState,
-    inside: &mut NetnsSnapshot,
+    netns_state: &mut NetnsSnapshot,
 ) -> Result<Vec<Drift>> {
-    inside.is_self_managed = false;
-    let found = find_attachment_drift(ctx.boot_id()?, record, others, host, inside);
-    if found.is_empty() || !is_self_managed(ctx, processes, record, inside)? {
+    netns_state.is_self_managed = false;
+    let found = find_attachment_drift(ctx.boot_id()?, record, others, host, netns_state);
+    if found.is_empty() || !is_self_managed(ctx, processes, record, netns_state)? {
         return Ok(found);
     }
 
-    inside.is_self_managed = true;
+    netns_state.is_self_managed = true;
     Ok(find_attachment_drift(
         ctx.boot_id()?,
         record,
         others,
         host,
-        inside,
+        netns_state,
     ))
 }

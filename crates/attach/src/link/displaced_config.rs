@@ -117,19 +117,23 @@ pub fn has_routes_or_sysctls_to_restore(record: &AttachmentRecord) -> bool {
 /// Restores what an attachment displaced, if the namespace is still the same.
 pub fn restore_routes_and_sysctls(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let mut failed = restore_record_routes_and_sysctls(ctx, place, record)?;
+    let mut failed = restore_record_routes_and_sysctls(ctx, resolved_target, record)?;
     if let Some(before) = record.record_before_update() {
-        failed.extend(restore_record_routes_and_sysctls(ctx, place, before)?);
+        failed.extend(restore_record_routes_and_sysctls(
+            ctx,
+            resolved_target,
+            before,
+        )?);
     }
     Ok(failed)
 }
 
 fn restore_record_routes_and_sysctls(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
     let has_rules = record.routes.iter().any(|route| route.table.is_some());
@@ -137,7 +141,7 @@ fn restore_record_routes_and_sysctls(
         return Ok(FailedSteps::new());
     }
     let (inside, mut target) =
-        NetnsSnapshot::read(&place.netns, |_| list_saved_sysctl_keys(record))?;
+        NetnsSnapshot::read(&resolved_target.netns, |_| list_saved_sysctl_keys(record))?;
     if !record.is_in_netns(ctx.boot_id()?, inside.cookie) {
         return Ok(FailedSteps::new());
     }
@@ -147,7 +151,7 @@ fn restore_record_routes_and_sysctls(
         &inside,
     );
     let mut host = ctx.open_host_netlink()?;
-    let target = Some((&place.netns, &mut target));
+    let target = Some((&resolved_target.netns, &mut target));
     Ok(Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 

@@ -402,20 +402,20 @@ pub fn restore_nic_after_stop(ctx: &Context, record: &AttachmentRecord) -> Resul
 /// moved in again. Saves its host state in `pending`.
 pub fn return_nic_to_host(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<()> {
     let mark = record.owner_mark();
-    let mut links = site.inside.links.iter();
+    let mut links = open_target.inside.links.iter();
     if !links.any(|link| link.alias.as_ref() == Some(&mark)) {
         // The kernel may still be returning it.
-        wait_for_nic_return(ctx, &mut site.host, record)?;
+        wait_for_nic_return(ctx, &mut open_target.host, record)?;
     }
     let steps = teardown::detach_link_steps(record)?;
-    first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))?;
+    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
     let name = &record.link;
-    let found = links::find(&mut site.host, name)?;
+    let found = links::find(&mut open_target.host, name)?;
     let Some(nic) = found else {
         return Err(
             Error::not_found(missing_nic_message(record)).with_hint(format!(
@@ -425,7 +425,7 @@ pub fn return_nic_to_host(
         );
     };
     // The original attach already allowed it to take the default route.
-    let home = validate_and_snapshot_nic(ctx, &mut site.host, &nic, &record.owner, true)?;
+    let home = validate_and_snapshot_nic(ctx, &mut open_target.host, &nic, &record.owner, true)?;
     if let Some(before) = &record.home {
         if before.mac == record.mac {
             pending.mac = home.mac;

@@ -67,7 +67,7 @@ pub fn plan_attachment(
     defaults: &[DefaultRouteNextHop],
     attach_point: &AttachPoint,
     rules: &[BridgeAcceptRule],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     far: Option<link_kind::veth::VethPeerTarget<'_>>,
 ) -> Result<Vec<Step>> {
     let accept_ra = read_accept_ra_if_bridge_is_new(record, attach_point);
@@ -94,11 +94,11 @@ pub fn plan_attachment(
         record,
         defaults,
         &record.addresses,
-        inside,
+        netns_state,
     )?);
     // Request leases before the announcement, or last if there is none.
     let at = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let questions = lease::dhcp_or_slaac_request_steps(record, &record.leasing.asks, inside);
+    let questions = lease::dhcp_or_slaac_request_steps(record, &record.leasing.asks, netns_state);
     steps.splice(at..at, questions);
     if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
         insert_forwarding_wait_step(port, bridge, &mut steps);
@@ -120,9 +120,10 @@ pub fn plan_addresses_and_routes(
     record: &AttachmentRecord,
     defaults: &[DefaultRouteNextHop],
     addresses: &[IpNetwork],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let (routes, defaults) = lease_dependent_routes::routes_usable_now(record, defaults, inside);
+    let (routes, defaults) =
+        lease_dependent_routes::routes_usable_now(record, defaults, netns_state);
     let wanted = addressing::DesiredIpConfig {
         dev: &record.owner.ifname,
         mac: record.mac,
@@ -138,38 +139,39 @@ pub fn plan_addresses_and_routes(
         announce: record.should_announce_addresses(),
         follows_routers: record.accepts_ra(),
     };
-    let mut steps = addressing::ip_config_steps(&wanted, inside)?;
+    let mut steps = addressing::ip_config_steps(&wanted, netns_state)?;
     let turns_on_ipv6 = |step: &Step| matches!(step, Step::SetSysctl { setting, .. } if setting.key == LO_DISABLE_IPV6_SYSCTL);
     if record.is_host_target() && steps.iter().any(turns_on_ipv6) {
         return Err(Error::conflict("IPv6 is turned off on this host")
             .with_hint("specify only an IPv4 address, or the network's IPv4 subnet as --subnet"));
     }
     let at = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let policy = policy_routing_step::plan_route_and_rule_additions(record, inside).into_iter();
+    let policy =
+        policy_routing_step::plan_route_and_rule_additions(record, netns_state).into_iter();
     steps.splice(at..at, policy.map(Step::Policy));
     Ok(steps)
 }
 
 /// Applies these steps to a target's snapshot.
-pub fn simulate_steps_on_snapshot(inside: &mut NetnsSnapshot, steps: &[Step]) {
+pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step]) {
     for step in steps {
         match step {
             Step::AddAddress {
                 side: NetnsSide::Target,
                 dev,
                 ip,
-            } => simulate_add_address(inside, dev, *ip),
-            Step::AddRoute(route) => inside.add_planned_route(&route.route, &route.dev),
+            } => simulate_add_address(netns_state, dev, *ip),
+            Step::AddRoute(route) => netns_state.add_planned_route(&route.route, &route.dev),
             Step::Policy(PolicyRoutingStep::AddRoute { dev, route }) => {
-                inside.add_planned_table_route(route, dev);
+                netns_state.add_planned_table_route(route, dev);
             }
             Step::Policy(PolicyRoutingStep::DelRoute { route: gone, .. }) => {
-                let routes = &mut inside.policy.routes;
+                let routes = &mut netns_state.policy.routes;
                 routes.retain(|it| it.table != gone.table || !it.route.is_same_as(&gone.route));
             }
             Step::DelRoute(gone) => {
-                let link = inside.link(&gone.dev).map(|link| link.index);
-                inside.routes.retain(|route| {
+                let link = netns_state.link(&gone.dev).map(|link| link.index);
+                netns_state.routes.retain(|route| {
                     Some(route.link) != link
                         || route.destination != gone.route.destination
                         || route.metric != gone.route.metric
@@ -181,18 +183,18 @@ pub fn simulate_steps_on_snapshot(inside: &mut NetnsSnapshot, steps: &[Step]) {
                 ..
             } => {
                 let Sysctl { key, value } = setting.clone();
-                inside.sysctls.insert(key, value);
+                netns_state.sysctls.insert(key, value);
             }
             _ => {}
         }
     }
 }
 
-fn simulate_add_address(inside: &mut NetnsSnapshot, dev: &IfName, ip: IpNetwork) {
-    let Some(link) = inside.link(dev).map(|link| link.index) else {
+fn simulate_add_address(netns_state: &mut NetnsSnapshot, dev: &IfName, ip: IpNetwork) {
+    let Some(link) = netns_state.link(dev).map(|link| link.index) else {
         return;
     };
-    inside.addresses.push(InterfaceAddress {
+    netns_state.addresses.push(InterfaceAddress {
         link,
         ip,
         tentative: false,
@@ -204,6 +206,6 @@ fn simulate_add_address(inside: &mut NetnsSnapshot, dev: &IfName, ip: IpNetwork)
     });
     if let Ok(subnet) = IpNetwork::new(ip.network(), ip.prefix()) {
         let route = Route::new(subnet, None, link, None);
-        inside.routes.push(route);
+        netns_state.routes.push(route);
     }
 }

@@ -85,11 +85,11 @@ pub fn with_canonical_peer_name(
 /// nothing.
 pub fn build_peer_end_record(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     near: &AttachmentId,
     request: &AttachRequest,
 ) -> Result<VethPeerRecord> {
-    let (Some(far), Some(spec)) = (&site.far, &request.peer) else {
+    let (Some(far), Some(spec)) = (&open_target.far, &request.peer) else {
         return Err(Error::failed("the other end is not known"));
     };
     let target = &far.place.target;

@@ -11,18 +11,21 @@ use netpipe_spec::{BackendHealth, Target};
 /// Sets the health of a backend that gets a link in a namespace for the first time.
 pub(crate) fn set_initial_status(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     record: &mut AttachmentRecord,
 ) {
     if record.backend.is_some() {
-        record.set_health(choose_initial_status(ctx, place));
+        record.set_health(choose_initial_status(ctx, resolved_target));
     }
 }
 
 /// Outside Docker's networks, a container that no agent follows counts as healthy, because it would otherwise never get
 /// a connection.
-fn choose_initial_status(ctx: &Context, place: &ResolvedTarget) -> BackendHealth {
-    let expected = match (ctx.origin.engine_network().map(|it| &it.name), place.check) {
+fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> BackendHealth {
+    let expected = match (
+        ctx.origin.engine_network().map(|it| &it.name),
+        resolved_target.check,
+    ) {
         // The agent itself is Docker's driver.
         (Some(EngineNetworkName::Docker(_)), _) => return BackendHealth::Starting,
         (Some(EngineNetworkName::Podman(_)), _) => BackendHealth::Starting,
@@ -30,11 +33,11 @@ fn choose_initial_status(ctx: &Context, place: &ResolvedTarget) -> BackendHealth
         (_, Some(check)) => check,
         (_, None) => return BackendHealth::Healthy,
     };
-    if agent_watches_engine(ctx, place.engine.as_deref()) {
+    if agent_watches_engine(ctx, resolved_target.engine.as_deref()) {
         return expected;
     }
-    if place.check.is_some() {
-        ctx.warn_once(unwatched_health_check_warning(&place.target));
+    if resolved_target.check.is_some() {
+        ctx.warn_once(unwatched_health_check_warning(&resolved_target.target));
     }
     BackendHealth::Healthy
 }

@@ -231,12 +231,12 @@ pub fn list_service_addresses(
 /// repair then adds.
 pub(crate) fn set_services_and_reply_routes(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
     services: &[ServiceName],
 ) -> Result<AttachmentRecord> {
     let network = read_network_with_internal_flag(ctx, record)?;
-    let inside = &site.inside;
+    let inside = &open_target.inside;
     let own = inside.link(&record.owner.ifname).map(|link| link.index);
     let has_others = inside.routes.iter().any(|route| Some(route.link) != own);
     let addresses = list_service_addresses(ctx, &network, services)?;
@@ -247,7 +247,7 @@ pub(crate) fn set_services_and_reply_routes(
         let is_new = now.backend.is_none();
         now.set_services(services);
         if is_new {
-            health::set_initial_status(ctx, site.place, now);
+            health::set_initial_status(ctx, open_target.place, now);
         }
         if is_new && has_others {
             multihomed::add_reply_routes_to_record(now, &network);

@@ -34,7 +34,7 @@ pub(super) fn apply_to_attachments(
 /// any network may be attached later.
 pub(super) fn check_enforceable(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     labelled: &AccessLists,
 ) -> Result<()> {
     let Some(starting) = ctx
@@ -44,16 +44,17 @@ pub(super) fn check_enforceable(
     else {
         return Ok(());
     };
-    let netns = AttachmentFilter::Netns(ctx.boot_id()?, place.netns.cookie()?);
+    let netns = AttachmentFilter::Netns(ctx.boot_id()?, resolved_target.netns.cookie()?);
     let links = ctx.registry()?.find_attachments(&[netns])?;
     let is_held = |link: &AttachmentRecord| {
-        link.owner.target == place.target || labels::link_matches_access_lists(link, labelled)
+        link.owner.target == resolved_target.target
+            || labels::link_matches_access_lists(link, labelled)
     };
     if starting.shares_network || !links.iter().all(is_held) {
         return Err(Error::usage(labels::SHARED_NETNS_MESSAGE));
     }
     // Docker connects its networks after the hook, and a user's network may be netpipe's.
-    if links.is_empty() && place.has_networks && !starting.gets_dockers_server {
+    if links.is_empty() && resolved_target.has_networks && !starting.gets_dockers_server {
         let why = "its access lists cannot be enforced, because none of its networks is netpipe's";
         return Err(Error::usage(why)
             .with_hint("connect it to a network created with `netpipe network add`"));
@@ -64,10 +65,10 @@ pub(super) fn check_enforceable(
 /// Warns of a network of the engine's own beside the links of the hook.
 pub(super) fn warn_about_engine_networks(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     labelled: &AccessLists,
 ) {
-    if place.has_networks && !labelled.is_empty() {
+    if resolved_target.has_networks && !labelled.is_empty() {
         ctx.warn(
             "its access lists have no effect on the engine's own networks; `--network none` leaves those out"
                 .into(),

@@ -23,30 +23,30 @@ pub(super) struct InheritedRecord {
 /// may be removed once this one runs. Its links are deleted when the new ones are created.
 pub(super) fn take_over_same_name_attachments(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     asks: bool,
     moved: &mut Vec<InheritedRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
-    move_records_after_rename(ctx, place)?;
+    move_records_after_rename(ctx, resolved_target)?;
     let registry = ctx.registry()?;
     let mut own = Vec::new();
-    for record in registry.attachments_of_target(&place.target)? {
+    for record in registry.attachments_of_target(&resolved_target.target)? {
         if record.sandbox.is_some() {
             // Its engine manages it.
             continue;
         }
-        if record.container == place.container {
+        if record.container == resolved_target.container {
             own.push(record);
             continue;
         }
-        if belongs_to_other_engine(&record, place) {
+        if belongs_to_other_engine(&record, resolved_target) {
             reject_container_name_in_two_engines(&record, asks)?;
             continue;
         }
         let now = AttachmentRecord {
-            container: place.container.clone(),
-            engine: place.engine.clone(),
-            described_in: place.described_in.clone(),
+            container: resolved_target.container.clone(),
+            engine: resolved_target.engine.clone(),
+            described_in: resolved_target.described_in.clone(),
             ..record.clone()
         };
         registry.update_attachment(&record, &now)?;
@@ -61,14 +61,14 @@ pub(super) fn take_over_same_name_attachments(
 
 /// Whether the recorded container belongs to another engine. Two engines may be recorded with the
 /// same socket, but each has its own directory, which describes a container as long as it exists.
-fn belongs_to_other_engine(record: &AttachmentRecord, place: &ResolvedTarget) -> bool {
-    match (&record.described_in, &place.described_in) {
+fn belongs_to_other_engine(record: &AttachmentRecord, resolved_target: &ResolvedTarget) -> bool {
+    match (&record.described_in, &resolved_target.described_in) {
         (Some(made), Some(own)) => {
             let id = record.container.as_deref().unwrap_or_default();
             made != own && !matches!(starting::find_container_on_disk(made, id), Ok(None))
         }
         _ => record.engine.as_ref().is_some_and(|made| {
-            let own = place.engine.as_ref();
+            let own = resolved_target.engine.as_ref();
             own.is_none_or(|own| !engine_socket::is_same_socket(own, made))
         }),
     }
@@ -91,7 +91,7 @@ fn reject_container_name_in_two_engines(record: &AttachmentRecord, asks: bool) -
 }
 
 /// Moves a renamed container's records to its new name.
-fn move_records_after_rename(ctx: &Context, place: &ResolvedTarget) -> Result<()> {
+fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
     // Renaming waits until the shared store is reachable.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
@@ -100,14 +100,14 @@ fn move_records_after_rename(ctx: &Context, place: &ResolvedTarget) -> Result<()
         .origin
         .starting_container()
         .is_some_and(|starting| starting.is_new);
-    if is_new || registry.target_has_attachments(&place.target)? {
+    if is_new || registry.target_has_attachments(&resolved_target.target)? {
         return Ok(());
     }
     let is_its = |record: &AttachmentRecord| {
         // The other end of a veth pair refers to this one by its old name.
-        record.container == place.container && record.peer.is_none()
+        record.container == resolved_target.container && record.peer.is_none()
     };
-    let id = place
+    let id = resolved_target
         .container
         .as_deref()
         .map(AttachmentFilter::ContainerId);
@@ -119,7 +119,7 @@ fn move_records_after_rename(ctx: &Context, place: &ResolvedTarget) -> Result<()
         let Some(_lock) = ctx.try_lock_target(&record.owner.target)? else {
             continue;
         };
-        let after = copy_record_with_target(&record, &place.target)?;
+        let after = copy_record_with_target(&record, &resolved_target.target)?;
         registry.rename_attachment(&record, &after)?;
         converge(ctx, ConvergeScope::Renamed(&record, &after))?;
     }

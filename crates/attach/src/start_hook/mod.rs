@@ -79,14 +79,14 @@ pub fn attach_starting_container(
 /// so that the container's records are intact at its next start.
 fn reject_new_during_outage(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     requests: &[AttachRequest],
 ) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(silent) = ctx.records.outage_error() else {
         return Ok(());
     };
-    let records = registry.attachments_of_target(&place.target)?;
+    let records = registry.attachments_of_target(&resolved_target.target)?;
     let is_recorded = |request: &AttachRequest| {
         let mut words = records.iter().map(|record| &record.at_start);
         words.any(|words| *words == request.at_start)
@@ -102,7 +102,7 @@ fn reject_new_during_outage(
 /// Removes the attachments that an earlier start requested and this one does not.
 fn remove_no_longer_requested_links(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     requests: &[AttachRequest],
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
@@ -122,14 +122,14 @@ fn remove_no_longer_requested_links(
     };
     let (former, kept): (Vec<_>, Vec<_>) = records.into_iter().partition(is_former);
     for record in former {
-        remove::remove_attachment(ctx, TargetPresence::Here(place), &record)?;
+        remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), &record)?;
     }
     Ok(kept)
 }
 
 fn attach_all_or_roll_back(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     requests: Vec<AttachRequest>,
     records: &[AttachmentRecord],
 ) -> Result<Vec<AttachOutcome>> {
@@ -147,7 +147,7 @@ fn attach_all_or_roll_back(
             Ok(outcome) => outcomes.push(outcome),
             Err(error) => {
                 ctx.interrupt.clear_received_signal();
-                let error = roll_back_new_attachments(ctx, place, &outcomes, error);
+                let error = roll_back_new_attachments(ctx, resolved_target, &outcomes, error);
                 new.remove_if_unused(ctx);
                 return Err(error);
             }
@@ -212,7 +212,7 @@ fn with_recorded_ifname(mut request: AttachRequest, records: &[AttachmentRecord]
 /// Rolls back the attachments that this start created. Those that were already recorded stay.
 fn roll_back_new_attachments(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     outcomes: &[AttachOutcome],
     mut error: Error,
 ) -> Error {
@@ -221,7 +221,7 @@ fn roll_back_new_attachments(
         .filter(|one| one.change == AttachChangeKind::Attached);
     for outcome in new {
         if let Err(why) =
-            remove::remove_attachment(ctx, TargetPresence::Here(place), &outcome.record)
+            remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), &outcome.record)
         {
             let ifname = &outcome.record.owner.ifname;
             error = error.with_hint(format!("`{ifname}` is left for `netpipe gc`: {why}"));
@@ -232,11 +232,13 @@ fn roll_back_new_attachments(
 
 /// Restores the container's other recorded attachments. A failure is a warning, and `netpipe check`
 /// shows it.
-fn restore_manual_attachments(ctx: &Context, place: &ResolvedTarget) -> Result<()> {
-    let cookie = place.netns.cookie()?;
+fn restore_manual_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
+    let cookie = resolved_target.netns.cookie()?;
     let registry = ctx.registry()?;
-    let mut records = registry.attachment_list_of_target(&place.target)?.records;
-    records.retain(|record| record.container == place.container);
+    let mut records = registry
+        .attachment_list_of_target(&resolved_target.target)?
+        .records;
+    records.retain(|record| record.container == resolved_target.container);
     // Include other targets' veth pairs that end here.
     let is_old = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
@@ -244,13 +246,13 @@ fn restore_manual_attachments(ctx: &Context, place: &ResolvedTarget) -> Result<(
     };
     records.extend(
         registry
-            .attachments_with_peer_in(&place.target)?
+            .attachments_with_peer_in(&resolved_target.target)?
             .into_iter()
             .filter(is_old),
     );
     for record in records {
-        let is_there =
-            record.owner.target == place.target && record.is_in_netns(ctx.boot_id()?, cookie);
+        let is_there = record.owner.target == resolved_target.target
+            && record.is_in_netns(ctx.boot_id()?, cookie);
         if is_there {
             continue;
         }

@@ -158,13 +158,19 @@ impl Context {
         .unwrap_or_else(|| target.clone()))
     }
 
-    pub fn recorded_name_of_resolved(&self, place: &ResolvedTarget) -> Result<Target> {
-        let unnamed = || Ok::<_, Error>(!self.registry()?.target_has_attachments(&place.target)?);
-        Ok(match &place.container {
+    pub fn recorded_name_of_resolved(&self, resolved_target: &ResolvedTarget) -> Result<Target> {
+        let unnamed = || {
+            Ok::<_, Error>(
+                !self
+                    .registry()?
+                    .target_has_attachments(&resolved_target.target)?,
+            )
+        };
+        Ok(match &resolved_target.container {
             Some(id) if unnamed()? => self.find_target_by_container_id(id)?,
             _ => None,
         }
-        .unwrap_or_else(|| place.target.clone()))
+        .unwrap_or_else(|| resolved_target.target.clone()))
     }
 
     /// The name under which the container of that id or id prefix is recorded.

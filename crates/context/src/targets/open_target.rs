@@ -35,7 +35,7 @@ impl<'a> OpenTarget<'a> {
     /// Opens a target, and reads its state with the named sysctls.
     pub fn open(
         ctx: &Context,
-        place: &'a ResolvedTarget,
+        resolved_target: &'a ResolvedTarget,
         settings: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
     ) -> Result<Self> {
         let (mut inside, target) = if ctx.origin.leaves_link_on_host() {
@@ -44,13 +44,13 @@ impl<'a> OpenTarget<'a> {
                 ctx.open_host_netlink()?,
             )
         } else {
-            NetnsSnapshot::read(&place.netns, settings)?
+            NetnsSnapshot::read(&resolved_target.netns, settings)?
         };
         if let Some(starting) = ctx.origin.starting_container() {
             inside.reserve_engine_ifnames(starting.container.networks);
         }
         Ok(Self {
-            place,
+            place: resolved_target,
             inside,
             target,
             host: ctx.open_host_netlink()?,
@@ -65,10 +65,10 @@ impl<'a> OpenTarget<'a> {
     /// Opens a target for work on a recorded attachment.
     pub fn open_for_record(
         ctx: &Context,
-        place: &'a ResolvedTarget,
+        resolved_target: &'a ResolvedTarget,
         record: &AttachmentRecord,
     ) -> Result<Self> {
-        Self::open(ctx, place, |inside| {
+        Self::open(ctx, resolved_target, |inside| {
             addressing::sysctl_keys_to_read_for_attachment(record, inside)
         })
     }
@@ -94,23 +94,26 @@ pub struct OpenVethPeerTarget {
 
 impl OpenVethPeerTarget {
     fn open(
-        place: ResolvedTarget,
+        resolved_target: ResolvedTarget,
         settings: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
     ) -> Result<Self> {
-        let (inside, netlink) = NetnsSnapshot::read(&place.netns, settings)?;
+        let (inside, netlink) = NetnsSnapshot::read(&resolved_target.netns, settings)?;
         Ok(Self {
-            enter: place.nsenter_command(),
-            place,
+            enter: resolved_target.nsenter_command(),
+            place: resolved_target,
             inside,
             netlink,
         })
     }
 
     /// Opens the far target of a requested veth pair.
-    pub fn open_for_request(place: ResolvedTarget, addresses: &[StaticAddress]) -> Result<Self> {
+    pub fn open_for_request(
+        resolved_target: ResolvedTarget,
+        addresses: &[StaticAddress],
+    ) -> Result<Self> {
         let families = IpFamilySet::from_addresses(addresses.iter().map(|address| address.ip));
         let any = IfName::eth_numbered(0);
-        Self::open(place, |inside| {
+        Self::open(resolved_target, |inside| {
             addressing::sysctl_keys_to_read(&any, families, &[], inside, false)
         })
     }

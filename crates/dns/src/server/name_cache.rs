@@ -467,7 +467,7 @@ impl NameCache {
     }
 
     /// Waits until the names are no older than `age`, if the store answers within `patience`.
-    async fn sync_with_store(&self, age: Duration, patience: Duration) {
+    async fn sync_with_store(&self, age: Duration, timeout: Duration) {
         if self.cache.is_store_unavailable() {
             return self.reload_from_copy_or_cache(age).await;
         }
@@ -482,7 +482,7 @@ impl NameCache {
                     tokio::task::spawn_blocking(move || (cache.wait_until_current(), last).0).await;
             }
         };
-        let _ = tokio::time::timeout(patience, synced).await;
+        let _ = tokio::time::timeout(timeout, synced).await;
     }
 }
 

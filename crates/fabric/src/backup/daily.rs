@@ -33,7 +33,7 @@ impl DailyBackupScheduler {
         admin: &FabricAdminClient,
         etcd: Option<&SharedStoreConfig>,
         state_dir: &Path,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         hosts: &FabricHosts,
     ) -> Result<()> {
         let keys: Vec<_> = hosts.0.values().map(|(node, _)| node.key).collect();
@@ -42,7 +42,10 @@ impl DailyBackupScheduler {
         let today =
             (rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_now_secs())).date();
         let directory = membership::backup_dir_path(state_dir);
-        let path = directory.join(format!("{today}{}{state:.8}.backup", fabric_id_infix(own)));
+        let path = directory.join(format!(
+            "{today}{}{state:.8}.backup",
+            fabric_id_infix(membership)
+        ));
         if path.exists()
             || self
                 .attempted
@@ -53,18 +56,19 @@ impl DailyBackupScheduler {
         self.attempted = Some(Instant::now());
         create_private_dir(&directory).or_file_error("create", &directory)?;
         super::read_store_into_backup(admin, state_dir, etcd)?.write(&path)?;
-        remove_files(&select_outdated(list_backups(state_dir, own), &path))
+        remove_files(&select_outdated(list_backups(state_dir, membership), &path))
     }
 }
 
 /// Deletes the backups of a host that stops being a manager, because they have the CA's key.
-pub fn remove_all(state_dir: &Path, own: &FabricMembership) -> Result<()> {
-    remove_files(&list_backups(state_dir, own))?;
+pub fn remove_all(state_dir: &Path, membership: &FabricMembership) -> Result<()> {
+    remove_files(&list_backups(state_dir, membership))?;
     let entries = std::fs::read_dir(membership::backup_dir_path(state_dir));
     let mut unfinished =
         Vec::from_iter(entries.into_iter().flatten().flatten().map(|it| it.path()));
     unfinished.retain(|it| {
-        file_name_str(it).contains(&fabric_id_infix(own)) && file_name_str(it).ends_with(".new")
+        file_name_str(it).contains(&fabric_id_infix(membership))
+            && file_name_str(it).ends_with(".new")
     });
     remove_files(&unfinished)?;
     // The directory stays if it has anything else.
@@ -72,8 +76,8 @@ pub fn remove_all(state_dir: &Path, own: &FabricMembership) -> Result<()> {
     Ok(())
 }
 
-fn fabric_id_infix(own: &FabricMembership) -> String {
-    format!("-{:.8}-", own.fabric.id.to_string())
+fn fabric_id_infix(membership: &FabricMembership) -> String {
+    format!("-{:.8}-", membership.fabric.id.to_string())
 }
 
 fn file_name_str(path: &Path) -> &str {
@@ -83,9 +87,9 @@ fn file_name_str(path: &Path) -> &str {
 }
 
 /// The daily backups of this fabric, oldest first. Those of a fabric that the host was in earlier are left alone.
-fn list_backups(state_dir: &Path, own: &FabricMembership) -> Vec<PathBuf> {
+fn list_backups(state_dir: &Path, membership: &FabricMembership) -> Vec<PathBuf> {
     let mut all = membership::list_daily_backups(state_dir);
-    let infix = fabric_id_infix(own);
+    let infix = fabric_id_infix(membership);
     all.retain(|path| file_name_str(path).contains(&infix));
     all
 }

@@ -46,10 +46,10 @@ pub struct HostListSnapshot {
 }
 
 impl HostListSnapshot {
-    pub fn read(state_dir: &Path, own: &FabricMembership) -> Self {
+    pub fn read(state_dir: &Path, membership: &FabricMembership) -> Self {
         let saved = MeshStateFileContents::read(state_dir).unwrap_or_default();
         Self {
-            fabric: own.fabric.clone(),
+            fabric: membership.fabric.clone(),
             moment: saved.moment.unwrap_or_default(),
             hosts: saved.mesh.hosts,
             removed: removed_hosts::read_removed_hosts_file(state_dir).unwrap_or_default(),

@@ -36,7 +36,7 @@ impl FabricAdminClient {
     pub(super) fn import_backup(
         &self,
         contents: &BackupWithCurrentHostsAndCa<'_>,
-        own: &FabricMembership,
+        membership: &FabricMembership,
     ) -> Result<()> {
         let BackupWithCurrentHostsAndCa {
             backup,
@@ -49,22 +49,25 @@ impl FabricAdminClient {
             self.put_missing_keys(backup)?;
         }
         let mut own_key = None;
-        if let Some((node, vtep)) = hosts.0.get(&own.name) {
+        if let Some((node, vtep)) = hosts.0.get(&membership.name) {
             let member = self.has_members.then(|| self.list_members()).transpose()?;
             let member = member.and_then(|all| all.first().map(|member| member.id));
             let mut node = node.clone();
             node.member = member;
             self.kv.txn(&Txn::unconditional(build_host_put_ops(
-                &own.name, &node, vtep,
+                &membership.name,
+                &node,
+                vtep,
             )?))?;
-            self.grant_host_access(&own.name, node.key)?;
+            self.grant_host_access(&membership.name, node.key)?;
             own_key = Some(node.key);
         }
         if let Some((application, key)) = contents.newcomer.as_ref().zip(own_key) {
             // The entry names the machine that had this name before.
-            self.kv.delete(&keys::host_machine_id_key(&own.name))?;
+            self.kv
+                .delete(&keys::host_machine_id_key(&membership.name))?;
             let applicant = JoiningHost {
-                name: &own.name,
+                name: &membership.name,
                 key,
                 token: None,
             };
@@ -75,11 +78,11 @@ impl FabricAdminClient {
                 .put(&keys::removed_host_key(*key), &encode(record)?)?;
         }
         if is_lost {
-            self.restore_hosts(contents, &own.name)?;
+            self.restore_hosts(contents, &membership.name)?;
             restore_record::finalize_restored_store(&self.kv, backup.taken, backup.revision)?;
         }
         self.kv
-            .put(&keys::fabric_settings_key(), &encode(&own.fabric)?)?;
+            .put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
         let changed = self.update_ca_record(|record| {
             (record.digest, record.maker) = (contents.ca, None);
             // Any host may have been a manager since the backup.

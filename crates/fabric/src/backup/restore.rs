@@ -207,11 +207,11 @@ impl<'a> RestoreStagingDir<'a> {
     /// The membership of a host of the fabric, with `--advertise` and `--mtu`.
     fn stage_updated_membership(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         asked: UnderlayOptions,
     ) -> Result<FabricMembership> {
-        own.write(&self.directory)?;
-        asked.save_to_membership(&self.directory, own)?;
+        membership.write(&self.directory)?;
+        asked.save_to_membership(&self.directory, membership)?;
         let own = FabricMembership::read(&self.directory)?.filter(|own| !own.behind_nat);
         own.ok_or_else(|| {
             Error::failed("this host is behind NAT, so other hosts cannot reach a store on it")
@@ -270,13 +270,17 @@ impl<'a> RestoreStagingDir<'a> {
     /// A store that works has later data than any backup.
     fn start_controller_require_store_down(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         hosts: &FabricHosts,
     ) -> Result<()> {
         let others = hosts.0.values().filter(|(_, vtep)| !vtep.behind_nat);
         let others: Vec<_> = others.map(|(_, vtep)| vtep.address).collect();
         let answers = |some| {
-            own.probe_store_members(&self.directory, FabricFileName::ManagerCertificate, some)
+            membership.probe_store_members(
+                &self.directory,
+                FabricFileName::ManagerCertificate,
+                some,
+            )
         };
         if others.chunks(64).flat_map(answers).any(|does| does)
             || self.host.membership.is_some()
@@ -290,15 +294,15 @@ impl<'a> RestoreStagingDir<'a> {
     /// Makes this host the manager among the hosts. Returns the WireGuard key of a new host.
     fn add_self_as_manager(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         answered: &BTreeSet<String>,
         contents: &mut BackupWithCurrentHostsAndCa<'_>,
     ) -> Result<Option<HexBytes32>> {
-        let name = &own.name;
+        let name = &membership.name;
         let key = self.host_key_digest();
         let node = NodeRecord {
             version: RECORD_VERSION,
-            number: own.number,
+            number: membership.number,
             key,
             manager: true,
             member: None,
@@ -312,7 +316,7 @@ impl<'a> RestoreStagingDir<'a> {
                 .filter(|(before, _)| before.key == key)
                 .ok_or_else(removed_hosts::host_removed_error)?;
             let vtep = VtepRecord {
-                address: own.address,
+                address: membership.address,
                 behind_nat: false,
                 ..vtep
             };
@@ -337,7 +341,7 @@ impl<'a> RestoreStagingDir<'a> {
             contents.removed.0.insert(before.key, removal);
         }
         let (vtep, wireguard) =
-            enrolment::probe_ports_and_kernel_and_build_vtep(&self.host.alone, own)?;
+            enrolment::probe_ports_and_kernel_and_build_vtep(&self.host.alone, membership)?;
         contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
         contents.newcomer = Some(JoinRequest {
             vtep,
@@ -349,24 +353,24 @@ impl<'a> RestoreStagingDir<'a> {
     /// Runs a member in the stage until it has the contents. The controller corrects its address later.
     fn import_into_staged_member(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         contents: &BackupWithCurrentHostsAndCa<'_>,
     ) -> Result<()> {
-        let mut staged = own.clone();
-        staged.address = own.loopback_address();
+        let mut staged = membership.clone();
+        staged.address = membership.loopback_address();
         staged.fabric = FabricRecord {
-            control_port: find_free_port_range(own.local)?,
+            control_port: find_free_port_range(membership.local)?,
             managers: Vec::new(),
             ..staged.fabric
         };
         let (admin, _member) = init::start_or_open_store(self.host, &self.directory, &staged)?;
         admin.enable_auth()?;
-        admin.import_backup(contents, own)
+        admin.import_backup(contents, membership)
     }
 
     fn import_into_external_etcd(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         contents: &BackupWithCurrentHostsAndCa<'_>,
         answers: &HostListsByRespondingHost,
     ) -> Result<()> {
@@ -377,7 +381,7 @@ impl<'a> RestoreStagingDir<'a> {
         };
         let remote = admin::store_client_config_as_manager(
             files,
-            own,
+            membership,
             self.host.alone.records.shared_store_config(),
         )?;
         let admin = FabricAdminClient::open(&remote, false)?;
@@ -393,12 +397,12 @@ impl<'a> RestoreStagingDir<'a> {
         };
         let mut hosts = stored.0.iter();
         let is_in_use = hosts.any(|(name, (node, _))| {
-            (node.manager || *name == own.name && node.key != self.host_key_digest())
+            (node.manager || *name == membership.name && node.key != self.host_key_digest())
                 && runs(name, node)
         });
         let is_known = |ca: HexBytes32| ca == contents.ca || self.ca.is_successor_of(ca);
         match fabric::read_fabric_record(&admin.kv)? {
-            Some(other) if other.id != own.fabric.id => {
+            Some(other) if other.id != membership.fabric.id => {
                 Err(Error::conflict("the etcd has another fabric").with_hint(
                     "if all its hosts are permanently lost: netpipe kv del --prefix \
                         /netpipe/v1/fabric/",
@@ -409,7 +413,7 @@ impl<'a> RestoreStagingDir<'a> {
                 Err(host_survey::ca_replaced_error())
             }
             _ => {
-                let imported = admin.import_backup(contents, own);
+                let imported = admin.import_backup(contents, membership);
                 imported.map_err(|error| error.with_hint(PARTIAL_ETCD_RESTORE_HINT))
             }
         }
@@ -422,17 +426,17 @@ impl<'a> RestoreStagingDir<'a> {
     }
 
     /// Hands the new store to the controller of a host that is in the fabric. The change of the membership decides.
-    fn switch_to_restored_store(&self, own: &FabricMembership) -> Result<EnrolmentOutcome> {
+    fn switch_to_restored_store(&self, membership: &FabricMembership) -> Result<EnrolmentOutcome> {
         let state_dir = self.host.state_dir();
-        if own.votes {
+        if membership.votes {
             FabricFileName::RestoredMember.remove(state_dir)?;
             self.move_member_data_dir(FabricFileName::RestoredMember)?;
         }
         self.ca.install(state_dir)?;
         FabricMembership::update_file(state_dir, |stored| {
             *stored = FabricMembership {
-                is_member_superseded: own.votes,
-                ..own.clone()
+                is_member_superseded: membership.votes,
+                ..membership.clone()
             };
         })?;
         let has_switched = || {
@@ -442,7 +446,7 @@ impl<'a> RestoreStagingDir<'a> {
         controller_process::start(state_dir)?;
         let deadline = Interrupt::default().retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
         while !has_switched()? && deadline.sleep_before_retry()? {}
-        join::apply_options_and_finish_enrolment(self.host, own, UnderlayOptions::default())
+        join::apply_options_and_finish_enrolment(self.host, membership, UnderlayOptions::default())
             .map_err(|error| error.with_hint(FINISH_RESTORE_HINT))
     }
 

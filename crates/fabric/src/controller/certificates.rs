@@ -15,11 +15,11 @@ use netpipe_registry::trust::{CaRecord, RemovedHosts};
 use netpipe_store::KvCache;
 
 impl Controller {
-    pub(super) fn renew_certificates_if_due(&self, own: &FabricMembership) -> Result<()> {
+    pub(super) fn renew_certificates_if_due(&self, membership: &FabricMembership) -> Result<()> {
         let state_dir = &self.state_dir;
         let files = LockedCaFiles::lock_and_recover(state_dir)?;
         if let Some(authority) = files.read()?.signer()? {
-            return files.renew_due_certificates(&authority, own);
+            return files.renew_due_certificates(&authority, membership);
         }
         drop(files);
         if !pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
@@ -27,7 +27,7 @@ impl Controller {
         }
         let renewed = protocol::call_known_managers::<CertRenewalResponse>(
             state_dir,
-            own,
+            membership,
             &ControlRequest::Renew,
         );
         let renewed = renewed.map_err(|error| error.with_prefix("cannot renew the certificate"))?;
@@ -37,9 +37,12 @@ impl Controller {
     }
 
     /// Gets the CA's key for a new manager. The key of another CA than this host's is refused.
-    pub(super) fn fetch_and_install_ca_key(&self, own: &FabricMembership) -> Result<()> {
-        let key =
-            protocol::call_known_managers(&self.state_dir, own, &ControlRequest::AuthorityKey)?;
+    pub(super) fn fetch_and_install_ca_key(&self, membership: &FabricMembership) -> Result<()> {
+        let key = protocol::call_known_managers(
+            &self.state_dir,
+            membership,
+            &ControlRequest::AuthorityKey,
+        )?;
         let files = LockedCaFiles::lock_and_recover(&self.state_dir)?;
         let mut ca = files.read()?;
         ca.key = Some(key);
@@ -50,7 +53,7 @@ impl Controller {
     /// CA, the managers are asked.
     pub(super) fn sync_removals_and_ca(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         cache: &KvCache,
     ) -> Result<()> {
         let state_dir = &self.state_dir;
@@ -64,11 +67,11 @@ impl Controller {
         let key = keys::ca_record_key();
         let record = cache.read_contents(|all| decode::<CaRecord>(&key, &all.get(&key)?).ok());
         if !cache.is_current() || record.is_some_and(|record| record.digest != trusted) {
-            self.inquirer.resume_polling(own, managers);
+            self.inquirer.resume_polling(membership, managers);
             return Ok(());
         }
         self.inquirer.pause_polling();
-        let key = keys::vtep_key(&own.name);
+        let key = keys::vtep_key(&membership.name);
         let vtep = cache.read_contents(|all| decode::<VtepRecord>(&key, &all.get(&key)?).ok());
         if vtep.is_some_and(|vtep| vtep.ca != Some(trusted)) {
             update_record_with_cas(cache, &key, |vtep: &mut VtepRecord| vtep.ca = Some(trusted))?;

@@ -23,13 +23,13 @@ pub(super) struct RejectedTlsFiles {
 /// same path may have another purpose.
 pub(super) fn copy_renewed_client_certs_if_accepted(
     state_dir: &Path,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     refused: &mut Option<RejectedTlsFiles>,
 ) -> Result<()> {
-    let Some(etcd) = &own.etcd else {
+    let Some(etcd) = &membership.etcd else {
         return Ok(());
     };
-    let mut renewed = own.shared_store_config(state_dir, FabricFileName::Certificate)?;
+    let mut renewed = membership.shared_store_config(state_dir, FabricFileName::Certificate)?;
     let tls = &mut renewed.access.tls;
     let mut changes = Vec::new();
     for (copy, source, used) in [
@@ -59,7 +59,7 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
     if changes.is_empty() || refused.as_ref().is_some_and(is_known) {
         return Ok(());
     }
-    if !can_read_fabric_record(&renewed, own) {
+    if !can_read_fabric_record(&renewed, membership) {
         *refused = Some(RejectedTlsFiles {
             changes,
             at: Instant::now(),
@@ -83,11 +83,11 @@ fn read_file_ctime(path: &Path) -> Option<(i64, i64)> {
     path.metadata().ok().map(|it| (it.ctime(), it.ctime_nsec()))
 }
 
-fn can_read_fabric_record(remote: &SharedStoreConfig, own: &FabricMembership) -> bool {
-    let kv = remote.connect(&own.name, Some(ELECTION_TIMEOUT));
+fn can_read_fabric_record(remote: &SharedStoreConfig, membership: &FabricMembership) -> bool {
+    let kv = remote.connect(&membership.name, Some(ELECTION_TIMEOUT));
     let stored = kv
         .and_then(|kv| fabric::read_fabric_record(&*kv))
         .ok()
         .flatten();
-    stored.is_some_and(|record| record.id == own.fabric.id)
+    stored.is_some_and(|record| record.id == membership.fabric.id)
 }

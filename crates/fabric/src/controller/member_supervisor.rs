@@ -74,11 +74,14 @@ impl LocalMemberHealth {
     }
 }
 
-fn probe_own_then_other_voters(state_dir: &Path, own: &FabricMembership) -> RespondingVoters {
-    let answers = |ip| own.probe_store_member(state_dir, FabricFileName::Certificate, ip);
-    if answers(own.loopback_address()) {
+fn probe_own_then_other_voters(
+    state_dir: &Path,
+    membership: &FabricMembership,
+) -> RespondingVoters {
+    let answers = |ip| membership.probe_store_member(state_dir, FabricFileName::Certificate, ip);
+    if answers(membership.loopback_address()) {
         RespondingVoters::Own
-    } else if own.other_manager_addresses().any(answers) {
+    } else if membership.other_manager_addresses().any(answers) {
         RespondingVoters::OnlyOthers
     } else {
         RespondingVoters::Nobody
@@ -87,9 +90,9 @@ fn probe_own_then_other_voters(state_dir: &Path, own: &FabricMembership) -> Resp
 
 impl Controller {
     /// Keeps the member running while it has data, because the quorum needs it until it is removed.
-    pub(super) fn supervise_member(&mut self, own: &mut FabricMembership) -> Result<()> {
-        if own.is_member_superseded {
-            self.replace_superseded_member(own)?;
+    pub(super) fn supervise_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
+        if membership.is_member_superseded {
+            self.replace_superseded_member(membership)?;
         }
         let is_asked = FabricFileName::Recover.path(&self.state_dir).exists();
         if is_asked && !self.health.is_recovering {
@@ -97,7 +100,7 @@ impl Controller {
         }
         self.health.is_recovering = is_asked;
         if !is_asked {
-            self.update_lag_state(own);
+            self.update_lag_state(membership);
         }
         if self.health.is_held {
             self.member = None;
@@ -136,21 +139,21 @@ impl Controller {
             }
         }
         if member_process::has_raft_member_data(&self.state_dir) {
-            self.start_member(own, &[])
+            self.start_member(membership, &[])
         } else {
             Ok(())
         }
     }
 
-    fn update_lag_state(&mut self, own: &FabricMembership) {
+    fn update_lag_state(&mut self, membership: &FabricMembership) {
         let health = &mut self.health;
-        if !own.votes || own.other_manager_addresses().next().is_none() {
+        if !membership.votes || membership.other_manager_addresses().next().is_none() {
             health.record_read_probe(RespondingVoters::Own, Instant::now());
         } else if health.checked.get_or_insert_with(Instant::now).elapsed()
             >= MANAGER_ROUND_INTERVAL
         {
             health.record_read_probe(
-                probe_own_then_other_voters(&self.state_dir, own),
+                probe_own_then_other_voters(&self.state_dir, membership),
                 Instant::now(),
             );
             health.checked = None;
@@ -159,16 +162,16 @@ impl Controller {
 
     /// Gives up the member of an earlier store, and takes the data that `fabric restore` has prepared on this host.
     /// Each step can be repeated after a crash.
-    fn replace_superseded_member(&mut self, own: &mut FabricMembership) -> Result<()> {
+    fn replace_superseded_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
-        if !own.votes || FabricFileName::RestoredMember.path(&state_dir).exists() {
+        if !membership.votes || FabricFileName::RestoredMember.path(&state_dir).exists() {
             self.stop_and_archive_member("the fabric has a newer store")?;
         }
-        if own.votes {
+        if membership.votes {
             member_process::install_restored_data(&state_dir)?;
         }
         (self.view, self.admin, self.health) = (None, None, LocalMemberHealth::default());
-        self.update_membership(own, |own| own.is_member_superseded = false)
+        self.update_membership(membership, |own| own.is_member_superseded = false)
     }
 
     /// Stops the member, and moves its data aside.
@@ -191,14 +194,14 @@ impl Controller {
     /// host that hears of a later epoch from others gives up its member.
     pub(super) fn begin_epoch_if_sole_member(
         &mut self,
-        own: &mut FabricMembership,
+        membership: &mut FabricMembership,
     ) -> Result<bool> {
         let state_dir = self.state_dir.clone();
         let has_key = FabricFileName::CaKey.path(&state_dir).exists();
         let Some(id) = member_process::read_member_id(&state_dir).filter(|_| has_key) else {
             return Ok(false);
         };
-        let admin = self.open_admin(own)?;
+        let admin = self.open_admin(membership)?;
         if !admin
             .list_members()?
             .iter()
@@ -208,16 +211,16 @@ impl Controller {
             return Ok(false);
         }
         let stored = admin.read_fabric_record()?.generation;
-        self.update_membership(own, |own| {
+        self.update_membership(membership, |own| {
             own.fabric.generation = own.fabric.generation.max(stored);
             own.fabric.begin_epoch(own.address, unix_now_secs());
             own.votes = true;
         })?;
         admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
-            fabric.clone_from(&own.fabric);
+            fabric.clone_from(&membership.fabric);
         })?;
         admin.update_record(
-            &keys::node_enrolment_key(&own.name),
+            &keys::node_enrolment_key(&membership.name),
             |node: &mut NodeRecord| {
                 (node.manager, node.member) = (true, Some(id));
             },
@@ -229,8 +232,8 @@ impl Controller {
         self.health.is_recovering
     }
 
-    fn start_member(&mut self, own: &FabricMembership, others: &[String]) -> Result<()> {
-        let member = MemberProcess::start(&self.state_dir, own, others, Stdio::inherit())?;
+    fn start_member(&mut self, membership: &FabricMembership, others: &[String]) -> Result<()> {
+        let member = MemberProcess::start(&self.state_dir, membership, others, Stdio::inherit())?;
         let pid = member.0.id();
         let ended = watch::open_pidfd(pid);
         let wake = self.wake.clone();
@@ -247,7 +250,7 @@ impl Controller {
     pub(super) fn join_or_remove_empty_member(
         &mut self,
         admin: &FabricAdminClient,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         id: u64,
     ) -> Result<()> {
         let (own_member, others): (Vec<_>, Vec<_>) = admin
@@ -258,7 +261,7 @@ impl Controller {
             Some(member) if !member.name.is_empty() => admin.remove_member(id),
             Some(_) => {
                 let urls = others.into_iter().flat_map(|member| member.peer_ur_ls);
-                self.start_member(own, &Vec::from_iter(urls))
+                self.start_member(membership, &Vec::from_iter(urls))
             }
             None => Ok(()),
         }

@@ -151,7 +151,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
 /// etcd's certificates change.
 fn spawn_route_file_and_clock_watchers(
     state_dir: &std::path::Path,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     interrupt: Interrupt,
     wake: SyncSender<()>,
 ) -> Result<()> {
@@ -162,7 +162,7 @@ fn spawn_route_file_and_clock_watchers(
         &netpipe_context::records::membership::fabric_dir_path(state_dir),
     )
     .or_fail_with(cannot)?;
-    for sources in own.etcd.iter().map(|etcd| &etcd.sources) {
+    for sources in membership.etcd.iter().map(|etcd| &etcd.sources) {
         let paths = [&sources.ca, &sources.certificate, &sources.key];
         for directory in paths.into_iter().flatten().filter_map(|path| path.parent()) {
             // If the directory is missing, a later round finds its files.
@@ -202,11 +202,11 @@ fn spawn_route_file_and_clock_watchers(
 
 impl Controller {
     /// Reconciles everything once. A failure in one part does not stop the others.
-    fn reconcile_once(&mut self, mut own: FabricMembership) -> (Duration, Vec<Error>) {
+    fn reconcile_once(&mut self, mut membership: FabricMembership) -> (Duration, Vec<Error>) {
         if removed_hosts::is_this_host_removed(&self.state_dir) {
             self.inquirer.pause_polling();
             (self.view, self.admin) = (None, None);
-            return match self.tear_down_after_removal(&mut own) {
+            return match self.tear_down_after_removal(&mut membership) {
                 Ok(()) => (
                     IDLE_ROUND_INTERVAL,
                     vec![removed_hosts::host_removed_error()],
@@ -215,23 +215,25 @@ impl Controller {
             };
         }
         let mut errors = Vec::new();
-        errors.extend(self.update_address_and_mtu(&mut own).err());
+        errors.extend(self.update_address_and_mtu(&mut membership).err());
         errors.extend(
             etcd_tls_files::copy_renewed_client_certs_if_accepted(
                 &self.state_dir,
-                &own,
+                &membership,
                 &mut self.refused_files,
             )
             .err(),
         );
-        errors.extend(self.renew_certificates_if_due(&own).err());
-        errors.extend(self.supervise_member(&mut own).err());
-        let pause = self.reconcile_with_store(&mut own).unwrap_or_else(|error| {
-            // The members may have changed.
-            self.admin = None;
-            errors.push(error);
-            FAILURE_RETRY_INTERVAL
-        });
+        errors.extend(self.renew_certificates_if_due(&membership).err());
+        errors.extend(self.supervise_member(&mut membership).err());
+        let pause = self
+            .reconcile_with_store(&mut membership)
+            .unwrap_or_else(|error| {
+                // The members may have changed.
+                self.admin = None;
+                errors.push(error);
+                FAILURE_RETRY_INTERVAL
+            });
         let is_member_down =
             self.member.is_none() && member_process::has_raft_member_data(&self.state_dir);
         if errors.is_empty() && !is_member_down {
@@ -243,10 +245,10 @@ impl Controller {
 
     fn update_membership(
         &self,
-        own: &mut FabricMembership,
+        membership: &mut FabricMembership,
         change: impl FnOnce(&mut FabricMembership),
     ) -> Result<()> {
-        *own = FabricMembership::update_file(&self.state_dir, change)?
+        *membership = FabricMembership::update_file(&self.state_dir, change)?
             .ok_or_else(crate::not_in_fabric_error)?;
         Ok(())
     }
@@ -254,24 +256,24 @@ impl Controller {
     /// Asks the hosts that are not known to use this store whether the fabric has a newer one.
     fn discover_newer_store(
         &mut self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         live: &BTreeSet<String>,
         wait: Duration,
     ) {
         let hosts = self.hosts.0.iter();
         let hosts = hosts.filter(|(name, (_, vtep))| !live.contains(*name) && !vtep.behind_nat);
-        let mut all: Vec<_> = own
+        let mut all: Vec<_> = membership
             .other_manager_addresses()
             .filter(|_| live.is_empty())
             .collect();
         for (name, (_, vtep)) in hosts {
-            if *name != own.name && !all.contains(&vtep.address) {
+            if *name != membership.name && !all.contains(&vtep.address) {
                 all.push(vtep.address);
             }
         }
         self.seeker.poll_hosts_and_update_managers(
             &self.state_dir,
-            own,
+            membership,
             &all,
             live.is_empty(),
             wait,
@@ -298,9 +300,9 @@ impl Controller {
 
     /// Reconciles the host with its records and, on the acting manager, the fabric too. Returns the time until the
     /// next round.
-    fn reconcile_with_store(&mut self, own: &mut FabricMembership) -> Result<Duration> {
+    fn reconcile_with_store(&mut self, membership: &mut FabricMembership) -> Result<Duration> {
         let remote = self.etcd.clone().map_or_else(
-            || own.shared_store_config(&self.state_dir, FabricFileName::Certificate),
+            || membership.shared_store_config(&self.state_dir, FabricFileName::Certificate),
             Ok,
         )?;
         let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
@@ -312,7 +314,8 @@ impl Controller {
             view
         } else {
             self.admin = None;
-            let hosts = self.start_prefix_watch(&remote, &own.name, keys::fabric_prefix())?;
+            let hosts =
+                self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
             StoreWatchCaches {
                 remote,
                 certificate,
@@ -322,52 +325,59 @@ impl Controller {
             }
         };
         let cache = self.view.insert(view).hosts.clone();
-        self.sync_removals_and_ca(own, &cache)?;
+        self.sync_removals_and_ca(membership, &cache)?;
         if removed_hosts::is_this_host_removed(&self.state_dir) {
             // The next round finds that out.
             return Ok(BUSY_ROUND_INTERVAL);
         }
         if !cache.is_current() {
             if self.has_watched_for(FAILURE_RETRY_INTERVAL) {
-                self.discover_newer_store(own, &BTreeSet::new(), Duration::ZERO);
+                self.discover_newer_store(membership, &BTreeSet::new(), Duration::ZERO);
             }
-            return self.resign_if_removed(own).map(|()| MANAGER_ROUND_INTERVAL);
+            return self
+                .resign_if_removed(membership)
+                .map(|()| MANAGER_ROUND_INTERVAL);
         }
         let key = keys::fabric_settings_key();
         let fabric = cache.read_contents(|all| decode::<FabricRecord>(&key, &all.get(&key)?).ok());
         self.hosts = cache.read_contents(|all| {
             FabricHosts::from_key_values(all.iter_prefix(&keys::fabric_prefix()))
         });
-        let Some((fabric, (node, vtep))) = fabric.zip(self.hosts.0.get(&own.name).cloned()) else {
-            self.discover_newer_store(own, &BTreeSet::new(), Duration::ZERO);
+        let Some((fabric, (node, vtep))) = fabric.zip(self.hosts.0.get(&membership.name).cloned())
+        else {
+            self.discover_newer_store(membership, &BTreeSet::new(), Duration::ZERO);
             return Err(Error::failed(
                 "the fabric does not know this host: see `netpipe fabric status`",
             ));
         };
-        let votes =
-            own.etcd.is_none() && node.member.is_some() && fabric.managers.contains(&vtep.address);
+        let votes = membership.etcd.is_none()
+            && node.member.is_some()
+            && fabric.managers.contains(&vtep.address);
         // An earlier release takes note of a later epoch, but keeps its member.
-        let is_stale = fabric.epoch() < own.fabric.epoch()
-            && own.etcd.is_none()
-            && !own.fabric.managers.contains(&own.address)
+        let is_stale = fabric.epoch() < membership.fabric.epoch()
+            && membership.etcd.is_none()
+            && !membership.fabric.managers.contains(&membership.address)
             && member_process::has_raft_member_data(&self.state_dir);
-        self.update_membership(own, |own| {
+        self.update_membership(membership, |own| {
             own.adopt_newer_fabric_record(fabric);
             own.is_member_superseded |= is_stale;
             // A voter whose address has changed still votes until the list of managers is updated.
             let votes = votes || own.votes && node.manager && node.member.is_some();
             own.votes = votes && !own.is_member_superseded;
         })?;
-        if own.is_member_superseded {
+        if membership.is_member_superseded {
             return Ok(BUSY_ROUND_INTERVAL);
         }
         let member_fails = self.health.needs_replacement();
-        let hears =
-            self.hearing
-                .refresh_reachable_hosts(&self.state_dir, own, &self.hosts, &vtep)?;
+        let hears = self.hearing.refresh_reachable_hosts(
+            &self.state_dir,
+            membership,
+            &self.hosts,
+            &vtep,
+        )?;
         self.publisher
-            .publish(&cache, own, member_fails, &hears, &vtep)?;
-        let pause = self.reconcile_manager_role(own, &node, &cache)?;
+            .publish(&cache, membership, member_fails, &hears, &vtep)?;
+        let pause = self.reconcile_manager_role(membership, &node, &cache)?;
         // The report of a failure ends by time.
         Ok(if member_fails {
             pause.min(MANAGER_ROUND_INTERVAL)
@@ -378,26 +388,31 @@ impl Controller {
 
     /// Gives up the manager role if a manager of an older release, which leaves no record of it, has removed this
     /// host. The store rejects a removed host, so another manager has to be asked.
-    fn resign_if_removed(&mut self, own: &mut FabricMembership) -> Result<()> {
+    fn resign_if_removed(&mut self, membership: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
-        let is_manager = own.etcd.is_none() && FabricFileName::CaKey.path(&state_dir).exists();
+        let is_manager =
+            membership.etcd.is_none() && FabricFileName::CaKey.path(&state_dir).exists();
         // Nobody can have removed the only manager, which may just be waiting for its own member.
-        let has_others = own.fabric.managers.iter().any(|ip| *ip != own.address);
+        let has_others = membership
+            .fabric
+            .managers
+            .iter()
+            .any(|ip| *ip != membership.address);
         if !is_manager || !has_others || !self.has_watched_for(MANAGER_ROUND_INTERVAL) {
             return Ok(());
         }
-        let Some(removal) = crate::query_removal_via_cert_renewal(&state_dir, own) else {
+        let Some(removal) = crate::query_removal_via_cert_renewal(&state_dir, membership) else {
             return Ok(());
         };
-        self.tear_down_after_removal(own).and(Err(removal))
+        self.tear_down_after_removal(membership).and(Err(removal))
     }
 
     /// Ends all that a removed host did for the fabric.
-    fn tear_down_after_removal(&mut self, own: &mut FabricMembership) -> Result<()> {
+    fn tear_down_after_removal(&mut self, membership: &mut FabricMembership) -> Result<()> {
         self.stop_and_archive_member("this host was removed")?;
-        daily::remove_all(&self.state_dir, own)?;
+        daily::remove_all(&self.state_dir, membership)?;
         self.delete_manager_credentials()?;
-        self.update_membership(own, |own| own.votes = false)
+        self.update_membership(membership, |own| own.votes = false)
     }
 
     /// Deletes the CA's key and the certificate of a manager.
@@ -406,18 +421,21 @@ impl Controller {
         FabricFileName::CaKey.remove(&self.state_dir)
     }
 
-    fn open_admin(&mut self, own: &FabricMembership) -> Result<FabricAdminClient> {
+    fn open_admin(&mut self, membership: &FabricMembership) -> Result<FabricAdminClient> {
         let open = || {
-            let remote =
-                admin::store_client_config_as_manager(&self.state_dir, own, self.etcd.as_ref())?;
-            FabricAdminClient::open(&remote, own.etcd.is_none())
+            let remote = admin::store_client_config_as_manager(
+                &self.state_dir,
+                membership,
+                self.etcd.as_ref(),
+            )?;
+            FabricAdminClient::open(&remote, membership.etcd.is_none())
         };
         self.admin.take().map_or_else(open, Ok)
     }
 
     fn reconcile_manager_role(
         &mut self,
-        own: &mut FabricMembership,
+        membership: &mut FabricMembership,
         node: &NodeRecord,
         cache: &KvCache,
     ) -> Result<Duration> {
@@ -427,27 +445,27 @@ impl Controller {
             None => FabricFileName::Member.path(&state_dir).exists() || has_key && !node.manager,
             Some(id) => member_process::read_member_id(&state_dir).is_some_and(|old| old != id),
         };
-        if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(own)? {
+        if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(membership)? {
             return Ok(BUSY_ROUND_INTERVAL);
         }
         if is_obsolete {
             // The cache may be stale, so confirm before giving anything up.
             cache.wait_until_current()?;
-            let key = keys::node_enrolment_key(&own.name);
+            let key = keys::node_enrolment_key(&membership.name);
             let stored: Option<NodeRecord> =
                 cache.read_contents(|all| decode(&key, &all.get(&key)?).ok());
             if stored.as_ref() != Some(node) {
                 return Ok(BUSY_ROUND_INTERVAL);
             }
             self.stop_and_archive_member("the store no longer has it")?;
-            self.update_membership(own, |own| own.votes = false)?;
+            self.update_membership(membership, |own| own.votes = false)?;
             if node.manager {
                 // The next member begins with new data.
                 self.health = member_supervisor::LocalMemberHealth::default();
             } else {
                 // The backups have the CA's key too, but a failing store is the time when they are needed.
                 if !self.health.has_failed_recently() {
-                    daily::remove_all(&state_dir, own)?;
+                    daily::remove_all(&state_dir, membership)?;
                 }
                 self.delete_manager_credentials()?;
             }
@@ -455,49 +473,51 @@ impl Controller {
         // Two managers of an earlier release can dismiss each other, and then nobody appoints a new one.
         if has_key && !is_obsolete && self.hosts.managers().next().is_none() {
             let appoint = |node: &mut NodeRecord| node.manager = true;
-            self.open_admin(own)?
-                .update_record(&keys::node_enrolment_key(&own.name), appoint)?;
+            self.open_admin(membership)?
+                .update_record(&keys::node_enrolment_key(&membership.name), appoint)?;
             return Ok(BUSY_ROUND_INTERVAL);
         }
         if !node.manager {
             self.view.iter_mut().for_each(|view| view.agents = None);
-            return Ok(if own.behind_nat {
+            return Ok(if membership.behind_nat {
                 nat_reachability::PING_INTERVAL
             } else {
                 IDLE_ROUND_INTERVAL
             });
         }
         if !has_key {
-            self.fetch_and_install_ca_key(own)?;
+            self.fetch_and_install_ca_key(membership)?;
         }
-        let admin = self.open_admin(own)?;
+        let admin = self.open_admin(membership)?;
         if let Some(id) = node
             .member
             .filter(|_| self.member.is_none() && !member_process::has_raft_member_data(&state_dir))
         {
-            self.join_or_remove_empty_member(&admin, own, id)?;
+            self.join_or_remove_empty_member(&admin, membership, id)?;
         }
-        let live = self.hosts_with_live_agents(&own.name)?;
+        let live = self.hosts_with_live_agents(&membership.name)?;
         if let Some(live) = &live {
-            self.discover_newer_store(own, live, Duration::ZERO);
+            self.discover_newer_store(membership, live, Duration::ZERO);
         }
-        let live =
-            live.filter(|live| acting_manager::is_acting_manager(&own.name, &self.hosts, live));
+        let live = live
+            .filter(|live| acting_manager::is_acting_manager(&membership.name, &self.hosts, live));
         let is_busy = match live {
             Some(live) => self
                 .timers
-                .run_next_step(&admin, &state_dir, &own.name, &live)?,
+                .run_next_step(&admin, &state_dir, &membership.name, &live)?,
             None => {
                 self.timers.reset_unreachable_timers();
                 false
             }
         };
         // A backup waits until the voters have settled.
-        let remote = admin::store_client_config_as_manager(&state_dir, own, self.etcd.as_ref())?;
+        let remote =
+            admin::store_client_config_as_manager(&state_dir, membership, self.etcd.as_ref())?;
         let etcd = Some(&remote);
         let daily = &mut self.daily;
         if !is_busy
-            && let Err(error) = daily.back_up_and_prune(&admin, etcd, &state_dir, own, &self.hosts)
+            && let Err(error) =
+                daily.back_up_and_prune(&admin, etcd, &state_dir, membership, &self.hosts)
         {
             tracing::warn!("cannot create the daily backup: {error}");
         }

@@ -29,18 +29,18 @@ impl NatPeerProber {
     pub fn refresh_reachable_hosts(
         &mut self,
         state_dir: &Path,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         hosts: &FabricHosts,
         stored: &VtepRecord,
     ) -> Result<BTreeSet<u16>> {
-        if !own.behind_nat {
+        if !membership.behind_nat {
             return Ok(BTreeSet::new());
         }
         if self.ended.is_some_and(|at| at.elapsed() < PING_INTERVAL) {
             return Ok(self.hears.clone());
         }
         let mut watched = netpipe_tenants::hub::wireguard_peers::build_desired_peers(
-            &own.overlay_config(),
+            &membership.overlay_config(),
             hosts,
         );
         watched.retain(|_, peer| peer.is_watched);

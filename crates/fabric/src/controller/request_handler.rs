@@ -143,7 +143,7 @@ impl ControlRequestHandler {
     /// The standing of a caller that is not removed, and trusts the CA `theirs`.
     fn reissue_certificate_if_ca_rotated(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         caller: PublicKey,
         theirs: HexBytes32,
     ) -> Result<RemovalOrCaChangeReply> {
@@ -154,7 +154,7 @@ impl ControlRequestHandler {
         let certificate = authority.issue_host_certificate(&caller)?;
         if !ca.was_manager_at_rotation(caller.digest())
             && !self
-                .open_manager_session(own, caller)?
+                .open_manager_session(membership, caller)?
                 .find_calling_host()?
                 .1
                 .manager
@@ -166,7 +166,7 @@ impl ControlRequestHandler {
 
     fn open_manager_session(
         &self,
-        own: &FabricMembership,
+        membership: &FabricMembership,
         caller: PublicKey,
     ) -> Result<ManagerSession> {
         let ca = FabricCa::recover_and_read(&self.state_dir)?;
@@ -176,8 +176,8 @@ impl ControlRequestHandler {
         let authority =
             authority.ok_or_else(|| Error::unreachable("it is not a manager of the fabric"))?;
         let remote =
-            admin::store_client_config_as_manager(&self.state_dir, own, self.etcd.as_ref())?;
-        let admin = FabricAdminClient::open(&remote, own.etcd.is_none())?;
+            admin::store_client_config_as_manager(&self.state_dir, membership, self.etcd.as_ref())?;
+        let admin = FabricAdminClient::open(&remote, membership.etcd.is_none())?;
         Ok(ManagerSession {
             authority,
             history: ca.history,

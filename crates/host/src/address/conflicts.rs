@@ -13,11 +13,11 @@ use netpipe_spec::escape_and_truncate;
 /// The entries of the wanted addresses, without those that an earlier release has left over.
 pub(super) fn find_owners_and_prune_stale(
     ctx: &Context,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
-    let ips = wanted.ips.iter();
-    let places = ips.flat_map(|ip| wanted.spaces.iter().map(move |space| (space, *ip)));
+    let ips = query.ips.iter();
+    let places = ips.flat_map(|ip| query.spaces.iter().map(move |space| (space, *ip)));
     let mut all = Vec::new();
     for taken in registry.find_address_owners(places)? {
         match taken.as_host_address() {
@@ -34,14 +34,14 @@ pub(super) fn find_owners_and_prune_stale(
 
 pub(super) fn reject_or_reclaim_used_ips(
     ctx: &Context,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let mut all = find_owners_and_prune_stale(ctx, wanted)?;
-    if let AddressRequesterKind::Link(link, _) = wanted.taker {
-        all.extend(find_unregistered_ip_users_on_link(ctx, wanted, link)?);
+    let mut all = find_owners_and_prune_stale(ctx, query)?;
+    if let AddressRequesterKind::Link(link, _) = query.taker {
+        all.extend(find_unregistered_ip_users_on_link(ctx, query, link)?);
     }
     for taken in all {
-        match wanted.taker {
+        match query.taker {
             AddressRequesterKind::Container(note) if taken.held.note.as_deref() == Some(note) => {}
             AddressRequesterKind::Reservation if taken.held.holder.is_some() => {}
             AddressRequesterKind::Attachment(_)
@@ -66,7 +66,7 @@ pub(super) fn reject_or_reclaim_used_ips(
 /// `--no-register`, and those of other hosts in a network that names no bridge.
 fn find_unregistered_ip_users_on_link(
     ctx: &Context,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
     link: &HostLinkId,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
@@ -84,15 +84,15 @@ fn find_unregistered_ip_users_on_link(
             .into_iter()
             .map(|own| own.ip());
         let held = || AddressRecord::new_owned_by(&record.owner);
-        let own = own.filter(|ip| wanted.ips.contains(ip));
+        let own = own.filter(|ip| query.ips.contains(ip));
         all.extend(own.map(|ip| {
             registry.build_address_conflict(held(), &segment.default_address_space(), ip)
         }));
     }
-    let networks = wanted.networks.iter();
-    let apart = networks.filter(|(name, _)| !wanted.spaces.contains(name));
+    let networks = query.networks.iter();
+    let apart = networks.filter(|(name, _)| !query.spaces.contains(name));
     let places = apart.flat_map(|(name, spec)| {
-        let ips = wanted.ips.iter().copied();
+        let ips = query.ips.iter().copied();
         let inside = ips.filter(move |ip| spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
         inside.map(move |ip| (name, ip))
     });
@@ -141,11 +141,11 @@ fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
 
 fn detect_conflict_or_reclaim(
     ctx: &Context,
-    taken: &AddressConflict,
+    conflict: &AddressConflict,
     link: &HostLinkId,
     stage: HostLinkIpAssignmentStage,
 ) -> Result<bool> {
-    let held = &taken.held;
+    let held = &conflict.held;
     match (&held.holder, &held.owner) {
         // A link keeps what it has on record, unless that would disturb a running container.
         (_, Some(owner)) if stage == HostLinkIpAssignmentStage::Restoring => {
@@ -163,7 +163,7 @@ fn detect_conflict_or_reclaim(
                 if let Some(record) = ctx.registry()?.attachment(owner)? {
                     ctx.registry()?.delete_attachment(&record)?;
                 }
-                ctx.registry()?.free_abandoned_address(taken)?;
+                ctx.registry()?.free_abandoned_address(conflict)?;
             }
             Ok(false)
         }
@@ -171,16 +171,16 @@ fn detect_conflict_or_reclaim(
     }
 }
 
-fn host_link_ip_held_by_other_error(taken: AddressConflict) -> Error {
+fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
     let Some(AttachmentId {
         host,
         target,
         ifname,
-    }) = &taken.held.owner
+    }) = &conflict.held.owner
     else {
-        return taken.into();
+        return conflict.into();
     };
-    let (place, gone) = if *host == taken.host {
+    let (place, gone) = if *host == conflict.host {
         (String::new(), None)
     } else {
         (
@@ -190,15 +190,15 @@ fn host_link_ip_held_by_other_error(taken: AddressConflict) -> Error {
     };
     let error = Error::conflict(format!(
         "`{ifname}` of `{target}` has the address {}{place}",
-        taken.ip
+        conflict.ip
     ))
     .with_hint("specify another address; `netpipe ip list` shows the addresses in use");
     gone.into_iter().fold(error, Error::with_hint)
 }
 
 /// Refuses a container's address, unless it was attached as a router: with `--reserved`.
-fn reject_gateway_in_use(ctx: &Context, taken: &AddressConflict) -> Result<()> {
-    let AddressConflict { ip, held, .. } = taken;
+fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()> {
+    let AddressConflict { ip, held, .. } = conflict;
     let is_bound = held.is_engine_reservation() || held.service_name().is_some();
     let is_used = match &held.owner {
         _ if is_bound => true,

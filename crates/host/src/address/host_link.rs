@@ -63,12 +63,12 @@ pub fn free_stale_claims_and_check_link_ips(
 fn find_links_to_probe_for_duplicates(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
     found: Option<Link>,
     ports: &[IfName],
 ) -> Result<Vec<Link>> {
     let held = links::list_addresses(host)?;
-    if wanted
+    if query
         .ips
         .iter()
         .all(|ip| held.iter().any(|held| held.ip.ip() == *ip))
@@ -81,7 +81,7 @@ fn find_links_to_probe_for_duplicates(
     }
     if let Some(bridge) = found.filter(|link| link.is_bridge() && link.carrier) {
         let is_far = |host: &String| *host != ctx.host;
-        let is_elsewhere = conflicts::find_owners_and_prune_stale(ctx, wanted)?
+        let is_elsewhere = conflicts::find_owners_and_prune_stale(ctx, query)?
             .iter()
             .any(|taken| {
                 taken.held.holder.iter().any(|link| is_far(&link.host))

@@ -21,15 +21,15 @@ use netpipe_sys::route::route_get;
 /// The host's link on an attachment's segment, if it has one.
 pub fn find_host_link_on_segment<'l>(
     request: &AttachRequest,
-    on: &'l AttachPoint,
+    attach_point: &'l AttachPoint,
 ) -> Option<&'l Link> {
-    match on.kind() {
+    match attach_point.kind() {
         // A moved NIC takes its addresses along, so the host leaves the segment.
         LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth | LinkKind::Routed => None,
-        LinkKind::Bridge => on
+        LinkKind::Bridge => attach_point
             .host_link()
             .filter(|link| is_host_in_vlan(request.port_vlan().as_ref(), link)),
-        _ => on.host_link(),
+        _ => attach_point.host_link(),
     }
 }
 
@@ -54,14 +54,14 @@ pub fn list_host_and_gateway_ips<'c>(
 pub(super) fn reject_host_or_gateway_ip(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let Some(near) = wanted.near else {
+    let Some(near) = query.near else {
         return Ok(());
     };
     // `auto` has read them all.
     let may_be = |ip: &&IpAddr| ctx.probes.host.get().is_none_or(|all| all.contains(ip));
-    for ip in wanted.ips.iter().filter(may_be) {
+    for ip in query.ips.iter().filter(may_be) {
         // An unroutable address is neither the host's nor its router's.
         let Ok(way) = route_get::lookup_route_to_ip(host, *ip, None) else {
             continue;
@@ -75,11 +75,11 @@ pub(super) fn reject_host_or_gateway_ip(
             false => continue,
         };
         let error = Error::conflict(format!("{ip} is an address {whose}"));
-        if !matches!(wanted.taker, AddressRequesterKind::Attachment(_)) {
+        if !matches!(query.taker, AddressRequesterKind::Attachment(_)) {
             return Err(error.with_hint("specify another address"));
         }
         let error = error.with_hint("specify another address, or `auto`");
-        let recorded = conflicts::find_owners_and_prune_stale(ctx, wanted)?.into_iter();
+        let recorded = conflicts::find_owners_and_prune_stale(ctx, query)?.into_iter();
         let mut holders = recorded.filter(|taken| taken.ip == *ip);
         return Err(match holders.find_map(|taken| taken.held.holder) {
             Some(holder) => error.with_hint(format!("it belongs to {holder}")),

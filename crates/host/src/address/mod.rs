@@ -112,29 +112,29 @@ pub fn list_segment_address_spaces(
 pub fn reclaim_check_and_queue_probes(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    if wanted.ips.is_empty() {
+    if query.ips.is_empty() {
         return Ok(());
     }
     migration::backfill_host_addresses_once(ctx)?;
     // The transaction of an attachment asks the registry, which saves a read.
-    if !matches!(wanted.taker, AddressRequesterKind::Attachment(_)) {
-        conflicts::reject_or_reclaim_used_ips(ctx, wanted)?;
+    if !matches!(query.taker, AddressRequesterKind::Attachment(_)) {
+        conflicts::reject_or_reclaim_used_ips(ctx, query)?;
     }
-    ip_and_mac_in_use::reject_host_or_gateway_ip(ctx, host, wanted)?;
-    reject_gateway_addresses(wanted)?;
-    neighbour_probe::reject_used_or_queue_probes(ctx, wanted)
+    ip_and_mac_in_use::reject_host_or_gateway_ip(ctx, host, query)?;
+    reject_gateway_addresses(query)?;
+    neighbour_probe::reject_used_or_queue_probes(ctx, query)
 }
 
 /// The same with the probes sent at once.
 pub fn reclaim_probe_and_check_free(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     loop {
-        reclaim_check_and_queue_probes(ctx, host, wanted)?;
+        reclaim_check_and_queue_probes(ctx, host, query)?;
         if ctx.probes.fail_and_schedule_if_pending().is_ok() {
             return Ok(());
         }
@@ -187,8 +187,8 @@ pub fn check_attachment_ips_for_dry_run(
     Ok(())
 }
 
-fn reject_gateway_addresses(wanted: &AddressConflictQuery<'_>) -> Result<()> {
-    let meant: &[IpAddr] = match wanted.taker {
+fn reject_gateway_addresses(query: &AddressConflictQuery<'_>) -> Result<()> {
+    let meant: &[IpAddr] = match query.taker {
         AddressRequesterKind::Attachment(reserved) => reserved,
         AddressRequesterKind::Container(_) => &[],
         AddressRequesterKind::Reservation
@@ -196,14 +196,14 @@ fn reject_gateway_addresses(wanted: &AddressConflictQuery<'_>) -> Result<()> {
         | AddressRequesterKind::Gateway
         | AddressRequesterKind::Link(..) => return Ok(()),
     };
-    let mut gateways = wanted.segment_gateways();
-    let found = gateways.find(|(_, ip)| wanted.ips.contains(ip) && !meant.contains(ip));
+    let mut gateways = query.segment_gateways();
+    let found = gateways.find(|(_, ip)| query.ips.contains(ip) && !meant.contains(ip));
     let Some((network, ip)) = found else {
         return Ok(());
     };
     let error = Error::conflict(format!("{ip} is the gateway of network `{network}`"))
         .with_hint("specify another address");
-    Err(match wanted.taker {
+    Err(match query.taker {
         AddressRequesterKind::Attachment(_) => error.with_hint(
             "if this is the network's router, pass --reserved, or `reserved: true` in a topology",
         ),

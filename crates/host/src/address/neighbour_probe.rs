@@ -147,28 +147,25 @@ fn find_default_gateway(host: &mut NetlinkSocket, link: u32) -> Option<IpAddr> {
 /// Refuses addresses that a neighbour uses, and queues probes for those not yet probed.
 pub(super) fn reject_used_or_queue_probes(
     ctx: &Context,
-    wanted: &AddressConflictQuery<'_>,
+    query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let running = wanted
-        .asked_by
-        .iter()
-        .filter(|link| link.up && link.carrier);
+    let running = query.asked_by.iter().filter(|link| link.up && link.carrier);
     for (link, mac) in running.filter_map(|link| Some((link, link.mac?))) {
-        for ip in wanted.ips {
+        for ip in query.ips {
             let Some(holder) = ctx.probes.owner_mac_or_queue_probe(*ip, link, mac) else {
                 continue;
             };
             let error = address_in_use_error(*ip, holder, link);
-            let AddressRequesterKind::Attachment(reserved) = wanted.taker else {
+            let AddressRequesterKind::Attachment(reserved) = query.taker else {
                 return Err(error.with_hint("specify another address"));
             };
             // For a recorded holder, the reservation fails later with a better message than a MAC.
-            let bars = |taken: &AddressConflict| {
-                let held = &taken.held;
-                taken.ip == *ip
+            let bars = |conflict: &AddressConflict| {
+                let held = &conflict.held;
+                conflict.ip == *ip
                     && (held.owner.is_some() || held.holder.is_some() || !reserved.contains(ip))
             };
-            if !conflicts::find_owners_and_prune_stale(ctx, wanted)?
+            if !conflicts::find_owners_and_prune_stale(ctx, query)?
                 .iter()
                 .any(bars)
             {
@@ -187,15 +184,20 @@ pub fn reject_ips_taken_before_restore(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
-    on: &AttachPoint,
+    attach_point: &AttachPoint,
     ips: impl Iterator<Item = IpAddr>,
 ) -> Result<()> {
     let mut ips = ips.peekable();
     if record.leasing.unprobed || ips.peek().is_none() {
         return Ok(());
     }
-    let Some((link, mac)) =
-        find_probe_link(ctx, host, record.nic_mode(), record.vlan.as_ref(), on)?
+    let Some((link, mac)) = find_probe_link(
+        ctx,
+        host,
+        record.nic_mode(),
+        record.vlan.as_ref(),
+        attach_point,
+    )?
     else {
         return Ok(());
     };
@@ -227,9 +229,9 @@ pub fn find_probe_link<'l>(
     host: &mut NetlinkSocket,
     mode: Option<NicSubinterfaceMode>,
     vlan: Option<&PortVlanMode>,
-    on: &'l AttachPoint,
+    attach_point: &'l AttachPoint,
 ) -> Result<Option<(&'l Link, Mac)>> {
-    let link = match on {
+    let link = match attach_point {
         AttachPoint::OnNic(nic) if mode.is_some_and(NicSubinterfaceMode::is_routed) => {
             tracing::debug!(
                 link = nic.link.name,

@@ -27,13 +27,13 @@ pub(super) fn ip_added_by_step(step: &Step) -> Option<IpAddr> {
 /// The wanted addresses that the bridge lacks in its record, or gets by these steps.
 pub(super) fn find_new_addresses(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
     steps: &[Step],
 ) -> Result<Vec<IpAddr>> {
-    if wanted.addresses.is_empty() {
+    if desired.addresses.is_empty() {
         return Ok(Vec::new());
     }
-    let made = bridge_record::find(ctx, &wanted.name)?.and_then(|record| record.made);
+    let made = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.made);
     let recorded = made.map(|made| made.addresses).unwrap_or_default();
     let is_new = |ip: &&IpNetwork| {
         !recorded.contains(ip)
@@ -41,7 +41,7 @@ pub(super) fn find_new_addresses(
                 .iter()
                 .any(|step| ip_added_by_step(step) == Some(ip.ip()))
     };
-    Ok(wanted
+    Ok(desired
         .addresses
         .iter()
         .filter(is_new)

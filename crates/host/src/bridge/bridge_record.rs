@@ -15,13 +15,13 @@ use netpipe_spec::IfName;
 /// recorded ones.
 pub fn record_then_create<T>(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
     is_new: bool,
     make: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let before = find(ctx, &wanted.name)?;
-    let mut record = clone_or_build_bridge_record(ctx, &wanted.name, is_new, before.as_ref());
-    let asked = desired_to_recorded_config(ctx, wanted)?;
+    let before = find(ctx, &desired.name)?;
+    let mut record = clone_or_build_bridge_record(ctx, &desired.name, is_new, before.as_ref());
+    let asked = desired_to_recorded_config(ctx, desired)?;
     record.made = Some(match record.made.filter(|_| !is_new) {
         Some(earlier) => earlier.merged_with(asked),
         None => asked,
@@ -60,20 +60,20 @@ pub(super) fn clone_or_build_bridge_record(
 
 pub(super) fn desired_to_recorded_config(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<RecordedBridgeConfig> {
     Ok(RecordedBridgeConfig {
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
-        ovs: wanted.ovs,
-        datapath: wanted.datapath,
-        addresses: wanted.addresses.clone(),
-        mtu: wanted.mtu,
-        mac: wanted.mac,
-        stp: wanted.stp,
-        vlans: wanted.vlans,
-        ports: wanted.ports.clone(),
-        compose: wanted.compose,
+        ovs: desired.ovs,
+        datapath: desired.datapath,
+        addresses: desired.addresses.clone(),
+        mtu: desired.mtu,
+        mac: desired.mac,
+        stp: desired.stp,
+        vlans: desired.vlans,
+        ports: desired.ports.clone(),
+        compose: desired.compose,
         replaces: None,
     })
 }

@@ -33,23 +33,23 @@ pub struct PlannedBridgeChange {
 /// and the NICs of `bridge port add`. The caller holds no lock.
 pub fn create_or_reconfigure_bridge(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<BridgeAddOutcome> {
-    create_or_reconfigure_bridge_then(ctx, wanted, || Ok(()))
+    create_or_reconfigure_bridge_then(ctx, desired, || Ok(()))
 }
 
 /// The same with further work, whose failure undoes the change of an existing bridge.
 pub fn create_or_reconfigure_bridge_then(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
     further_work: impl FnOnce() -> Result<()>,
 ) -> Result<BridgeAddOutcome> {
-    let name = &wanted.name;
+    let name = &desired.name;
     let change_lock = ctx.lock_link_changes()?;
     let lock = ctx.lock_bridge(name)?;
-    let Some(change) = reclaim_ips_and_plan_change(ctx, wanted)? else {
+    let Some(change) = reclaim_ips_and_plan_change(ctx, desired)? else {
         drop((lock, change_lock));
-        let added = create_or_complete_bridge(ctx, wanted)?;
+        let added = create_or_complete_bridge(ctx, desired)?;
         return further_work().map(|()| added);
     };
 
@@ -62,7 +62,7 @@ pub fn create_or_reconfigure_bridge_then(
     let mut record =
         bridge_record::clone_or_build_bridge_record(ctx, name, is_new, change.before.as_ref());
     record.made = Some(change.after.clone());
-    let new_addresses = addresses::find_new_addresses(ctx, wanted, &change.steps)?;
+    let new_addresses = addresses::find_new_addresses(ctx, desired, &change.steps)?;
     ctx.registry()?
         .upsert_record(change.before.as_ref(), &record)?;
 
@@ -71,7 +71,7 @@ pub fn create_or_reconfigure_bridge_then(
         .and_then(|()| {
             addresses::reclaim_and_check_addresses(
                 ctx,
-                wanted,
+                desired,
                 &new_addresses,
                 HostLinkIpAssignmentStage::Recorded,
             )
@@ -114,7 +114,7 @@ pub fn create_or_reconfigure_bridge_then(
 
     executor.commit();
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
-    super::warn_of_network_managers(ctx, wanted, false);
+    super::warn_of_network_managers(ctx, desired, false);
     crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
         survey.check_bridge(name.as_str(), &[])
     });
@@ -126,34 +126,34 @@ pub fn create_or_reconfigure_bridge_then(
 
 fn create_or_complete_bridge(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<BridgeAddOutcome> {
     // A tunnel or a NIC may have given a permanent bridge another MTU or MAC than its record has.
     let rest = DesiredBridgeConfig {
         mtu: None,
         mac: None,
-        ..wanted.clone()
+        ..desired.clone()
     };
     if super::is_existing_permanent_bridge(ctx, &rest).unwrap_or(false) {
         return super::add(ctx, &rest);
     }
-    super::add(ctx, wanted)
+    super::add(ctx, desired)
 }
 
 /// Plans [`create_or_reconfigure_bridge`]; none if the bridge is missing, or has only these options.
 pub fn reclaim_ips_and_plan_change(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<Option<PlannedBridgeChange>> {
-    let name = &wanted.name;
+    let name = &desired.name;
     with_error_context(&format!("cannot change bridge `{name}`"), || {
         let before = bridge_record::find(ctx, name)?;
-        let Some(present) = read_recorded_settings_and_stp(ctx, wanted, before.as_ref())? else {
+        let Some(present) = read_recorded_settings_and_stp(ctx, desired, before.as_ref())? else {
             return Ok(None);
         };
         require_same_host_netns(ctx, &present.boot_id, present.host_cookie)?;
 
-        let asked = bridge_record::desired_to_recorded_config(ctx, wanted)?;
+        let asked = bridge_record::desired_to_recorded_config(ctx, desired)?;
         let replaced = find_settings_lost_by_change(ctx, name, &present, &asked)?;
         let reasons = describe_differences_from_request(&present, &asked, &replaced);
         if reasons.is_empty() {
@@ -170,8 +170,8 @@ pub fn reclaim_ips_and_plan_change(
         validate_new_settings(ctx, name, &present, &after)?;
         addresses::reclaim_and_check_addresses(
             ctx,
-            wanted,
-            &addresses::find_new_addresses(ctx, wanted, &steps)?,
+            desired,
+            &addresses::find_new_addresses(ctx, desired, &steps)?,
             HostLinkIpAssignmentStage::Planned,
         )?;
 
@@ -192,14 +192,14 @@ pub fn reclaim_ips_and_plan_change(
 }
 
 /// Warns about the options that the bridge has kept although a plain `bridge add` did not name them.
-pub fn warn_of_kept_options(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<()> {
-    let Some(made) = bridge_record::find(ctx, &wanted.name)?.and_then(|record| record.made) else {
+pub fn warn_of_kept_options(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<()> {
+    let Some(made) = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.made) else {
         return Ok(());
     };
     super::warn_that_omitted_settings_stay(
         ctx,
-        &format!("bridge `{}`", wanted.name),
-        &describe_options_not_in_request(&made, wanted),
+        &format!("bridge `{}`", desired.name),
+        &describe_options_not_in_request(&made, desired),
     );
     Ok(())
 }
@@ -207,29 +207,29 @@ pub fn warn_of_kept_options(ctx: &Context, wanted: &DesiredBridgeConfig) -> Resu
 /// The recorded options that a request does not name.
 pub fn describe_options_not_in_request(
     made: &RecordedBridgeConfig,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Vec<String> {
     let addresses = made
         .addresses
         .iter()
-        .filter(|ip| !wanted.addresses.contains(ip));
+        .filter(|ip| !desired.addresses.contains(ip));
     let mut kept = Vec::from_iter(addresses.map(|ip| format!("the address {ip}")));
-    let ports = made.ports.iter().filter(|nic| !wanted.ports.contains(nic));
+    let ports = made.ports.iter().filter(|nic| !desired.ports.contains(nic));
     kept.extend(ports.map(|nic| format!("the port `{nic}`")));
     kept.extend(
         made.mtu
-            .filter(|_| wanted.mtu.is_none())
+            .filter(|_| desired.mtu.is_none())
             .map(|mtu| format!("the MTU {mtu}")),
     );
     kept.extend(
         made.mac
-            .filter(|_| wanted.mac.is_none())
+            .filter(|_| desired.mac.is_none())
             .map(|mac| format!("the MAC {mac}")),
     );
-    kept.extend((made.stp && !wanted.stp).then(|| "STP".into()));
+    kept.extend((made.stp && !desired.stp).then(|| "STP".into()));
     kept.extend(
         made.vlans
-            .filter(|_| wanted.vlans.is_none())
+            .filter(|_| desired.vlans.is_none())
             .map(|_| "VLAN filtering".into()),
     );
     kept
@@ -238,15 +238,15 @@ pub fn describe_options_not_in_request(
 /// The recorded settings of an existing bridge, with STP as it runs.
 fn read_recorded_settings_and_stp(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
 ) -> Result<Option<RecordedBridgeConfig>> {
-    let name = &wanted.name;
+    let name = &desired.name;
     let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)? else {
         return Ok(None);
     };
     // `bridge::add` refuses a foreign bridge, and finishes one whose creation was killed.
-    let runs_stp = if wanted.ovs {
+    let runs_stp = if desired.ovs {
         let found = ovs_bridge::find(ctx, name)?.map(|found| found.bridge);
         found
             .filter(super::ovs_port_owner::is_netpipe_bridge)
@@ -261,14 +261,14 @@ fn read_recorded_settings_and_stp(
     let mut present = match record.and_then(|record| record.made.clone()) {
         Some(made) => made,
         None => RecordedBridgeConfig {
-            compose: wanted.compose,
+            compose: desired.compose,
             ..bridge_record::desired_to_recorded_config(
                 ctx,
                 &DesiredBridgeConfig::with_defaults(name),
             )?
         },
     };
-    present.stp |= runs_stp && !wanted.stp;
+    present.stp |= runs_stp && !desired.stp;
     Ok(Some(present))
 }
 

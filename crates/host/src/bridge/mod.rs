@@ -103,31 +103,31 @@ pub struct BridgeAddOutcome {
 
 /// Creates a bridge. An existing bridge of netpipe's is accepted if it matches the request, and gets
 /// what it lacks; an automatic one becomes permanent.
-pub fn add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
-    with_error_context(&format!("cannot add bridge `{}`", wanted.name), || {
-        let _lock = ctx.lock_bridge(&wanted.name)?;
-        let (mark, steps) = plan_add(ctx, wanted)?;
-        let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
+pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
+    with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
+        let _lock = ctx.lock_bridge(&desired.name)?;
+        let (mark, steps) = plan_add(ctx, desired)?;
+        let new = addresses::find_new_addresses(ctx, desired, &steps)?;
         addresses::reclaim_and_check_addresses(
             ctx,
-            wanted,
+            desired,
             &new,
             HostLinkIpAssignmentStage::Planned,
         )?;
         // An automatic bridge that becomes permanent counts as new, and so joins this topology.
-        bridge_record::record_then_create(ctx, wanted, !has_permanent_bridge_mark(&mark), || {
+        bridge_record::record_then_create(ctx, desired, !has_permanent_bridge_mark(&mark), || {
             addresses::reclaim_and_check_addresses(
                 ctx,
-                wanted,
+                desired,
                 &new,
                 HostLinkIpAssignmentStage::Recorded,
             )?;
-            run_steps_and_restore_port_vlans(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
+            run_steps_and_restore_port_vlans(ctx, &desired.name, &steps, !desired.ports.is_empty())
         })?;
-        crate::direct_route::enable_forwarding_on_new_link(ctx, &wanted.name);
-        warn_of_network_managers(ctx, wanted, mark.is_none());
+        crate::direct_route::enable_forwarding_on_new_link(ctx, &desired.name);
+        warn_of_network_managers(ctx, desired, mark.is_none());
         crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            survey.check_bridge(wanted.name.as_str(), &[])
+            survey.check_bridge(desired.name.as_str(), &[])
         });
         Ok(BridgeAddOutcome {
             made: mark.is_none(),
@@ -152,18 +152,18 @@ pub(crate) fn run_steps_and_restore_port_vlans(
     keep_or_roll_back_steps(executor, done, || Ok(()))
 }
 
-fn warn_of_network_managers(ctx: &Context, wanted: &DesiredBridgeConfig, is_new: bool) {
+fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, is_new: bool) {
     // An older bridge may have the host's addresses from that very file.
     let own = [
-        (wanted.name.as_str(), "bridge"),
+        (desired.name.as_str(), "bridge"),
         network_manager::VETH_LINK_PATTERN,
     ];
     let own = is_new
         .then(|| network_manager::advice_for_catch_all_network_file(&own))
         .flatten();
-    let ports = wanted.ports.iter();
+    let ports = desired.ports.iter();
     let ports =
-        ports.filter_map(|nic| port::build_unmanage_advice_by_nic_name(ctx, &wanted.name, nic));
+        ports.filter_map(|nic| port::build_unmanage_advice_by_nic_name(ctx, &desired.name, nic));
     for advice in own.into_iter().chain(ports) {
         ctx.warn(advice.to_string());
     }
@@ -174,18 +174,18 @@ fn has_permanent_bridge_mark(mark: &Option<Option<String>>) -> bool {
 }
 
 /// Whether [`add`] would merge this request with the bridge's record, and not replace that.
-pub fn is_existing_permanent_bridge(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<bool> {
-    Ok(has_permanent_bridge_mark(&plan_add(ctx, wanted)?.0))
+pub fn is_existing_permanent_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<bool> {
+    Ok(has_permanent_bridge_mark(&plan_add(ctx, desired)?.0))
 }
 
 /// The steps [`add`] would run, as commands. Nothing is changed.
-pub fn dry_run_add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<Vec<String>> {
-    let steps = plan_add(ctx, wanted)?.1;
-    with_error_context(&format!("cannot add bridge `{}`", wanted.name), || {
-        let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
+pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<String>> {
+    let steps = plan_add(ctx, desired)?.1;
+    with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
+        let new = addresses::find_new_addresses(ctx, desired, &steps)?;
         addresses::reclaim_and_check_addresses(
             ctx,
-            wanted,
+            desired,
             &new,
             HostLinkIpAssignmentStage::Planned,
         )
@@ -196,40 +196,40 @@ pub fn dry_run_add(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<Vec<St
 /// The existing bridge's mark, if any, and the steps.
 fn plan_add(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<(Option<Option<String>>, Vec<Step>)> {
-    if wanted.ovs {
-        let found = ovs_bridge::find(ctx, &wanted.name)?;
-        let steps = ovs_bridge::plan_add(ctx, found.as_ref(), wanted)?;
+    if desired.ovs {
+        let found = ovs_bridge::find(ctx, &desired.name)?;
+        let steps = ovs_bridge::plan_add(ctx, found.as_ref(), desired)?;
         let mark = found.map(|found| found.bridge.owner_mark().map(str::to_owned));
         return Ok((mark, steps));
     }
-    let found = find_existing_linux_bridge(ctx, wanted)?;
-    let steps = plan_linux_bridge_add(ctx, found.as_ref(), wanted)?;
+    let found = find_existing_linux_bridge(ctx, desired)?;
+    let steps = plan_linux_bridge_add(ctx, found.as_ref(), desired)?;
     Ok((found.map(|found| found.link.alias), steps))
 }
 
 /// Looks up the bridge, with as much detail as `plan_add` needs.
 pub fn find_existing_linux_bridge(
     ctx: &Context,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<Option<LinuxBridge>> {
-    match wanted.vlans {
-        Some(_) => find(ctx, &wanted.name),
-        None => linux_bridge::find_without_ports(ctx, &wanted.name),
+    match desired.vlans {
+        Some(_) => find(ctx, &desired.name),
+        None => linux_bridge::find_without_ports(ctx, &desired.name),
     }
 }
 
 /// The steps that add a bridge's missing addresses and set it up.
 pub fn plan_addresses_and_link_up(
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
     held: &[InterfaceAddress],
     is_up: bool,
 ) -> Vec<Step> {
     let side = NetnsSide::Host;
-    let name = &wanted.name;
+    let name = &desired.name;
     let lacks = |ip: &&IpNetwork| !held.iter().any(|held| held.ip == **ip);
-    let addresses = wanted.addresses.iter().filter(lacks);
+    let addresses = desired.addresses.iter().filter(lacks);
     let addresses = addresses.map(|ip| Step::new_add_address(side, name, *ip));
     let up = (!is_up).then(|| Step::new_link_up(side, name));
     addresses.chain(up).collect()
@@ -268,27 +268,27 @@ pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
 pub(crate) fn plan_linux_bridge_add(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut netlink = ctx.open_host_netlink()?;
-    let mut steps = plan_creation_and_settings(ctx, existing, wanted)?;
+    let mut steps = plan_creation_and_settings(ctx, existing, desired)?;
     let held = existing.map_or(&[][..], |found| &found.addresses);
     let is_up = existing.is_some_and(|found| found.link.up);
-    steps.extend(plan_addresses_and_link_up(wanted, held, is_up));
+    steps.extend(plan_addresses_and_link_up(desired, held, is_up));
     // Turn filtering on before adding ports, which start in the default VLAN.
-    if let Some(protocol) = wanted.vlans {
+    if let Some(protocol) = desired.vlans {
         let link = existing.map(|found| &found.link);
         let ports = existing.map_or(&[][..], |found| &found.ports);
-        let name = &wanted.name;
+        let name = &desired.name;
         let on = vlan_filtering::plan_enable(&mut netlink, name, link, ports, Some(protocol));
         steps.extend(on?);
     }
-    for port in &wanted.ports {
+    for port in &desired.ports {
         steps.extend(plan_enslave_port(
             ctx,
             &mut netlink,
             existing,
-            &wanted.name,
+            &desired.name,
             port,
         )?);
     }
@@ -299,7 +299,7 @@ pub(crate) fn plan_linux_bridge_add(
     if before != PERMANENT_BRIDGE_OWNER_MARK {
         steps.push(Step::SetAlias {
             side: NetnsSide::Host,
-            name: wanted.name.clone(),
+            name: desired.name.clone(),
             alias: PERMANENT_BRIDGE_OWNER_MARK.into(),
             before,
         });
@@ -311,20 +311,22 @@ pub(crate) fn plan_linux_bridge_add(
 fn plan_creation_and_settings(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    let mac = wanted.mac.unwrap_or_else(|| default_mac(ctx, &wanted.name));
+    let mac = desired
+        .mac
+        .unwrap_or_else(|| default_mac(ctx, &desired.name));
     match existing {
         Some(found) => {
             let is_newborn = plan::is_half_created(&found.link, Some(ctx.store_id()?));
-            check_matches_request(found, wanted, mac, is_newborn)?;
+            check_matches_request(found, desired, mac, is_newborn)?;
         }
         None => steps.push(Step::AddBridge {
-            name: wanted.name.clone(),
+            name: desired.name.clone(),
             mac,
             mtu: None,
-            stp: wanted.stp,
+            stp: desired.stp,
             birth: None,
         }),
     }
@@ -332,21 +334,21 @@ fn plan_creation_and_settings(
         None => read_default_accept_ra(),
         // A crash left this bridge unfinished.
         Some(found) if found.link.alias.is_none() => {
-            sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", wanted.name))
+            sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", desired.name))
         }
         Some(_) => None,
     };
     steps.extend(plan::disable_accept_ra_step(
-        &wanted.name,
+        &desired.name,
         accept_ra.as_deref(),
     ));
     // Set the MTU in a separate message. The kernel treats an MTU given at creation as automatic,
     // and adjusts it to the bridge's ports.
     let mtu = existing.map_or(1500, |found| found.link.mtu);
-    if let Some(wanted_mtu) = wanted.mtu.filter(|wanted| *wanted != mtu) {
+    if let Some(wanted_mtu) = desired.mtu.filter(|wanted| *wanted != mtu) {
         steps.push(Step::new_set_mtu(
             NetnsSide::Host,
-            &wanted.name,
+            &desired.name,
             wanted_mtu,
             mtu,
         ));
@@ -375,23 +377,23 @@ fn plan_enslave_port(
 /// (`is_newborn`).
 fn check_matches_request(
     found: &LinuxBridge,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
     mac: Mac,
     is_newborn: bool,
 ) -> Result<()> {
     let link = &found.link;
     let mut differs = Vec::new();
     let unmarked = link.alias.is_none() && link.mac == Some(mac) || is_newborn;
-    if let Some(mtu) = wanted.mtu.filter(|mtu| *mtu != link.mtu && !unmarked) {
+    if let Some(mtu) = desired.mtu.filter(|mtu| *mtu != link.mtu && !unmarked) {
         differs.push(format!("its MTU is {}, not {mtu}", link.mtu));
     }
-    if let Some(mac) = wanted.mac.filter(|mac| Some(*mac) != link.mac) {
+    if let Some(mac) = desired.mac.filter(|mac| Some(*mac) != link.mac) {
         differs.push(format!("its MAC is not {mac}"));
     }
-    if wanted.stp && !link.stp {
+    if desired.stp && !link.stp {
         differs.push("it is not running the spanning tree protocol".into());
     }
-    if let Some(wanted) = wanted.vlans
+    if let Some(wanted) = desired.vlans
         && link.vlan_filtering
         && link.vlan_protocol != wanted
     {

@@ -408,7 +408,7 @@ pub(crate) fn set_attachment_mtu(ctx: &Context, seen: &AttachmentRecord, mtu: u3
 }
 
 fn plan_veth_pair_mtu(
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     rises: bool,
 ) -> Result<Vec<Step>> {
@@ -419,12 +419,12 @@ fn plan_veth_pair_mtu(
     };
 
     let dev = &record.owner.ifname;
-    let inner = site.inside.link(dev);
+    let inner = open_target.inside.link(dev);
     let mut steps = Vec::from_iter(
         inner.and_then(|link| plan_end(NetnsSide::Target, dev, record.target_side_mtu(), link)),
     );
     if let Some(name) = &record.host_ifname
-        && let Some(link) = links::find(&mut site.host, name)?
+        && let Some(link) = links::find(&mut open_target.host, name)?
     {
         steps.extend(plan_end(NetnsSide::Host, name, record.port_mtu(), &link));
     }

@@ -39,12 +39,12 @@ fn plan_create_or_make_permanent(
     ctx: &Context,
     client: &mut OvsdbClient,
     existing: Option<&OvsBridgeState>,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<Option<OvsStep>> {
     let db = ctx.ovsdb_address();
-    let name = wanted.name.clone();
+    let name = desired.name.clone();
     if let Some(found) = existing {
-        check_matches_request(found, wanted)?;
+        check_matches_request(found, desired)?;
         let before = found.bridge.owner_mark().unwrap_or_default();
         return Ok(
             (before != PERMANENT_BRIDGE_OWNER_MARK).then(|| OvsStep::MarkBridge {
@@ -56,12 +56,12 @@ fn plan_create_or_make_permanent(
         );
     }
     let facts = ovsdb::query_bridge_and_datapaths(client, name.as_str())?;
-    let mac = wanted.mac;
+    let mac = desired.mac;
     let bridge = ovsdb::OvsBridgeConfig {
-        datapath_type: choose_datapath_type(&facts, wanted.datapath)?,
+        datapath_type: choose_datapath_type(&facts, desired.datapath)?,
         mac: mac.unwrap_or_else(|| linux_bridge::default_mac(ctx, &name)),
-        mtu: wanted.mtu,
-        stp: wanted.stp,
+        mtu: desired.mtu,
+        stp: desired.stp,
         mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
         name,
     };
@@ -73,11 +73,11 @@ fn plan_create_or_make_permanent(
 pub(crate) fn plan_add(
     ctx: &Context,
     existing: Option<&OvsBridgeState>,
-    wanted: &DesiredBridgeConfig,
+    desired: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut client = ctx.connect_ovsdb()?;
-    let name = &wanted.name;
-    let own = plan_create_or_make_permanent(ctx, &mut client, existing, wanted)?;
+    let name = &desired.name;
+    let own = plan_create_or_make_permanent(ctx, &mut client, existing, desired)?;
     let mut steps = Vec::from_iter(own.map(Step::Ovs));
     let accept_ra = match existing {
         None => linux_bridge::read_default_accept_ra(),
@@ -87,12 +87,12 @@ pub(crate) fn plan_add(
     let held = existing.map_or(&[][..], |found| &found.addresses);
     let link = existing.and_then(|found| found.link.as_ref());
     steps.extend(plan_addresses_and_link_up(
-        wanted,
+        desired,
         held,
         link.is_some_and(|link| link.up),
     ));
     let mut netlink = ctx.open_host_netlink()?;
-    for port in &wanted.ports {
+    for port in &desired.ports {
         if is_new_port(ctx, &mut netlink, &mut client, name, port)? {
             let port = ovsdb::OvsPortConfig {
                 bridge: name.clone(),
@@ -135,8 +135,8 @@ fn is_new_port(
     }
 }
 
-fn check_matches_request(found: &OvsBridgeState, wanted: &DesiredBridgeConfig) -> Result<()> {
-    let name = &wanted.name;
+fn check_matches_request(found: &OvsBridgeState, desired: &DesiredBridgeConfig) -> Result<()> {
+    let name = &desired.name;
     if !is_netpipe_bridge(&found.bridge) {
         return Err(Error::conflict(format!(
             "there is an Open vSwitch bridge `{name}`, and it is not netpipe's"
@@ -145,21 +145,21 @@ fn check_matches_request(found: &OvsBridgeState, wanted: &DesiredBridgeConfig) -
     }
     let mut differs = Vec::new();
     let link = found.link.as_ref();
-    if let (Some(mtu), Some(link)) = (wanted.mtu, link)
+    if let (Some(mtu), Some(link)) = (desired.mtu, link)
         && mtu != link.mtu
     {
         differs.push(format!("its MTU is {}, not {mtu}", link.mtu));
     }
-    if let Some(mac) = wanted.mac
+    if let Some(mac) = desired.mac
         && link.is_some_and(|link| link.mac != Some(mac))
     {
         differs.push(format!("its MAC is not {mac}"));
     }
-    if wanted.stp && !found.bridge.stp {
+    if desired.stp && !found.bridge.stp {
         differs.push("it is not running the spanning tree protocol".into());
     }
     let userspace = |kind| kind == OvsDatapath::Netdev;
-    if (wanted.datapath)
+    if (desired.datapath)
         .is_some_and(|kind| userspace(kind) != found.bridge.has_userspace_datapath())
     {
         return Err(

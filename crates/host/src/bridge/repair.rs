@@ -257,59 +257,59 @@ fn find_restorable_ports(
     Ok((ports, lost))
 }
 
-fn plan_ovs_repair(ctx: &Context, mut wanted: DesiredBridgeConfig) -> Result<Vec<Step>> {
-    let found = ovs_bridge::find(ctx, &wanted.name)?;
+fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
+    let found = ovs_bridge::find(ctx, &desired.name)?;
     if found.is_some() {
         // Open vSwitch persists these settings itself.
-        (wanted.mac, wanted.mtu, wanted.datapath) = (None, None, None);
-        wanted.stp = false;
+        (desired.mac, desired.mtu, desired.datapath) = (None, None, None);
+        desired.stp = false;
     }
-    ovs_bridge::plan_add(ctx, found.as_ref(), &wanted)
+    ovs_bridge::plan_add(ctx, found.as_ref(), &desired)
 }
 
-fn plan_linux_repair(ctx: &Context, mut wanted: DesiredBridgeConfig) -> Result<Vec<Step>> {
-    let Some(mut found) = bridge::find_existing_linux_bridge(ctx, &wanted)? else {
-        return plan_linux_bridge_add(ctx, None, &wanted);
+fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
+    let Some(mut found) = bridge::find_existing_linux_bridge(ctx, &desired)? else {
+        return plan_linux_bridge_add(ctx, None, &desired);
     };
     let mut steps = Vec::new();
     // Recorded VLAN filtering keeps tenants apart, so it returns whichever port that cuts off.
     found.ports.clear();
     // The host's network manager makes the bridge with the host's addresses, if it comes first.
-    if found.link.alias.is_none() && port::bridge_has_nic_addresses(ctx, &wanted.name)? {
+    if found.link.alias.is_none() && port::bridge_has_nic_addresses(ctx, &desired.name)? {
         found.link.alias = Some(PERMANENT_BRIDGE_OWNER_MARK.into());
         steps.push(Step::new_set_owner_mark(
             NetnsSide::Host,
-            &wanted.name,
+            &desired.name,
             PERMANENT_BRIDGE_OWNER_MARK.into(),
         ));
     }
     let link = &found.link;
-    if std::mem::take(&mut wanted.stp) && !link.stp {
-        let name = wanted.name.clone();
+    if std::mem::take(&mut desired.stp) && !link.stp {
+        let name = desired.name.clone();
         steps.push(Step::SetStp { name, on: true });
     }
-    if let Some(mtu) = compute_expected_mtu(ctx, &wanted)?.filter(|mtu| *mtu != link.mtu) {
+    if let Some(mtu) = compute_expected_mtu(ctx, &desired)?.filter(|mtu| *mtu != link.mtu) {
         steps.push(Step::new_set_mtu(
             NetnsSide::Host,
-            &wanted.name,
+            &desired.name,
             mtu,
             link.mtu,
         ));
     }
-    wanted.mtu = None;
+    desired.mtu = None;
     // Only an unmarked bridge is identified by its MAC.
     if let Some(alias) = &link.alias {
         // An attachment that was being repaired may have made a plain bridge in its place.
-        let own = is_auto_bridge_mark(alias).then(|| default_mac(ctx, &wanted.name));
-        if let Some((mac, before)) = wanted.mac.take().or(own).zip(link.mac)
+        let own = is_auto_bridge_mark(alias).then(|| default_mac(ctx, &desired.name));
+        if let Some((mac, before)) = desired.mac.take().or(own).zip(link.mac)
             && mac != before
-            && !port::bridge_has_nic_addresses(ctx, &wanted.name)?
+            && !port::bridge_has_nic_addresses(ctx, &desired.name)?
         {
-            let name = wanted.name.clone();
+            let name = desired.name.clone();
             steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
         }
     }
-    let more = plan_linux_bridge_add(ctx, Some(&found), &wanted)?;
+    let more = plan_linux_bridge_add(ctx, Some(&found), &desired)?;
     // `plan_add` has refused a foreign bridge.
     steps.extend(more);
     Ok(steps)
@@ -317,11 +317,11 @@ fn plan_linux_repair(ctx: &Context, mut wanted: DesiredBridgeConfig) -> Result<V
 
 /// The MTU that a bridge should have now. A tunnel lowers it; none if the bridge took over a port's
 /// addresses, since that port then determines it.
-fn compute_expected_mtu(ctx: &Context, wanted: &DesiredBridgeConfig) -> Result<Option<u32>> {
-    let Some(mtu) = wanted.mtu else {
+fn compute_expected_mtu(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Option<u32>> {
+    let Some(mtu) = desired.mtu else {
         return Ok(None);
     };
-    let name = &wanted.name;
+    let name = &desired.name;
     if port::bridge_has_nic_addresses(ctx, name)? {
         return Ok(None);
     }

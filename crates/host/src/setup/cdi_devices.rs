@@ -116,9 +116,9 @@ pub fn lock_spec_file(ctx: &Context) -> Result<FileLock> {
 
 /// Notes where the file of devices is, or that there is none any more. One that is made for another
 /// system does not replace this host's.
-pub(super) fn update_spec_symlink_and_copy(ctx: &Context, places: &SetupPaths) -> Result<()> {
+pub(super) fn update_spec_symlink_and_copy(ctx: &Context, paths: &SetupPaths) -> Result<()> {
     let note = spec_symlink_path(&ctx.state_dir);
-    let devices = places.cdi_spec_file();
+    let devices = paths.cdi_spec_file();
     let is_noted = fs::read_link(&note).is_ok_and(|path| path == devices);
     let Some(text) = read_if_exists(&devices)? else {
         if is_noted {
@@ -127,7 +127,7 @@ pub(super) fn update_spec_symlink_and_copy(ctx: &Context, places: &SetupPaths) -
         }
         return Ok(());
     };
-    if !is_noted && !places.is_host && note.exists() {
+    if !is_noted && !paths.is_host && note.exists() {
         return Ok(());
     }
     ensure_state_dir(&ctx.state_dir)?;

@@ -27,8 +27,8 @@ struct SidecarPaths {
     engine: PathBuf,
 }
 
-pub(super) fn sidecar_file_paths(places: &SetupPaths) -> [PathBuf; 2] {
-    ["compose.yaml", "compose-hook"].map(|name| places.root.join("etc/netpipe").join(name))
+pub(super) fn sidecar_file_paths(paths: &SetupPaths) -> [PathBuf; 2] {
+    ["compose.yaml", "compose-hook"].map(|name| paths.root.join("etc/netpipe").join(name))
 }
 
 fn is_foreign_file(path: &Path) -> bool {
@@ -39,14 +39,14 @@ fn is_foreign_file(path: &Path) -> bool {
 pub(super) fn plan_install(
     ctx: &Context,
     options: &HostGlobalOptions,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     program: &Path,
 ) -> Result<Vec<SetupFileStep>> {
-    let definition = render_compose_yaml(&host_paths_to_mount(ctx, options, places, program));
+    let definition = render_compose_yaml(&host_paths_to_mount(ctx, options, paths, program));
     let script = HOOK_SCRIPT.replacen('\n', &format!("\n{GENERATED_FILE_COMMENT}"), 1);
 
     let mut steps = Vec::new();
-    for (path, text) in sidecar_file_paths(places)
+    for (path, text) in sidecar_file_paths(paths)
         .into_iter()
         .zip([definition, script])
     {
@@ -63,8 +63,8 @@ pub(super) fn plan_install(
     Ok(steps)
 }
 
-pub(super) fn plan_removal(places: &SetupPaths) -> impl Iterator<Item = SetupFileStep> {
-    sidecar_file_paths(places)
+pub(super) fn plan_removal(paths: &SetupPaths) -> impl Iterator<Item = SetupFileStep> {
+    sidecar_file_paths(paths)
         .into_iter()
         .filter(|path| !is_foreign_file(path))
         .map(SetupFileStep::plan_remove)
@@ -73,7 +73,7 @@ pub(super) fn plan_removal(places: &SetupPaths) -> impl Iterator<Item = SetupFil
 fn host_paths_to_mount(
     ctx: &Context,
     options: &HostGlobalOptions,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     program: &Path,
 ) -> SidecarPaths {
     let engine = options
@@ -81,13 +81,13 @@ fn host_paths_to_mount(
         .as_deref()
         .map(|url| PathBuf::from(url.trim_start_matches("unix://")));
     // An image's files will be at the root.
-    let is_image = !places.is_host && options.state_dir.is_none();
+    let is_image = !paths.is_host && options.state_dir.is_none();
     SidecarPaths {
         program: program.to_owned(),
         settings: if is_image {
             SETTINGS_DIRECTORY.into()
         } else {
-            places.root.join("etc/netpipe")
+            paths.root.join("etc/netpipe")
         },
         state_dir: ctx.state_dir.clone(),
         engine: engine.unwrap_or_else(|| "/var/run/docker.sock".into()),

@@ -19,29 +19,29 @@ const STUB_JSON: &str =
 /// Docker's own record of its networks, for the time when it is stopped.
 const DOCKER_NETWORK_DB_FILE: &str = "/var/lib/docker/network/files/local-kv.db";
 
-pub(super) fn stub_file_path(places: &SetupPaths) -> PathBuf {
-    places.root.join("etc/docker/plugins/netpipe.json")
+pub(super) fn stub_file_path(paths: &SetupPaths) -> PathBuf {
+    paths.root.join("etc/docker/plugins/netpipe.json")
 }
 
 /// The step that removes it, if it is there.
-pub(super) fn plan_removal(places: &SetupPaths) -> Option<SetupFileStep> {
-    let is_own = read_if_exists(&stub_file_path(places))
-        .is_ok_and(|text| text.as_deref() == Some(STUB_JSON));
-    is_own.then(|| SetupFileStep::plan_remove(stub_file_path(places)))
+pub(super) fn plan_removal(paths: &SetupPaths) -> Option<SetupFileStep> {
+    let is_own =
+        read_if_exists(&stub_file_path(paths)).is_ok_and(|text| text.as_deref() == Some(STUB_JSON));
+    is_own.then(|| SetupFileStep::plan_remove(stub_file_path(paths)))
 }
 
 /// The step that removes it, if Docker has no network left that needs it.
-pub(super) fn plan_removal_if_unused(ctx: &Context, places: &SetupPaths) -> Option<SetupFileStep> {
-    plan_removal(places).filter(|_| describe_dependent_networks(ctx).is_none())
+pub(super) fn plan_removal_if_unused(ctx: &Context, paths: &SetupPaths) -> Option<SetupFileStep> {
+    plan_removal(paths).filter(|_| describe_dependent_networks(ctx).is_none())
 }
 
 /// The step that writes it, if Docker has networks that need netpipe.
 pub(super) fn plan_write_if_docker_networks_remain(
     ctx: &Context,
-    places: &SetupPaths,
+    paths: &SetupPaths,
 ) -> Result<Option<SetupFileStep>> {
-    let path = stub_file_path(places);
-    let is_wanted = places.is_host && !path.exists();
+    let path = stub_file_path(paths);
+    let is_wanted = paths.is_host && !path.exists();
     let Some(networks) = is_wanted
         .then(|| describe_dependent_networks(ctx))
         .flatten()

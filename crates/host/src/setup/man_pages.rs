@@ -38,15 +38,15 @@ pub struct ManPagesAndCompletions {
 }
 
 /// Whether a package has installed them. Copies would hide those of its next version.
-pub fn is_installed_by_package(places: &SetupPaths) -> bool {
-    places.packaged_unit_file(units::AGENT_UNIT).exists()
+pub fn is_installed_by_package(paths: &SetupPaths) -> bool {
+    paths.packaged_unit_file(units::AGENT_UNIT).exists()
 }
 
 impl ManPagesAndCompletions {
     /// Writes these files, and removes all others of netpipe's. All pages together are one step. What is
     /// neither there nor wanted has none.
-    pub fn install(&self, places: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
-        let directory = places.root.join(MAN_PAGES_DIR);
+    pub fn install(&self, paths: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
+        let directory = paths.root.join(MAN_PAGES_DIR);
         let there = fs::read_dir(&directory).into_iter().flatten().flatten();
         let there = there.filter_map(|entry| entry.file_name().into_string().ok());
         let is_wanted = |name: &str| self.pages.iter().any(|(own, _)| own == name);
@@ -74,7 +74,7 @@ impl ManPagesAndCompletions {
         let mut steps = Vec::from_iter(change.map(|change| SetupFileStep::new(directory, change)));
         for (_, path) in SHELL_COMPLETION_PATHS {
             let script = self.scripts.iter().find(|(own, _)| *own == path);
-            let path = places.root.join(path);
+            let path = paths.root.join(path);
             let change = write_or_remove_file(
                 &path,
                 script.map(|(_, text)| text),

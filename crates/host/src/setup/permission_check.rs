@@ -25,7 +25,7 @@ fn non_root_has_permission(path: &Path, right: u32) -> bool {
 /// The keys that others can read, and the programs and directories that they can write.
 pub fn find_readable_keys_and_writable_paths(
     file: &SettingsFile,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     program: &Path,
 ) -> Vec<InsecureFileWarning> {
     let remote = &file.options.remote;
@@ -42,9 +42,9 @@ pub fn find_readable_keys_and_writable_paths(
             fix: format!("chmod go-rwx {}", path.display()),
         });
     let files = [
-        places.cdi_spec_file(),
-        places.oci_hook_file(),
-        places.unit_file("any"),
+        paths.cdi_spec_file(),
+        paths.oci_hook_file(),
+        paths.unit_file("any"),
         file.path.clone(),
     ];
     let directories = files.iter().map(AsRef::as_ref).chain([program]);

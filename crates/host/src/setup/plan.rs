@@ -44,10 +44,10 @@ impl SetupPlan {
         given: &HostGlobalOptions,
         member: Option<&KvServeSettings>,
         adds_runtime: bool,
-        places: SetupPaths,
+        paths: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
-        let file = SettingsFile::load_from_root(&places.root)?;
+        let file = SettingsFile::load_from_root(&paths.root)?;
         let chosen = engine_socket::find_custom_socket_in_docker_config()
             .map(|socket| format!("unix://{}", socket.display()));
         let mut options = given
@@ -56,7 +56,7 @@ impl SetupPlan {
         options.engine = (given.engine.clone().or(chosen)).or(file.options.engine.clone());
         options.remote.require_password_in_file()?;
         let dropped = list_dropped_store_settings(given, &options, &file.options)?;
-        let (ctx, former) = open_new_and_former_stores(&mut options, &file, &places, interrupt)?;
+        let (ctx, former) = open_new_and_former_stores(&mut options, &file, &paths, interrupt)?;
         if !dropped.is_empty() {
             ctx.warn(format!(
                 "settings of the former store are dropped: {}",
@@ -65,7 +65,7 @@ impl SetupPlan {
         }
         let has_member = member.is_some() || file.member.is_some();
         let is_known = has_member || options.remote.is_same_store(&file.options.remote);
-        let mut networks = list_networks_for_cdi(&ctx, &places, is_known)?;
+        let mut networks = list_networks_for_cdi(&ctx, &paths, is_known)?;
         let store_move = former.map(|former| StoreMove::plan(&ctx, former, &file, member));
         let store_move = store_move.transpose()?.flatten();
         if let Some(store_move) = &store_move {
@@ -74,7 +74,7 @@ impl SetupPlan {
         let has_networks = !networks.is_empty() && !ctx.records.is_offline();
 
         // Below another root, the state directory leads to the settings.
-        let state_dir = options.state_dir.iter().filter(|_| !places.is_host);
+        let state_dir = options.state_dir.iter().filter(|_| !paths.is_host);
         let words = state_dir.flat_map(|it| ["--state-dir".into(), it.display().to_string()]);
         let words: Vec<String> = words.collect();
         let program = runc_wrapper::current_exe_path()?;
@@ -87,23 +87,23 @@ impl SetupPlan {
                 SetupFileStep::plan_write(file.path.clone(), text)?
             },
             SetupFileStep::plan_write(
-                places.cdi_spec_file(),
+                paths.cdi_spec_file(),
                 cdi_devices::render_cdi_spec(&program, &words, networks),
             )?,
             SetupFileStep::plan_write(
-                places.oci_hook_file(),
+                paths.oci_hook_file(),
                 cdi_devices::render_podman_annotation_hook_json(&program, &words),
             )?,
         ];
-        steps.extend(units::plan_unit_file_writes(&places, &program, &words)?);
+        steps.extend(units::plan_unit_file_writes(&paths, &program, &words)?);
         steps.extend(compose_sidecar::plan_install(
             &ctx,
             &options,
-            &places,
+            &paths,
             program.as_ref(),
         )?);
-        steps.extend(docker_plugin_stub::plan_removal(&places));
-        let daemon = places.docker_daemon_json();
+        steps.extend(docker_plugin_stub::plan_removal(&paths));
+        let daemon = paths.docker_daemon_json();
         if adds_runtime
             || read_if_exists(&daemon).is_ok_and(|it| {
                 it.as_deref()
@@ -116,7 +116,7 @@ impl SetupPlan {
             steps.push(SetupFileStep::plan_write(daemon, with)?);
         }
         for exposed in
-            permission_check::find_readable_keys_and_writable_paths(&written, &places, &program)
+            permission_check::find_readable_keys_and_writable_paths(&written, &paths, &program)
         {
             ctx.warn(format!("{}: {}", exposed.what, exposed.fix));
         }
@@ -130,7 +130,7 @@ impl SetupPlan {
         Ok(Self {
             ctx,
             steps,
-            places,
+            places: paths,
             is_undo: false,
             has_member,
             has_networks,
@@ -142,11 +142,11 @@ impl SetupPlan {
     /// Undoes the setup. Packaged files stay, and so do settings: commands still need them.
     pub fn plan_undo(
         given: &HostGlobalOptions,
-        places: SetupPaths,
+        paths: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
         // A mistake in the settings must not keep a package from being removed.
-        let file = SettingsFile::load_from_root(&places.root);
+        let file = SettingsFile::load_from_root(&paths.root);
         let known = file
             .as_ref()
             .map(|file| given.with_defaults_from(&file.options));
@@ -158,7 +158,7 @@ impl SetupPlan {
             ..ResolvedHostOptions::default()
         };
         let ctx = settings.build_context(StoreAccessMode::Claim, interrupt)?;
-        let path = places.root.join(settings_file::SETTINGS_FILE);
+        let path = paths.root.join(settings_file::SETTINGS_FILE);
         let is_blank =
             |text: Option<String>| text.is_none_or(|text| settings::has_only_header(&text));
         let mut steps = vec![
@@ -167,10 +167,10 @@ impl SetupPlan {
             } else {
                 SetupFileStep::new(path, SetupFileChangeKind::Kept)
             },
-            SetupFileStep::plan_remove(places.cdi_spec_file()),
-            SetupFileStep::plan_remove(places.oci_hook_file()),
+            SetupFileStep::plan_remove(paths.cdi_spec_file()),
+            SetupFileStep::plan_remove(paths.oci_hook_file()),
         ];
-        let podman = PodmanNetworkDirs::detect_under_root(&places.root);
+        let podman = PodmanNetworkDirs::detect_under_root(&paths.root);
         // Podman cannot stop a container without its network and that network's plugin.
         let is_idle =
             |link: &PathBuf| link.is_symlink() && podman.read_netpipe_networks().is_empty();
@@ -180,12 +180,12 @@ impl SetupPlan {
                 .filter(is_idle)
                 .map(SetupFileStep::plan_remove),
         );
-        steps.extend(units::plan_unit_file_removal(&places)?);
-        steps.extend(compose_sidecar::plan_removal(&places));
+        steps.extend(units::plan_unit_file_removal(&paths)?);
+        steps.extend(compose_sidecar::plan_removal(&paths));
         steps.extend(docker_plugin_stub::plan_write_if_docker_networks_remain(
-            &ctx, &places,
+            &ctx, &paths,
         )?);
-        let daemon = places.docker_daemon_json();
+        let daemon = paths.docker_daemon_json();
         if let Some(text) = read_if_exists(&daemon)? {
             let without = docker_daemon_json::render_without_runtime(&text)
                 .map_err(|it| add_fix_file_hint(it, &daemon))?;
@@ -198,7 +198,7 @@ impl SetupPlan {
         Ok(Self {
             ctx,
             steps,
-            places,
+            places: paths,
             is_undo: true,
             has_member: true,
             has_networks: false,
@@ -210,10 +210,10 @@ impl SetupPlan {
     /// Undoes the setup, and also removes the settings and Podman's networks, which no container uses any more.
     pub fn plan_undo_all(
         given: &HostGlobalOptions,
-        places: SetupPaths,
+        paths: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
-        let mut plan = Self::plan_undo(given, places, interrupt)?;
+        let mut plan = Self::plan_undo(given, paths, interrupt)?;
         let places = &plan.places;
         let podman = PodmanNetworkDirs::detect_under_root(&plan.places.root);
         let mut paths = vec![places.root.join(settings_file::SETTINGS_FILE)];
@@ -399,13 +399,13 @@ impl SetupPlan {
 /// mistyped address; otherwise the agent brings the devices up to date when it does.
 fn list_networks_for_cdi(
     ctx: &Context,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     is_known: bool,
 ) -> Result<Vec<NetworkName>> {
     match ctx.registry().and_then(|registry| registry.networks()) {
         Ok(all) => Ok(all.into_iter().map(|(name, _)| name).collect()),
         Err(error) if is_known && error.kind() == ErrorKind::Unreachable => {
-            Ok(cdi_devices::read_networks_in_spec(&places.cdi_spec_file()))
+            Ok(cdi_devices::read_networks_in_spec(&paths.cdi_spec_file()))
         }
         Err(error) => Err(error),
     }
@@ -444,7 +444,7 @@ fn list_dropped_store_settings(
 fn open_new_and_former_stores(
     options: &mut HostGlobalOptions,
     file: &SettingsFile,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     interrupt: Interrupt,
 ) -> Result<(Context, Option<Context>)> {
     let mut ctx = options
@@ -452,7 +452,7 @@ fn open_new_and_former_stores(
         .build_context(StoreAccessMode::Report, interrupt.clone())?;
     ctx.require_supported_kernel()?;
     // An image is for many hosts, so it gets neither this one's name nor its records.
-    if !places.is_host && options.state_dir.is_none() {
+    if !paths.is_host && options.state_dir.is_none() {
         return Ok((ctx, None));
     }
 

@@ -47,7 +47,7 @@ const PACKAGED_PROGRAM_PATH: &str = "/usr/bin/netpipe";
 
 /// The steps to units that call this program with these options.
 pub(super) fn plan_unit_file_writes(
-    places: &SetupPaths,
+    paths: &SetupPaths,
     program: &Path,
     options: &[String],
 ) -> Result<Vec<SetupFileStep>> {
@@ -59,8 +59,8 @@ pub(super) fn plan_unit_file_writes(
         .collect();
     let steps = UNIT_TEMPLATES.map(|(name, template)| {
         let text = template.replace(PACKAGED_PROGRAM_PATH, &words.join(" "));
-        let own = places.unit_file(name);
-        let packaged = places.packaged_unit_file(name);
+        let own = paths.unit_file(name);
+        let packaged = paths.packaged_unit_file(name);
         if is_customized_by_admin(&own, template)? {
             return Ok(SetupFileStep::new(own, SetupFileChangeKind::Kept));
         }
@@ -71,19 +71,19 @@ pub(super) fn plan_unit_file_writes(
             false => SetupFileStep::plan_write(own, with_checksum_line(&text)),
         }
     });
-    let quadlet = SetupFileStep::plan_write(places.quadlet_drop_in(), QUADLET_DROP_IN.into());
+    let quadlet = SetupFileStep::plan_write(paths.quadlet_drop_in(), QUADLET_DROP_IN.into());
     let scopes =
-        SetupFileStep::plan_write(places.podman_scopes_drop_in(), PODMAN_SCOPES_DROP_IN.into());
-    let logs_text = !places.cdi_spec_file().exists() || places.log_format_drop_in().exists();
+        SetupFileStep::plan_write(paths.podman_scopes_drop_in(), PODMAN_SCOPES_DROP_IN.into());
+    let logs_text = !paths.cdi_spec_file().exists() || paths.log_format_drop_in().exists();
     let log = logs_text
-        .then(|| SetupFileStep::plan_write(places.log_format_drop_in(), TEXT_LOG_DROP_IN.into()));
+        .then(|| SetupFileStep::plan_write(paths.log_format_drop_in(), TEXT_LOG_DROP_IN.into()));
     let drop_ins = [quadlet, scopes].into_iter().chain(log);
     steps.into_iter().chain(drop_ins).collect()
 }
 
-pub(super) fn plan_unit_file_removal(places: &SetupPaths) -> Result<Vec<SetupFileStep>> {
+pub(super) fn plan_unit_file_removal(paths: &SetupPaths) -> Result<Vec<SetupFileStep>> {
     let steps = UNIT_TEMPLATES.map(|(name, template)| {
-        let own = places.unit_file(name);
+        let own = paths.unit_file(name);
         Ok(if is_customized_by_admin(&own, template)? {
             SetupFileStep::new(own, SetupFileChangeKind::Kept)
         } else {
@@ -91,9 +91,9 @@ pub(super) fn plan_unit_file_removal(places: &SetupPaths) -> Result<Vec<SetupFil
         })
     });
     let drop_ins = [
-        places.quadlet_drop_in(),
-        places.podman_scopes_drop_in(),
-        places.log_format_drop_in(),
+        paths.quadlet_drop_in(),
+        paths.podman_scopes_drop_in(),
+        paths.log_format_drop_in(),
     ];
     let drop_ins = drop_ins.map(|it| Ok(SetupFileStep::plan_remove(it)));
     steps.into_iter().chain(drop_ins).collect()

@@ -153,19 +153,24 @@ fn read_old_and_new_link_states(
 }
 
 /// Whether a link differs from `after` only in what the kernel can change.
-fn is_link_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &TunnelKernelState) -> bool {
-    have.tunnel.as_ref().is_some_and(|found| {
+fn is_link_reusable(
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+    kernel_state: &TunnelKernelState,
+) -> bool {
+    kernel_state.tunnel.as_ref().is_some_and(|found| {
         let encap = TunnelEncapParams {
             remote: after.encap.remote,
             ..found.encap.clone()
         };
         let is_in_bridge =
-            have.vlans.is_some() || after.bridge.is_none() && found.link.master.is_none();
+            kernel_state.vlans.is_some() || after.bridge.is_none() && found.link.master.is_none();
         // A killed handover may have left a GRE link with another device.
         encap.to_kernel_form() == after.encap.to_kernel_form()
             && found.encap.is_over_ipv6() == after.encap.is_over_ipv6()
             && found.fragments == after.fragments
-            && (found.dev == have.dev || before.dev == after.dev && !after.encap.kind.is_gre())
+            && (found.dev == kernel_state.dev
+                || before.dev == after.dev && !after.encap.kind.is_gre())
             && (before.bridge == after.bridge || is_in_bridge)
     })
 }
@@ -317,19 +322,22 @@ fn plan_peer_and_route_removals(
 }
 
 /// Plans the step, and enters its effect in `have`. A multicast group needs a new link.
-fn plan_remote_address_change(have: &mut TunnelKernelState, after: &TunnelRecord) -> Option<Step> {
+fn plan_remote_address_change(
+    kernel_state: &mut TunnelKernelState,
+    after: &TunnelRecord,
+) -> Option<Step> {
     // Changing a Geneve link pauses all links of its UDP port (`geneve_quiesce` in drivers/net/geneve.c). A bridge
     // port has no routes to lose, so it is recreated instead.
     if after.encap.kind == TunnelKind::Geneve && after.bridge.is_some() {
         return None;
     }
-    let found = have.tunnel.as_mut()?;
+    let found = kernel_state.tunnel.as_mut()?;
     let before = found.encap.remote.filter(|ip| !ip.is_multicast())?;
     let remote = after.encap.remote.filter(|ip| !ip.is_multicast())?;
 
     found.encap.remote = Some(remote);
     if after.encap.kind == TunnelKind::Vxlan {
-        have.peers.extend([before, remote]);
+        kernel_state.peers.extend([before, remote]);
     }
     Some(Step::Tunnel(TunnelStep::SetRemote {
         name: after.name.clone(),

@@ -37,10 +37,10 @@ pub struct Uninstaller {
 impl Uninstaller {
     /// # Errors
     /// A conflict on the host of a member, whose data other hosts may need.
-    pub fn new(given: &HostGlobalOptions, places: SetupPaths) -> Result<Self> {
-        let file = SettingsFile::load_from_root(&places.root)?;
+    pub fn new(given: &HostGlobalOptions, paths: SetupPaths) -> Result<Self> {
+        let file = SettingsFile::load_from_root(&paths.root)?;
         let options = given.with_defaults_from(&file.options);
-        if !places.is_host && options.custom_state_dir().is_none() {
+        if !paths.is_host && options.custom_state_dir().is_none() {
             let why = "--all removes the links of this host, but --root names another system";
             return Err(Error::usage(why).with_hint("leave one of the two out"));
         }
@@ -51,7 +51,10 @@ impl Uninstaller {
                     .with_hint(format!("then delete the table [member] in `{}`", file.path.display())),
             );
         }
-        Ok(Self { options, places })
+        Ok(Self {
+            options,
+            places: paths,
+        })
     }
 
     fn open_context(&self, purpose: StoreAccessMode, interrupt: &Interrupt) -> Result<Context> {

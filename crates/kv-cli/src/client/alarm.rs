@@ -40,19 +40,19 @@ impl AlarmSubcommand {
 }
 
 impl PrintableResponse for pb::AlarmResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         for alarm in &self.alarms {
             let name = alarm.alarm().as_str_name();
-            page.push_line(format!("memberID:{} alarm:{name} ", alarm.member_id));
+            output.push_line(format!("memberID:{} alarm:{name} ", alarm.member_id));
         }
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
         for alarm in &self.alarms {
-            page.push_id_field("MemberID", alarm.member_id);
-            page.push_field("AlarmType", alarm.alarm().as_str_name());
-            page.push_line("");
+            output.push_id_field("MemberID", alarm.member_id);
+            output.push_field("AlarmType", alarm.alarm().as_str_name());
+            output.push_line("");
         }
     }
 

@@ -84,15 +84,15 @@ fn is_missing_root_role_error(error: &Error) -> bool {
 }
 
 impl PrintableResponse for pb::AuthStatusResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(format!("Authentication Status: {}", self.enabled));
-        page.push_line(format!("AuthRevision: {}", self.auth_revision));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(format!("Authentication Status: {}", self.enabled));
+        output.push_line(format!("AuthRevision: {}", self.auth_revision));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
-        page.push_field("Enabled", self.enabled);
-        page.push_field("AuthRevision", self.auth_revision);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
+        output.push_field("Enabled", self.enabled);
+        output.push_field("AuthRevision", self.auth_revision);
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

@@ -43,16 +43,18 @@ impl KvDelArgs {
 }
 
 impl PrintableResponse for pb::DeleteRangeResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(self.deleted.to_string());
-        self.prev_kvs.iter().for_each(|kv| page.push_key_value(kv));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(self.deleted.to_string());
+        self.prev_kvs
+            .iter()
+            .for_each(|kv| output.push_key_value(kv));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
-        page.push_field("Deleted", self.deleted);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
+        output.push_field("Deleted", self.deleted);
         let kvs = self.prev_kvs.iter();
-        kvs.for_each(|kv| page.push_key_value_fields("Prev", kv));
+        kvs.for_each(|kv| output.push_key_value_fields("Prev", kv));
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

@@ -177,9 +177,9 @@ fn print_health_report(found: &Vec<EndpointHealth>, printer: ResponsePrinter<'_>
 }
 
 impl PrintableResponse for Vec<EndpointHealth> {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         for one in self.iter().filter(|one| one.error.is_none()) {
-            page.push_line(format!(
+            output.push_line(format!(
                 "{} is healthy: successfully committed proposal: took = {}",
                 one.endpoint,
                 format_go_duration(one.took)
@@ -187,13 +187,13 @@ impl PrintableResponse for Vec<EndpointHealth> {
         }
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
         for one in self {
-            page.push_field("Endpoint", format_go_quoted(one.endpoint.as_bytes()));
-            page.push_field("Health", one.error.is_none());
-            page.push_field("Took", format_go_duration(one.took));
-            page.push_field("Error", one.error.as_deref().unwrap_or_default());
-            page.push_line("");
+            output.push_field("Endpoint", format_go_quoted(one.endpoint.as_bytes()));
+            output.push_field("Health", one.error.is_none());
+            output.push_field("Took", format_go_duration(one.took));
+            output.push_field("Error", one.error.as_deref().unwrap_or_default());
+            output.push_line("");
         }
     }
 
@@ -240,25 +240,25 @@ fn format_status_rows(statuses: &EndpointStatuses) -> Vec<Vec<String>> {
 }
 
 impl PrintableResponse for EndpointStatuses {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         format_status_rows(self)
             .iter()
-            .for_each(|row| page.push_line(row.join(", ")));
+            .for_each(|row| output.push_line(row.join(", ")));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
         for (endpoint, status) in self {
-            page.push_header_fields(status.header);
-            page.push_field("Version", format_go_quoted(status.version.as_bytes()));
-            page.push_field("DBSize", status.db_size);
-            page.push_id_field("Leader", status.leader);
-            page.push_field("IsLearner", status.is_learner);
-            page.push_field("RaftIndex", status.raft_index);
-            page.push_field("RaftTerm", status.raft_term);
-            page.push_field("RaftAppliedIndex", status.raft_applied_index);
-            page.push_field("Errors", format_args!("[{}]", status.errors.join(" ")));
-            page.push_field("Endpoint", format_go_quoted(endpoint.as_bytes()));
-            page.push_line("");
+            output.push_header_fields(status.header);
+            output.push_field("Version", format_go_quoted(status.version.as_bytes()));
+            output.push_field("DBSize", status.db_size);
+            output.push_id_field("Leader", status.leader);
+            output.push_field("IsLearner", status.is_learner);
+            output.push_field("RaftIndex", status.raft_index);
+            output.push_field("RaftTerm", status.raft_term);
+            output.push_field("RaftAppliedIndex", status.raft_applied_index);
+            output.push_field("Errors", format_args!("[{}]", status.errors.join(" ")));
+            output.push_field("Endpoint", format_go_quoted(endpoint.as_bytes()));
+            output.push_line("");
         }
     }
 
@@ -299,18 +299,18 @@ impl PrintableResponse for EndpointStatuses {
 }
 
 impl PrintableResponse for Vec<(String, pb::HashKvResponse)> {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         for (endpoint, found) in self {
-            page.push_line(format!("{endpoint}, {}", found.hash));
+            output.push_line(format!("{endpoint}, {}", found.hash));
         }
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
         for (endpoint, found) in self {
-            page.push_header_fields(found.header);
-            page.push_field("Endpoint", format_go_quoted(endpoint.as_bytes()));
-            page.push_field("Hash", found.hash);
-            page.push_line("");
+            output.push_header_fields(found.header);
+            output.push_field("Endpoint", format_go_quoted(endpoint.as_bytes()));
+            output.push_field("Hash", found.hash);
+            output.push_line("");
         }
     }
 

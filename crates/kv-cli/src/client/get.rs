@@ -139,17 +139,17 @@ impl KvGetArgs {
 }
 
 impl PrintableResponse for pb::RangeResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        self.kvs.iter().for_each(|kv| page.push_key_value(kv));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        self.kvs.iter().for_each(|kv| output.push_key_value(kv));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
         self.kvs
             .iter()
-            .for_each(|kv| page.push_key_value_fields("", kv));
-        page.push_field("More", self.more);
-        page.push_field("Count", self.count);
+            .for_each(|kv| output.push_key_value_fields("", kv));
+        output.push_field("More", self.more);
+        output.push_field("Count", self.count);
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

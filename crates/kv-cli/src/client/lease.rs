@@ -171,24 +171,24 @@ fn lease_id_and_ttl_to_json(id: i64, ttl: i64) -> OrderedJson {
 }
 
 fn push_lease_fields(
-    page: &mut OutputBuffer,
+    output: &mut OutputBuffer,
     header: Option<pb::ResponseHeader>,
     id: i64,
     ttl: i64,
 ) {
-    page.push_header_fields(header);
-    page.push_lease_field("ID", id);
-    page.push_field("TTL", ttl);
+    output.push_header_fields(header);
+    output.push_lease_field("ID", id);
+    output.push_field("TTL", ttl);
 }
 
 impl PrintableResponse for pb::LeaseGrantResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         let Self { id, ttl, .. } = self;
-        page.push_line(format!("lease {id:016x} granted with TTL({ttl}s)"));
+        output.push_line(format!("lease {id:016x} granted with TTL({ttl}s)"));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        push_lease_fields(page, self.header, self.id, self.ttl);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        push_lease_fields(output, self.header, self.id, self.ttl);
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
@@ -202,13 +202,13 @@ impl PrintableResponse for pb::LeaseGrantResponse {
 }
 
 impl PrintableResponse for pb::LeaseKeepAliveResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         let Self { id, ttl, .. } = self;
-        page.push_line(format!("lease {id:016x} keepalived with TTL({ttl})"));
+        output.push_line(format!("lease {id:016x} keepalived with TTL({ttl})"));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        push_lease_fields(page, self.header, self.id, self.ttl);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        push_lease_fields(output, self.header, self.id, self.ttl);
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
@@ -227,7 +227,7 @@ struct TimeToLiveOutput {
 }
 
 impl PrintableResponse for TimeToLiveOutput {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         let pb::LeaseTimeToLiveResponse {
             id,
             ttl,
@@ -236,7 +236,7 @@ impl PrintableResponse for TimeToLiveOutput {
             ..
         } = &self.response;
         if *granted == 0 && *ttl == -1 {
-            return page.push_line(format!("lease {id:016x} already expired"));
+            return output.push_line(format!("lease {id:016x} already expired"));
         }
         let mut line =
             format!("lease {id:016x} granted with TTL({granted}s), remaining({ttl}s)").into_bytes();
@@ -245,15 +245,15 @@ impl PrintableResponse for TimeToLiveOutput {
             line.extend_from_slice(&keys.join(&b' '));
             line.extend_from_slice(b"])");
         }
-        page.push_line(line);
+        output.push_line(line);
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
         let found = &self.response;
-        push_lease_fields(page, found.header, found.id, found.ttl);
-        page.push_field("GrantedTTL", found.granted_ttl);
+        push_lease_fields(output, found.header, found.id, found.ttl);
+        output.push_field("GrantedTTL", found.granted_ttl);
         let keys = found.keys.iter();
-        keys.for_each(|key| page.push_field("Key", format_go_quoted(key)));
+        keys.for_each(|key| output.push_field("Key", format_go_quoted(key)));
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
@@ -280,16 +280,16 @@ impl PrintableResponse for TimeToLiveOutput {
 }
 
 impl PrintableResponse for pb::LeaseLeasesResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(format!("found {} leases", self.leases.len()));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(format!("found {} leases", self.leases.len()));
         let leases = self.leases.iter();
-        leases.for_each(|lease| page.push_line(format!("{:016x}", lease.id)));
+        leases.for_each(|lease| output.push_line(format!("{:016x}", lease.id)));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
         let leases = self.leases.iter();
-        leases.for_each(|lease| page.push_lease_field("ID", lease.id));
+        leases.for_each(|lease| output.push_lease_field("ID", lease.id));
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

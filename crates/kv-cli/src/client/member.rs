@@ -163,18 +163,18 @@ impl MemberAddOutput {
 }
 
 impl PrintableResponse for MemberAddOutput {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         let id = self.added_member().id;
         let cluster = header_cluster_id(self.response.header);
-        page.push_line(format!("Member {id:16x} added to cluster {cluster:16x}"));
-        page.push_line("");
+        output.push_line(format!("Member {id:16x} added to cluster {cluster:16x}"));
+        output.push_line("");
         let text = |text: &str| format_go_quoted(text.as_bytes());
-        page.push_line(format!("ETCD_NAME={}", text(&self.name)));
+        output.push_line(format!("ETCD_NAME={}", text(&self.name)));
         let cluster = text(&self.format_initial_cluster());
-        page.push_line(format!("ETCD_INITIAL_CLUSTER={cluster}"));
+        output.push_line(format!("ETCD_INITIAL_CLUSTER={cluster}"));
         let urls = text(&self.peer_urls.join(","));
-        page.push_line(format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}"));
-        page.push_line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
+        output.push_line(format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}"));
+        output.push_line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
@@ -217,11 +217,11 @@ struct MemberChangeOutput {
 }
 
 impl PrintableResponse for MemberChangeOutput {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         let id = self.id;
         let what = self.what;
         let cluster = header_cluster_id(self.list.header);
-        page.push_line(format!("Member {id:16x} {what} cluster {cluster:16x}"));
+        output.push_line(format!("Member {id:16x} {what} cluster {cluster:16x}"));
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
@@ -235,25 +235,25 @@ impl PrintableResponse for MemberChangeOutput {
 }
 
 impl PrintableResponse for pb::MemberListResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         format_member_rows(self)
             .iter()
-            .for_each(|row| page.push_line(row.join(", ")));
+            .for_each(|row| output.push_line(row.join(", ")));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
         for member in &self.members {
-            page.push_id_field("ID", member.id);
-            page.push_field("Name", format_go_quoted(member.name.as_bytes()));
-            let urls = |page: &mut OutputBuffer, name, urls: &[String]| {
+            output.push_id_field("ID", member.id);
+            output.push_field("Name", format_go_quoted(member.name.as_bytes()));
+            let urls = |output: &mut OutputBuffer, name, urls: &[String]| {
                 let urls = urls.iter();
-                urls.for_each(|url| page.push_field(name, format_go_quoted(url.as_bytes())));
+                urls.for_each(|url| output.push_field(name, format_go_quoted(url.as_bytes())));
             };
-            urls(page, "PeerURL", &member.peer_ur_ls);
-            urls(page, "ClientURL", &member.client_ur_ls);
-            page.push_field("IsLearner", member.is_learner);
-            page.push_line("");
+            urls(output, "PeerURL", &member.peer_ur_ls);
+            urls(output, "ClientURL", &member.client_ur_ls);
+            output.push_field("IsLearner", member.is_learner);
+            output.push_line("");
         }
     }
 

@@ -26,11 +26,11 @@ pub enum WriteOutFormat {
 /// The answer of a subcommand, in all formats.
 pub trait PrintableResponse {
     /// etcdctl's lines.
-    fn write_simple_format(&self, page: &mut OutputBuffer);
+    fn write_simple_format(&self, output: &mut OutputBuffer);
 
     /// etcdctl's fields, if it has any.
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.has_no_form = true;
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.has_no_form = true;
     }
 
     /// etcdctl's table, if it has one.
@@ -215,12 +215,12 @@ impl SuccessMessage {
 }
 
 impl PrintableResponse for SuccessMessage {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(&self.text);
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(&self.text);
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

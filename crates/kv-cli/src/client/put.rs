@@ -81,16 +81,16 @@ pub fn read_value_from_stdin() -> Result<Vec<u8>> {
 }
 
 impl PrintableResponse for pb::PutResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line("OK");
-        self.prev_kv.iter().for_each(|kv| page.push_key_value(kv));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line("OK");
+        self.prev_kv.iter().for_each(|kv| output.push_key_value(kv));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
         self.prev_kv
             .iter()
-            .for_each(|kv| page.push_key_value_fields("Prev", kv));
+            .for_each(|kv| output.push_key_value_fields("Prev", kv));
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

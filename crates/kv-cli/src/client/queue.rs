@@ -168,8 +168,8 @@ impl QueuePopArgs {
 struct PoppedEntries(Vec<KeyValue>);
 
 impl PrintableResponse for PoppedEntries {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        self.0.iter().for_each(|kv| page.push_line(&kv.value));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        self.0.iter().for_each(|kv| output.push_line(&kv.value));
     }
 
     fn to_json(&self) -> OrderedJson {

@@ -65,9 +65,9 @@ impl KvServerConnector {
     }
 
     /// A server, and how long the options say that an answer may take.
-    pub fn new(access: KvClientConfig, patience: Option<Duration>) -> Result<Self> {
+    pub fn new(client_config: KvClientConfig, patience: Option<Duration>) -> Result<Self> {
         Ok(Self {
-            access,
+            access: client_config,
             patience,
             runtime: Rc::new(watch::new_current_thread_runtime()?),
         })
@@ -116,29 +116,33 @@ impl KvServerConnector {
 }
 
 async fn connect_all_endpoints(
-    access: KvClientConfig,
+    client_config: KvClientConfig,
     patience: Option<Duration>,
     cluster: bool,
 ) -> Result<Vec<EndpointConnectResult>> {
     let names: Vec<String> = if cluster {
-        let remote = KvServerConnection::connect(access.clone(), patience).await?;
+        let remote = KvServerConnection::connect(client_config.clone(), patience).await?;
         let request = MemberListRequest { linearizable: true };
         let members = call_rpc!(remote.call_with_failover(cluster.member_list(request)))?.members;
         let urls = members.into_iter().flat_map(|one| one.client_ur_ls);
         urls.collect()
     } else {
-        access.endpoints.iter().map(ToString::to_string).collect()
+        client_config
+            .endpoints
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     };
-    Ok(connect_to_each_url(access, patience, names).await)
+    Ok(connect_to_each_url(client_config, patience, names).await)
 }
 
 async fn connect_to_each_url(
-    access: KvClientConfig,
+    client_config: KvClientConfig,
     patience: Option<Duration>,
     names: Vec<String>,
 ) -> Vec<EndpointConnectResult> {
     let one = |name: String| {
-        let mut access = access.clone();
+        let mut access = client_config.clone();
         async move {
             let remote = match name.parse() {
                 Ok(url) => {
@@ -162,10 +166,10 @@ impl std::ops::Deref for KvServerConnection {
 }
 
 impl KvServerConnection {
-    async fn connect(access: KvClientConfig, patience: Option<Duration>) -> Result<Self> {
-        let connection = access.connect().await?;
+    async fn connect(client_config: KvClientConfig, patience: Option<Duration>) -> Result<Self> {
+        let connection = client_config.connect().await?;
         Ok(Self {
-            access,
+            access: client_config,
             patience,
             connection,
         })
@@ -283,14 +287,14 @@ impl KvServerConnection {
 }
 
 async fn run_with_timeout<T>(
-    patience: Duration,
+    timeout: Duration,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let over = |_| {
-        Err(Error::unreachable(format!("no answer within {patience:?}"))
+        Err(Error::unreachable(format!("no answer within {timeout:?}"))
             .with_hint("increase --command-timeout"))
     };
-    tokio::time::timeout(patience, work)
+    tokio::time::timeout(timeout, work)
         .await
         .unwrap_or_else(over)
 }

@@ -201,14 +201,14 @@ fn permission_to_json(permission: &Permission) -> OrderedJson {
 }
 
 impl RoleWithPermissions {
-    fn write_permission_section(&self, page: &mut OutputBuffer, title: &str, kind: Type) {
-        page.push_line(title);
+    fn write_permission_section(&self, output: &mut OutputBuffer, title: &str, kind: Type) {
+        output.push_line(title);
         if self.name == "root" && self.response.perm.is_empty() {
-            return page.push_line("\t[, <open ended>");
+            return output.push_line("\t[, <open ended>");
         }
         for permission in &self.response.perm {
             if [kind, Type::Readwrite].contains(&permission.perm_type()) {
-                page.push_line(format_permission_range(permission));
+                output.push_line(format_permission_range(permission));
             }
         }
     }
@@ -229,22 +229,22 @@ fn format_permission_range(permission: &Permission) -> String {
 }
 
 impl PrintableResponse for RoleWithPermissions {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(format!("Role {}", self.name));
-        self.write_permission_section(page, "KV Read:", Type::Read);
-        self.write_permission_section(page, "KV Write:", Type::Write);
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(format!("Role {}", self.name));
+        self.write_permission_section(output, "KV Read:", Type::Read);
+        self.write_permission_section(output, "KV Write:", Type::Write);
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.response.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.response.header);
         for permission in &self.response.perm {
             // With two blanks, as etcdctl has it.
-            page.push_line(format!(
+            output.push_line(format!(
                 "\"PermType\" :  {}",
                 permission.perm_type().as_str_name()
             ));
-            page.push_field("Key", format_go_quoted(&permission.key));
-            page.push_field("RangeEnd", format_go_quoted(&permission.range_end));
+            output.push_field("Key", format_go_quoted(&permission.key));
+            output.push_field("RangeEnd", format_go_quoted(&permission.range_end));
         }
     }
 
@@ -269,17 +269,17 @@ impl PrintableResponse for RoleWithPermissions {
 }
 
 impl PrintableResponse for pb::AuthRoleListResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        self.roles.iter().for_each(|role| page.push_line(role));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        self.roles.iter().for_each(|role| output.push_line(role));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
         let roles = self.roles.iter();
         let roles: String = roles
             .map(|role| format!(" {}", format_go_quoted(role.as_bytes())))
             .collect();
-        page.push_line(format!("\"Roles\" :{roles}"));
+        output.push_line(format!("\"Roles\" :{roles}"));
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

@@ -547,9 +547,9 @@ async fn claim_least_used_address(
 }
 
 impl PrintableResponse for Vec<AnnouncedAddress> {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         let places = self.iter();
-        places.for_each(|one| page.push_line(format!("{} {}", one.service, one.address)));
+        places.for_each(|one| output.push_line(format!("{} {}", one.service, one.address)));
     }
 
     fn to_table(&self) -> Option<ResponseTable> {
@@ -571,8 +571,8 @@ fn announced_address_to_json(place: &AnnouncedAddress) -> OrderedJson {
 struct ResolvedAddressOutput(AnnouncedAddress);
 
 impl PrintableResponse for ResolvedAddressOutput {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(&self.0.address);
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(&self.0.address);
     }
 
     fn to_json(&self) -> OrderedJson {

@@ -241,12 +241,12 @@ fn update_crc32c(sum: u32, bytes: &[u8]) -> u32 {
 }
 
 impl PrintableResponse for SnapshotSaveOutput {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(format!("Snapshot saved at {}", self.file.display()));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(format!("Snapshot saved at {}", self.file.display()));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        self.write_simple_format(page);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        self.write_simple_format(output);
     }
 
     fn to_json(&self) -> OrderedJson {
@@ -267,15 +267,15 @@ impl SnapshotFileStatus {
 }
 
 impl PrintableResponse for SnapshotFileStatus {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(self.to_table_row().join(", "));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(self.to_table_row().join(", "));
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_field("Hash", self.hash);
-        page.push_field("Revision", self.revision);
-        page.push_field("Keys", self.keys);
-        page.push_field("Size", self.size);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_field("Hash", self.hash);
+        output.push_field("Revision", self.revision);
+        output.push_field("Keys", self.keys);
+        output.push_field("Size", self.size);
     }
 
     fn to_table(&self) -> Option<ResponseTable> {

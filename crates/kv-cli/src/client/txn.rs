@@ -106,18 +106,18 @@ fn responses_with_op_names(
 }
 
 impl PrintableResponse for pb::TxnResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
         for (.., answer) in responses_with_op_names(self) {
-            page.push_line("");
-            answer.write_simple_format(page);
+            output.push_line("");
+            answer.write_simple_format(output);
         }
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
-        page.push_field("Succeeded", self.succeeded);
-        responses_with_op_names(self).for_each(|(.., answer)| answer.write_fields_format(page));
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
+        output.push_field("Succeeded", self.succeeded);
+        responses_with_op_names(self).for_each(|(.., answer)| answer.write_fields_format(output));
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {

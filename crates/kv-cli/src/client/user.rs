@@ -226,18 +226,18 @@ struct UserWithRoles {
 }
 
 impl PrintableResponse for UserWithRoles {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        page.push_line(format!("User: {}", self.name));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        output.push_line(format!("User: {}", self.name));
         if let Some(roles) = &self.roles {
             for role in roles {
-                page.push_line("");
-                role.write_simple_format(page);
+                output.push_line("");
+                role.write_simple_format(output);
             }
             return;
         }
         let names = self.response.roles.iter();
         let names: String = names.map(|role| format!(" {role}")).collect();
-        page.push_line(format!("Roles:{names}"));
+        output.push_line(format!("Roles:{names}"));
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
@@ -255,8 +255,8 @@ impl PrintableResponse for UserWithRoles {
 }
 
 impl PrintableResponse for pb::AuthUserListResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
-        self.users.iter().for_each(|user| page.push_line(user));
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
+        self.users.iter().for_each(|user| output.push_line(user));
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

@@ -449,22 +449,22 @@ fn event_type_name(event: &Event) -> &'static str {
 }
 
 impl PrintableResponse for pb::WatchResponse {
-    fn write_simple_format(&self, page: &mut OutputBuffer) {
+    fn write_simple_format(&self, output: &mut OutputBuffer) {
         for event in &self.events {
-            page.push_line(event_type_name(event));
+            output.push_line(event_type_name(event));
             let kvs = event.prev_kv.iter().chain(&event.kv);
-            kvs.for_each(|kv| page.push_key_value(kv));
+            kvs.for_each(|kv| output.push_key_value(kv));
         }
     }
 
-    fn write_fields_format(&self, page: &mut OutputBuffer) {
-        page.push_header_fields(self.header);
+    fn write_fields_format(&self, output: &mut OutputBuffer) {
+        output.push_header_fields(self.header);
         for event in &self.events {
-            page.push_line(format!("\"Type\" : {}", event_type_name(event)));
+            output.push_line(format!("\"Type\" : {}", event_type_name(event)));
             let before = event.prev_kv.iter();
-            before.for_each(|kv| page.push_key_value_fields("Prev", kv));
+            before.for_each(|kv| output.push_key_value_fields("Prev", kv));
             let now = event.kv.iter();
-            now.for_each(|kv| page.push_key_value_fields("", kv));
+            now.for_each(|kv| output.push_key_value_fields("", kv));
         }
     }
 

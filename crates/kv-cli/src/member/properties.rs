@@ -63,18 +63,18 @@ fn read_bolt_file(path: &Path) -> Result<Buckets> {
 fn bolt_file_round_trips_despite_a_torn_meta_page() {
     let directory = create_tmpfs_dir();
     netpipe_fuzz::fuzz_generated(200, &|draw| {
-        let row = |draw: &mut ValueGenerator<'_>| {
-            let key = vec![draw.gen_byte(); draw.pick_one(&[1, 2, 17, 1500])];
+        let row = |generator: &mut ValueGenerator<'_>| {
+            let key = vec![generator.gen_byte(); generator.pick_one(&[1, 2, 17, 1500])];
             (
                 key,
-                vec![draw.gen_byte(); draw.pick_one(&[0, 9, 900, 5000])],
+                vec![generator.gen_byte(); generator.pick_one(&[0, 9, 900, 5000])],
             )
         };
-        let bucket = |draw: &mut ValueGenerator<'_>| {
-            let most = draw.pick_one(&[2, 30]);
+        let bucket = |generator: &mut ValueGenerator<'_>| {
+            let most = generator.pick_one(&[2, 30]);
             (
-                vec![draw.gen_byte()],
-                BucketRows::from_iter(draw.gen_vec(most, row)),
+                vec![generator.gen_byte()],
+                BucketRows::from_iter(generator.gen_vec(most, row)),
             )
         };
         let mut buckets = Buckets::from_iter(draw.gen_vec(3, bucket));
@@ -112,29 +112,29 @@ fn encode_revision_key(revision: i64) -> Vec<u8> {
 }
 
 /// The buckets after some puts and deletes, and the keys that are left.
-fn generate_random_etcd_buckets(draw: &mut ValueGenerator<'_>) -> (Buckets, BucketRows) {
+fn generate_random_etcd_buckets(generator: &mut ValueGenerator<'_>) -> (Buckets, BucketRows) {
     let mut changes = BucketRows::new();
     let mut left = BucketRows::new();
-    let last = 1 + draw.gen_below(12) as i64;
+    let last = 1 + generator.gen_below(12) as i64;
     for revision in 2..=last {
         let mut row = KeyValue {
-            key: draw.gen_string(2, "ab\0").into(),
+            key: generator.gen_string(2, "ab\0").into(),
             ..KeyValue::default()
         };
         let mut place = encode_revision_key(revision);
-        if left.remove(&row.key).is_some() && draw.gen_bool() {
+        if left.remove(&row.key).is_some() && generator.gen_bool() {
             place.push(b't');
         } else {
             (row.create_revision, row.mod_revision, row.version) = (revision, revision, 1);
             (row.value, row.lease) = (
-                draw.gen_vec(4, ValueGenerator::gen_byte),
-                draw.pick_one(&[0, 7]),
+                generator.gen_vec(4, ValueGenerator::gen_byte),
+                generator.pick_one(&[0, 7]),
             );
             left.insert(row.key.clone(), row.value.clone());
         }
         changes.insert(place, row.encode_to_vec());
     }
-    let compacted = encode_revision_key(draw.gen_below(last as usize) as i64);
+    let compacted = encode_revision_key(generator.gen_below(last as usize) as i64);
     let one = |key: &[u8], value: &[u8]| BucketRows::from([(key.to_vec(), value.to_vec())]);
     let buckets = [
         ("key", changes),
@@ -205,19 +205,19 @@ fn fixed_ed25519_key() -> KeyPair {
 fn generate_cert_with_common_name(
     name: Option<&str>,
     other: &str,
-    draw: &mut ValueGenerator<'_>,
+    generator: &mut ValueGenerator<'_>,
 ) -> rcgen::Certificate {
     let mut parts = vec![
         (DnType::OrganizationName, other),
         (DnType::CustomDnType(vec![2, 5, 4, 3, 1]), other),
     ];
     parts.extend(name.map(|name| (DnType::CommonName, name)));
-    parts.rotate_left(draw.gen_below(2));
+    parts.rotate_left(generator.gen_below(2));
     let mut params = CertificateParams::new([String::from("member.test")]).unwrap();
     params.distinguished_name = DistinguishedName::new();
     for (kind, text) in parts {
         let value = match text.try_into() {
-            Ok(text) if draw.gen_bool() => DnValue::PrintableString(text),
+            Ok(text) if generator.gen_bool() => DnValue::PrintableString(text),
             _ => DnValue::Utf8String(text.into()),
         };
         params.distinguished_name.push(kind, value);

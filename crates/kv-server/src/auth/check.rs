@@ -29,14 +29,14 @@ impl AuthState {
     }
 
     /// Checks that `who` is an administrator: has the role `root`.
-    pub fn check_admin(&self, who: &UserIdentity) -> EtcdResult {
-        if !self.enabled || who.is_internal() {
+    pub fn check_admin(&self, identity: &UserIdentity) -> EtcdResult {
+        if !self.enabled || identity.is_internal() {
             return Ok(());
         }
-        if who.user.is_empty() {
+        if identity.user.is_empty() {
             return Err(EtcdError::UserEmpty);
         }
-        match self.users.get(&who.user) {
+        match self.users.get(&identity.user) {
             None => Err(EtcdError::UserNotFound),
             Some(user) if user.is_root() => Ok(()),
             Some(_) => Err(EtcdError::PermissionDenied),
@@ -45,8 +45,8 @@ impl AuthState {
 
     /// Checks that `who` is somebody; of all requests that need no right but that (etcd:
     /// `requireAuthInfo`).
-    pub fn check_authenticated(&self, who: &UserIdentity) -> EtcdResult {
-        if self.enabled && who.is_anonymous() {
+    pub fn check_authenticated(&self, identity: &UserIdentity) -> EtcdResult {
+        if self.enabled && identity.is_anonymous() {
             return Err(EtcdError::UserEmpty);
         }
         Ok(())
@@ -56,23 +56,23 @@ impl AuthState {
     /// reads its range.
     pub fn check_range(
         &self,
-        who: &UserIdentity,
+        identity: &UserIdentity,
         key: &[u8],
         range_end: &[u8],
         access: PermissionType,
     ) -> EtcdResult {
-        if !self.enabled || who.is_internal() {
+        if !self.enabled || identity.is_internal() {
             return Ok(());
         }
-        if who.is_anonymous() {
+        if identity.is_anonymous() {
             return Err(EtcdError::UserEmpty);
         }
-        self.check_auth_revision(who)?;
-        let user = self.users.get(&who.user);
+        self.check_auth_revision(identity)?;
+        let user = self.users.get(&identity.user);
         if user.ok_or(EtcdError::PermissionDenied)?.is_root() {
             return Ok(());
         }
-        let rights = self.rights.get(&who.user);
+        let rights = self.rights.get(&identity.user);
         let allowed = rights.is_some_and(|rights| {
             (!access.includes_read() || rights.read.contains_range(key, range_end))
                 && (!access.includes_write() || rights.write.contains_range(key, range_end))
@@ -82,8 +82,8 @@ impl AuthState {
 
     /// Checks that users and roles did not change since `who` was found out: asked once more
     /// after a read was made.
-    pub fn check_auth_revision(&self, who: &UserIdentity) -> EtcdResult {
-        if self.enabled && !who.is_anonymous() && who.auth_revision < self.revision {
+    pub fn check_auth_revision(&self, identity: &UserIdentity) -> EtcdResult {
+        if self.enabled && !identity.is_anonymous() && identity.auth_revision < self.revision {
             return Err(EtcdError::AuthOldRevision);
         }
         Ok(())
@@ -94,23 +94,25 @@ impl AuthState {
     /// Compacting takes an administrator, for it takes history from all.
     pub fn check_change(
         &self,
-        who: &UserIdentity,
+        identity: &UserIdentity,
         change: &StateMachineOperation,
         leases: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
         match change {
             StateMachineOperation::Auth(_) => Ok(()),
-            StateMachineOperation::Alarm(AlarmRequest::Get(_)) => self.check_authenticated(who),
-            StateMachineOperation::Alarm(_) => self.check_admin(who),
-            StateMachineOperation::Txn(txn) => self.check_txn(who, txn, leases),
-            StateMachineOperation::Compact(_) | StateMachineOperation::Downgrade(_) => {
-                self.check_admin(who)
+            StateMachineOperation::Alarm(AlarmRequest::Get(_)) => {
+                self.check_authenticated(identity)
             }
-            StateMachineOperation::LeaseGrant { .. } => self.check_authenticated(who),
+            StateMachineOperation::Alarm(_) => self.check_admin(identity),
+            StateMachineOperation::Txn(txn) => self.check_txn(identity, txn, leases),
+            StateMachineOperation::Compact(_) | StateMachineOperation::Downgrade(_) => {
+                self.check_admin(identity)
+            }
+            StateMachineOperation::LeaseGrant { .. } => self.check_authenticated(identity),
             StateMachineOperation::LeaseRevoke(_) if !self.enabled => Ok(()),
             StateMachineOperation::LeaseRevoke(id) => {
-                self.check_authenticated(who)?;
-                self.check_lease_write(who, &leases(*id)?)
+                self.check_authenticated(identity)?;
+                self.check_lease_write(identity, &leases(*id)?)
             }
         }
     }
@@ -119,26 +121,36 @@ impl AuthState {
     /// and to write all keys of the lease it is attached to (for they go with the lease).
     pub fn check_put(
         &self,
-        who: &UserIdentity,
+        identity: &UserIdentity,
         put: &PutRequest,
         leases: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
-        self.check_range(who, &put.key, &[], PermissionType::Write)?;
+        self.check_range(identity, &put.key, &[], PermissionType::Write)?;
         if self.enabled && put.lease != 0 {
-            self.check_lease_write(who, &leases(put.lease)?)?;
+            self.check_lease_write(identity, &leases(put.lease)?)?;
         }
         if put.prev_kv {
-            self.check_range(who, &put.key, &[], PermissionType::Read)?;
+            self.check_range(identity, &put.key, &[], PermissionType::Read)?;
         }
         Ok(())
     }
 
     /// Checks a delete: the right to write the range, and to read it if what was there is asked
     /// for.
-    pub fn check_delete(&self, who: &UserIdentity, delete: &DeleteRequest) -> EtcdResult {
-        self.check_range(who, &delete.key, &delete.range_end, PermissionType::Write)?;
+    pub fn check_delete(&self, identity: &UserIdentity, delete: &DeleteRequest) -> EtcdResult {
+        self.check_range(
+            identity,
+            &delete.key,
+            &delete.range_end,
+            PermissionType::Write,
+        )?;
         if delete.prev_kv {
-            self.check_range(who, &delete.key, &delete.range_end, PermissionType::Read)?;
+            self.check_range(
+                identity,
+                &delete.key,
+                &delete.range_end,
+                PermissionType::Read,
+            )?;
         }
         Ok(())
     }
@@ -147,7 +159,7 @@ impl AuthState {
     /// branches, whichever is taken.
     pub fn check_txn(
         &self,
-        who: &UserIdentity,
+        identity: &UserIdentity,
         txn: &Txn,
         leases: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
@@ -155,63 +167,68 @@ impl AuthState {
             return Ok(());
         }
         for compare in &txn.compares {
-            self.check_range(who, &compare.key, &compare.range_end, PermissionType::Read)?;
+            self.check_range(
+                identity,
+                &compare.key,
+                &compare.range_end,
+                PermissionType::Read,
+            )?;
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
                 Op::Range(range) => {
-                    self.check_range(who, &range.key, &range.range_end, PermissionType::Read)?;
+                    self.check_range(identity, &range.key, &range.range_end, PermissionType::Read)?;
                 }
-                Op::Put(put) => self.check_put(who, put, leases)?,
-                Op::DeleteRange(delete) => self.check_delete(who, delete)?,
-                Op::Txn(txn) => self.check_txn(who, txn, leases)?,
+                Op::Put(put) => self.check_put(identity, put, leases)?,
+                Op::DeleteRange(delete) => self.check_delete(identity, delete)?,
+                Op::Txn(txn) => self.check_txn(identity, txn, leases)?,
             }
         }
         Ok(())
     }
 
     /// Checks what ends a lease or keeps it: the right to write all its keys.
-    pub fn check_lease_write(&self, who: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
-        self.check_keys(who, keys, PermissionType::Write)
+    pub fn check_lease_write(&self, identity: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
+        self.check_keys(identity, keys, PermissionType::Write)
     }
 
     /// Checks what shows a lease's keys: the right to read them all.
-    pub fn check_lease_read(&self, who: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
-        self.check_keys(who, keys, PermissionType::Read)
+    pub fn check_lease_read(&self, identity: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
+        self.check_keys(identity, keys, PermissionType::Read)
     }
 
     fn check_keys(
         &self,
-        who: &UserIdentity,
+        identity: &UserIdentity,
         keys: &[Vec<u8>],
         access: PermissionType,
     ) -> EtcdResult {
-        if self.check_admin(who).is_ok() {
+        if self.check_admin(identity).is_ok() {
             return Ok(());
         }
         keys.iter()
-            .try_for_each(|key| self.check_range(who, key, &[], access))
+            .try_for_each(|key| self.check_range(identity, key, &[], access))
     }
 
     /// Returns a user's roles; users may ask for themselves.
-    pub fn user_get(&self, who: &UserIdentity, name: &str) -> EtcdResult<Vec<String>> {
-        match self.check_admin(who) {
-            Err(refusal) if name != who.user => return Err(refusal),
+    pub fn user_get(&self, identity: &UserIdentity, name: &str) -> EtcdResult<Vec<String>> {
+        match self.check_admin(identity) {
+            Err(refusal) if name != identity.user => return Err(refusal),
             _ => {}
         }
         let user = self.users.get(name).ok_or(EtcdError::UserNotFound)?;
         Ok(user.roles.clone())
     }
 
-    pub fn user_list(&self, who: &UserIdentity) -> EtcdResult<Vec<String>> {
-        self.check_admin(who)?;
+    pub fn user_list(&self, identity: &UserIdentity) -> EtcdResult<Vec<String>> {
+        self.check_admin(identity)?;
         Ok(self.users.keys().cloned().collect())
     }
 
     /// Returns a role's permissions; users may ask for the roles that they have.
-    pub fn role_get(&self, who: &UserIdentity, name: &str) -> EtcdResult<Vec<Permission>> {
-        if let Err(refusal) = self.check_admin(who) {
-            let user = self.users.get(&who.user);
+    pub fn role_get(&self, identity: &UserIdentity, name: &str) -> EtcdResult<Vec<Permission>> {
+        if let Err(refusal) = self.check_admin(identity) {
+            let user = self.users.get(&identity.user);
             if !user.is_some_and(|user| user.has_role(name)) {
                 return Err(refusal);
             }
@@ -219,8 +236,8 @@ impl AuthState {
         self.roles.get(name).cloned().ok_or(EtcdError::RoleNotFound)
     }
 
-    pub fn role_list(&self, who: &UserIdentity) -> EtcdResult<Vec<String>> {
-        self.check_admin(who)?;
+    pub fn role_list(&self, identity: &UserIdentity) -> EtcdResult<Vec<String>> {
+        self.check_admin(identity)?;
         Ok(self.roles.keys().cloned().collect())
     }
 }

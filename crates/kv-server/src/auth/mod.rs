@@ -141,11 +141,11 @@ impl AuthStore {
     pub fn apply(
         &self,
         index: u64,
-        who: &UserIdentity,
+        identity: &UserIdentity,
         command: &AuthCommand,
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        let applied = state.apply(index, who, command)?;
+        let applied = state.apply(index, identity, command)?;
         let enabled = state.enabled();
         drop(state);
         self.enabled.store(enabled, Ordering::Release);
@@ -178,11 +178,14 @@ impl AuthStore {
     /// if certificates count, else none. There are no users while authentication is off.
     ///
     /// A token that the other members know already is waited for.
-    pub async fn identify_user(&self, claim: &RequestCredentials) -> EtcdResult<UserIdentity> {
+    pub async fn identify_user(
+        &self,
+        credentials: &RequestCredentials,
+    ) -> EtcdResult<UserIdentity> {
         if !self.enabled() {
             return Ok(UserIdentity::anonymous());
         }
-        let user = match (&claim.token, &claim.common_name) {
+        let user = match (&credentials.token, &credentials.common_name) {
             (Some(token), _) => match &self.signer {
                 Some(signer) => {
                     return signer

@@ -70,11 +70,11 @@ impl AuthState {
     pub fn apply(
         &mut self,
         index: u64,
-        who: &UserIdentity,
+        identity: &UserIdentity,
         command: &AuthCommand,
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if !matches!(command, AuthCommand::Authenticate { .. }) {
-            self.check_admin(who)?;
+            self.check_admin(identity)?;
         }
         match command {
             AuthCommand::Enable => self.enable(),

@@ -140,10 +140,10 @@ struct ClusterDiscoveryClient {
 }
 
 impl ClusterDiscoveryClient {
-    fn new(access: KvClientConfig, token: &str) -> Result<Self> {
+    fn new(client_config: KvClientConfig, token: &str) -> Result<Self> {
         Ok(Self {
-            kv: EtcdKv::open(&access)?,
-            access,
+            kv: EtcdKv::open(&client_config)?,
+            access: client_config,
             token: token.into(),
         })
     }

@@ -69,8 +69,12 @@ pub struct UpstreamMemberPool {
 }
 
 impl UpstreamMember {
-    fn new(access: &KvClientConfig, url: &MemberEndpointUrl, is_given: bool) -> Result<Self> {
-        let mut access = access.clone();
+    fn new(
+        client_config: &KvClientConfig,
+        url: &MemberEndpointUrl,
+        is_given: bool,
+    ) -> Result<Self> {
+        let mut access = client_config.clone();
         access.endpoints = vec![url.clone()];
         access.request_timeout = SLOW_MEMBER_TIMEOUT;
         let own = access.connect_lazily()?;
@@ -137,11 +141,11 @@ impl UpstreamMember {
 }
 
 impl UpstreamMemberPool {
-    pub fn new(access: &KvClientConfig) -> Result<Arc<Self>> {
-        let given = access.endpoints.iter();
-        let given = given.map(|url| UpstreamMember::new(access, url, true).map(Arc::new));
+    pub fn new(client_config: &KvClientConfig) -> Result<Arc<Self>> {
+        let given = client_config.endpoints.iter();
+        let given = given.map(|url| UpstreamMember::new(client_config, url, true).map(Arc::new));
         Ok(Arc::new(Self {
-            access: access.clone(),
+            access: client_config.clone(),
             all: RwLock::new(given.collect::<Result<_>>()?),
             leader: AtomicU64::new(0),
             turn: AtomicUsize::new(0),

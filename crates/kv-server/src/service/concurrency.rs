@@ -81,25 +81,28 @@ pub fn oldest_or_newest_key_request(name: &[u8], order: SortOrder) -> RangeReque
 
 impl EtcdServices {
     /// Finds out who asks: each time anew, for users and roles may change while somebody waits.
-    async fn identify_candidate(&self, claim: &RequestCredentials) -> Result<UserIdentity, Status> {
-        let known = self.auth().identify_user(claim).await;
+    async fn identify_candidate(
+        &self,
+        credentials: &RequestCredentials,
+    ) -> Result<UserIdentity, Status> {
+        let known = self.auth().identify_user(credentials).await;
         known.map_err(|error| error_to_unknown_status(&error))
     }
 
     /// The lease to use: the one that was given, which is renewed, or a new one.
     pub(super) async fn renew_or_grant_session_lease(
         &self,
-        claim: &RequestCredentials,
+        credentials: &RequestCredentials,
         lease: LeaseId,
     ) -> Result<LeaseId, Status> {
         if lease != 0 {
             // A lease that is not there, or another's, shows when it is used.
-            let _ = self.renew_lease(claim, lease).await;
+            let _ = self.renew_lease(credentials, lease).await;
             return Ok(lease);
         }
         let granted = self
             .grant_lease(
-                self.identify_candidate(claim).await?,
+                self.identify_candidate(credentials).await?,
                 DEFAULT_SESSION_TTL_SECS,
                 0,
             )
@@ -110,11 +113,11 @@ impl EtcdServices {
 
     pub(super) async fn read_range_as_user(
         &self,
-        claim: &RequestCredentials,
+        credentials: &RequestCredentials,
         range: &RangeRequest,
     ) -> Result<RangeResponse, Status> {
         let found = self
-            .read_range(&self.identify_candidate(claim).await?, range)
+            .read_range(&self.identify_candidate(credentials).await?, range)
             .await;
         found.map_err(|error| error_to_unknown_status(&error))
     }
@@ -122,11 +125,11 @@ impl EtcdServices {
     /// Makes a transaction for a lock or an election; returns its revision, too.
     pub(super) async fn propose_txn_as_user(
         &self,
-        claim: &RequestCredentials,
+        credentials: &RequestCredentials,
         txn: Txn,
     ) -> Result<(Revision, TxnResponse), Status> {
         let done = self
-            .propose_txn(self.identify_candidate(claim).await?, txn)
+            .propose_txn(self.identify_candidate(credentials).await?, txn)
             .await;
         done.map_err(|status| status_to_unknown_status(&status))
     }
@@ -134,7 +137,7 @@ impl EtcdServices {
     /// Waits until all keys below a name are gone that were created before a revision.
     pub(super) async fn wait_for_older_keys_deleted(
         &self,
-        claim: &RequestCredentials,
+        credentials: &RequestCredentials,
         name: &[u8],
         revision: Revision,
     ) -> Result<(), Status> {
@@ -143,7 +146,7 @@ impl EtcdServices {
             ..oldest_or_newest_key_request(name, SortOrder::Descend)
         };
         loop {
-            let found = self.read_range_as_user(claim, &last).await?;
+            let found = self.read_range_as_user(credentials, &last).await?;
             let Some(kv) = found.kvs.into_iter().next() else {
                 return Ok(());
             };

@@ -133,7 +133,7 @@ impl EtcdServices {
     /// Gives the leader's key another value; returns the revision that did.
     async fn put_leader_value(
         &self,
-        claim: &RequestCredentials,
+        credentials: &RequestCredentials,
         key: &[u8],
         created: Revision,
         value: Vec<u8>,
@@ -144,7 +144,7 @@ impl EtcdServices {
         }
         let own = Compare::create_revision_equals(key, created);
         let put = Txn::when([own]).then([Op::put_leased(key, value, lease)]);
-        let (revision, done) = self.propose_txn_as_user(claim, put).await?;
+        let (revision, done) = self.propose_txn_as_user(credentials, put).await?;
         if !done.succeeded {
             return Err(Status::unknown("election: not leader"));
         }

@@ -145,7 +145,7 @@ impl EtcdServices {
 
     pub(super) async fn read_range(
         &self,
-        who: &UserIdentity,
+        identity: &UserIdentity,
         range: &RangeRequest,
     ) -> EtcdResult<RangeResponse> {
         stats::RANGE_COUNT.add(1);
@@ -157,9 +157,9 @@ impl EtcdServices {
         let key = &range.key;
         let end = &range.range_end;
         auth.state()
-            .check_range(who, key, end, PermissionType::Read)?;
+            .check_range(identity, key, end, PermissionType::Read)?;
         let found = machine.read_range(range).await?;
-        auth.state().check_auth_revision(who)?;
+        auth.state().check_auth_revision(identity)?;
         Ok(found)
     }
 
@@ -200,20 +200,22 @@ impl EtcdServices {
 
     async fn propose_single_op(
         &self,
-        who: UserIdentity,
+        identity: UserIdentity,
         op: Op,
     ) -> Result<(i64, OpResponse), Status> {
-        let (revision, done) = self.propose_txn(who, Txn::unconditional([op])).await?;
+        let (revision, done) = self.propose_txn(identity, Txn::unconditional([op])).await?;
         let first = done.responses.into_iter().next();
         Ok((revision, first.ok_or_else(wrong_apply_response_error)?))
     }
 
     pub(super) async fn propose_txn(
         &self,
-        who: UserIdentity,
+        identity: UserIdentity,
         txn: Txn,
     ) -> Result<(i64, TxnResponse), Status> {
-        let outcome = self.propose(who, StateMachineOperation::Txn(txn)).await?;
+        let outcome = self
+            .propose(identity, StateMachineOperation::Txn(txn))
+            .await?;
         match outcome.result? {
             ApplyResponse::Txn(done) => Ok((outcome.revision, done)),
             _ => Err(wrong_apply_response_error()),
@@ -223,21 +225,22 @@ impl EtcdServices {
     /// Answers a transaction that changes nothing; it enters no log.
     async fn run_read_only_txn(
         &self,
-        who: UserIdentity,
+        identity: UserIdentity,
         txn: Txn,
         serializable: bool,
     ) -> Result<(i64, TxnResponse), Status> {
         let machine = self.state_machine_for_read(serializable).await?;
         let auth = machine.auth();
         if auth.enabled() {
-            auth.state().check_txn(&who, &txn, &|_| Ok(Vec::new()))?;
+            auth.state()
+                .check_txn(&identity, &txn, &|_| Ok(Vec::new()))?;
         }
         let done = machine
             .run_read_only_txn(&txn)
             .await
             .map_err(EtcdError::from)?;
         if auth.enabled() {
-            auth.state().check_auth_revision(&who)?;
+            auth.state().check_auth_revision(&identity)?;
         }
         Ok((done.revision, done))
     }

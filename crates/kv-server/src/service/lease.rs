@@ -129,7 +129,7 @@ impl EtcdServices {
     /// Grants a lease; an id of 0 is chosen here.
     pub(super) async fn grant_lease(
         &self,
-        who: UserIdentity,
+        identity: UserIdentity,
         ttl: i64,
         id: LeaseId,
     ) -> Result<(i64, netpipe_store::LeaseGrant), Status> {
@@ -143,7 +143,7 @@ impl EtcdServices {
         loop {
             let id = if chosen { id } else { generate_lease_id()? };
             let change = StateMachineOperation::LeaseGrant { id, ttl };
-            let outcome = self.propose(who.clone(), change).await?;
+            let outcome = self.propose(identity.clone(), change).await?;
             match outcome.result {
                 Ok(ApplyResponse::Lease(granted)) => return Ok((outcome.revision, granted)),
                 Ok(_) => return Err(wrong_apply_response_error()),
@@ -167,14 +167,14 @@ impl EtcdServices {
     /// revision at which it was gone.
     pub(super) async fn renew_lease(
         &self,
-        claim: &RequestCredentials,
+        credentials: &RequestCredentials,
         id: LeaseId,
     ) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let machine = self.node.state_machine();
         let header = self.response_header(machine.revision());
         let auth = self.auth();
         if auth.enabled() {
-            let who = auth.identify_user(claim).await?;
+            let who = auth.identify_user(credentials).await?;
             let lease = machine
                 .lease_time_to_live(id, true)
                 .map_err(EtcdError::from)?;

@@ -204,11 +204,11 @@ impl EtcdServices {
 
     async fn propose_alarm_request(
         &self,
-        who: UserIdentity,
+        identity: UserIdentity,
         asked: AlarmRequest,
     ) -> Result<(i64, Vec<MemberAlarm>), Status> {
         let outcome = self
-            .propose(who, StateMachineOperation::Alarm(asked))
+            .propose(identity, StateMachineOperation::Alarm(asked))
             .await?;
         match outcome.result? {
             ApplyResponse::Alarms(alarms) => Ok((outcome.revision, alarms)),

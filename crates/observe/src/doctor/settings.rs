@@ -12,7 +12,7 @@ pub fn setting_and_permission_findings(
     ctx: &Context,
     given: &HostGlobalOptions,
     file: &SettingsFile,
-    places: &SetupPaths,
+    paths: &SetupPaths,
 ) -> Vec<Finding> {
     let name = "settings";
     let path = file.path.display();
@@ -48,7 +48,7 @@ pub fn setting_and_permission_findings(
     }
     let program = runc_wrapper::current_exe_path().unwrap_or_default();
     let exposed =
-        permission_check::find_readable_keys_and_writable_paths(file, places, &program).into_iter();
+        permission_check::find_readable_keys_and_writable_paths(file, paths, &program).into_iter();
     all.extend(exposed.map(|it| {
         FindingCode::HostSetup
             .finding("permissions", it.what)

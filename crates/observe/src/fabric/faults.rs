@@ -56,9 +56,9 @@ pub struct LatestBackupTimes {
 }
 
 impl LatestBackupTimes {
-    pub fn read(ctx: &Context, own: &FabricMembership) -> Result<Self> {
+    pub fn read(ctx: &Context, membership: &FabricMembership) -> Result<Self> {
         let kv = ctx.records.kv()?;
-        let ca = CaRecord::read(kv, &own.fabric)?.digest;
+        let ca = CaRecord::read(kv, &membership.fabric)?.digest;
         let saved =
             fabric::get_and_decode_by_key::<LastBackupRecord>(kv, &keys::last_backup_key())?;
         let daily = membership::list_daily_backups(&ctx.state_dir).pop();
@@ -73,20 +73,20 @@ impl LatestBackupTimes {
 /// Warns if the loss of one disk would end the fabric, and if this manager's daily backups have stopped.
 pub fn missing_or_stale_backup_findings(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
 ) -> Result<Vec<Finding>> {
     const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
     let mut all = Vec::new();
     if ctx.records.is_offline() {
         return Ok(all);
     }
-    let LatestBackupTimes { saved_at, daily_at } = LatestBackupTimes::read(ctx, own)?;
-    if own.etcd.is_none() && own.fabric.managers.len() == 1 {
+    let LatestBackupTimes { saved_at, daily_at } = LatestBackupTimes::read(ctx, membership)?;
+    if membership.etcd.is_none() && membership.fabric.managers.len() == 1 {
         let hosts = FabricHosts::read(ctx.records.kv()?)?;
         let manager = hosts
             .0
             .iter()
-            .find(|(_, (_, it))| own.fabric.managers.contains(&it.address));
+            .find(|(_, (_, it))| membership.fabric.managers.contains(&it.address));
         let manager = manager.map(|(name, _)| name.as_str());
         if let Some(manager) =
             manager.filter(|_| saved_at.is_none_or(|at| at + 7 * SECONDS_PER_DAY < unix_now_secs()))
@@ -104,7 +104,7 @@ pub fn missing_or_stale_backup_findings(
         let found = FindingCode::BackupMissing.finding("daily", what);
         all.push(
             found
-                .with_default_host(&own.name)
+                .with_default_host(&membership.name)
                 .with_fix(SEE_AGENT_LOG_HINT),
         );
     }
@@ -140,14 +140,14 @@ fn probe_store_for_error(mut remote: SharedStoreConfig, host: &str) -> Option<Er
 
 fn probe_manager_store_for_error(
     state_dir: &Path,
-    mut own: FabricMembership,
+    mut membership: FabricMembership,
     from: IpAddr,
 ) -> Option<String> {
-    (own.votes, own.fabric.managers) = (false, vec![from]);
-    let remote = own
+    (membership.votes, membership.fabric.managers) = (false, vec![from]);
+    let remote = membership
         .shared_store_config(state_dir, FabricFileName::Certificate)
         .ok()?;
-    Some(probe_store_for_error(remote, &own.name)?.to_string())
+    Some(probe_store_for_error(remote, &membership.name)?.to_string())
 }
 
 /// The cause and the remedy, if a certificate that netpipe does not renew keeps this host from its store.
@@ -185,34 +185,34 @@ pub fn probe_store_and_explain_tls_failure(
 /// Why the store does not answer, and the mildest remedy.
 fn diagnose_store_outage(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     hosts: &[FabricHostStatus],
 ) -> (FindingCode, String, String) {
     let state_dir = &ctx.state_dir;
     let etcd = ctx
         .records
         .shared_store_config()
-        .filter(|_| own.etcd.is_some());
+        .filter(|_| membership.etcd.is_some());
     if let Some((what, fix)) =
-        etcd.and_then(|it| probe_store_and_explain_tls_failure(it, &own.name))
+        etcd.and_then(|it| probe_store_and_explain_tls_failure(it, &membership.name))
     {
         return (FindingCode::CertificateRefused, what, fix);
     }
 
-    let port = own.fabric.client_port();
-    let peer_port = own.fabric.peer_port();
+    let port = membership.fabric.client_port();
+    let peer_port = membership.fabric.peer_port();
     let try_manager = |ip: IpAddr| {
         let host = (hosts.iter()).find(|it| it.address == ip || it.this_host && ip.is_loopback());
         let is_up = host.and_then(|it| it.probe).map(|it| it.small);
         let tcp = (is_up != Some(false)).then(|| reachability::probe_tcp_port((ip, port).into()));
         (ip, host.map_or("a manager", |it| &it.name), is_up, tcp)
     };
-    let all = Vec::from_iter(own.manager_addresses().into_iter().map(try_manager));
+    let all = Vec::from_iter(membership.manager_addresses().into_iter().map(try_manager));
     let is_open = |tcp| tcp == Some(TcpProbeResult::Accepted);
     // The last is another host if possible: a manager always agrees with its own clock.
     let asked = all.iter().rfind(|it| etcd.is_none() && is_open(it.3));
-    let read = || probe_manager_store_for_error(state_dir, own.clone(), asked?.0);
-    let crash = read_local_member_crash_reason(state_dir).filter(|_| own.votes);
+    let read = || probe_manager_store_for_error(state_dir, membership.clone(), asked?.0);
+    let crash = read_local_member_crash_reason(state_dir).filter(|_| membership.votes);
     let error = crash.clone().or_else(read).unwrap_or_default();
     // Only the text of an error passes gRPC and the member's exit.
     let has = |texts: &str| texts.split('|').any(|it| error.to_lowercase().contains(it));
@@ -228,11 +228,11 @@ fn diagnose_store_outage(
         // A member that refuses this host's certificate may close the connection before its reason is read.
         _ if has("expired|not valid yet|broken pipe|connection closed") => (FindingCode::ClockWrong, "a certificate is refused, probably for a wrong clock".into(),
             format!("compare `date` here and on {names}, and set the wrong clock: timedatectl set-ntp true")),
-        _ if own.etcd.is_some() => (FindingCode::StoreStopped, "its etcd is down or unreachable".into(), format!("{START_MEMBERS_HINT}; {restore}")),
+        _ if membership.etcd.is_some() => (FindingCode::StoreStopped, "its etcd is down or unreachable".into(), format!("{START_MEMBERS_HINT}; {restore}")),
         Some((_, name, _, Some(TcpProbeResult::Refused))) => (FindingCode::StoreStopped, format!("{name} refuses connections to TCP port {port}"),
             format!("on {name}: systemctl start netpipe-agent; if it runs, `netpipe status` there shows the cause; {recover}").trim_end_matches("; ").into()),
         Some((_, name, Some(true), _)) => (FindingCode::StoreBlocked, format!("a firewall drops TCP port {port} to {name}"),
-            format!("open TCP ports {} to {peer_port} between the hosts; `netpipe status` on {name} checks its own firewall", own.fabric.control_port)),
+            format!("open TCP ports {} to {peer_port} between the hosts; `netpipe status` on {name} checks its own firewall", membership.fabric.control_port)),
         Some((_, name, ..)) => (FindingCode::StoreStopped, format!("{name} is unreachable"), format!("power {name} on, or repair its network; {recover}{restore}")),
         None => (FindingCode::StoreHangs, format!("it hangs{} on {names}", if is_alone { "" } else { " or has no leader" }),
             format!("a hung process is replaced within a minute; if this lasts, run `systemctl restart netpipe-agent` there, and open TCP port {peer_port} between managers")),
@@ -243,15 +243,16 @@ fn diagnose_store_outage(
 
 pub(super) fn find_own_host_and_store_faults(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     hosts: &[FabricHostStatus],
 ) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
-    let mut add =
-        |code, what: &str, hint: &str| all.push(new_finding_for_host(code, &own.name, what, hint));
+    let mut add = |code, what: &str, hint: &str| {
+        all.push(new_finding_for_host(code, &membership.name, what, hint))
+    };
     let held = links::list_addresses(&mut ctx.open_host_netlink()?)?;
-    if held.iter().all(|held| held.ip.ip() != own.local) {
-        let what = format!("this host waits for its address {}", own.local);
+    if held.iter().all(|held| held.ip.ip() != membership.local) {
+        let what = format!("this host waits for its address {}", membership.local);
         let fix =
             "restore that address, or specify another: netpipe fabric init --advertise ADDRESS";
         add(FindingCode::AddressMissing, &what, fix);
@@ -263,7 +264,7 @@ pub(super) fn find_own_host_and_store_faults(
             netpipe_store::STORE_FULL_HINT,
         );
     } else if ctx.records.is_offline() && !ctx.records.is_host_removed() {
-        let (code, what, fix) = diagnose_store_outage(ctx, own, hosts);
+        let (code, what, fix) = diagnose_store_outage(ctx, membership, hosts);
         add(code, &what, &fix);
         // The outage must count as lasting even if its cause changes from look to look.
         let effect = "without the store, traffic continues, but no new addresses can be assigned";
@@ -277,7 +278,7 @@ pub(super) fn find_own_host_and_store_faults(
     } else if hosts.iter().all(|host| host.role == FabricHostRole::Host) {
         let fix = "start the agents of its last managers";
         add(FindingCode::ManagersFail, "the fabric has no manager", fix);
-    } else if CaRecord::read(ctx.records.kv()?, &own.fabric)?.due {
+    } else if CaRecord::read(ctx.records.kv()?, &membership.fabric)?.due {
         let fix = match &*join_with_commas(
             FabricHosts::read(ctx.records.kv()?)?.hosts_on_old_release(),
         ) {

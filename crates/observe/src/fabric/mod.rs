@@ -170,12 +170,12 @@ fn probe_hosts_in_parallel(
 }
 
 fn derive_host_role_from_records(
-    own: &FabricMembership,
+    membership: &FabricMembership,
     node: &NodeRecord,
     vtep: &VtepRecord,
 ) -> FabricHostRole {
     match node.manager {
-        true if node.member.is_some() && own.fabric.managers.contains(&vtep.address) => {
+        true if node.member.is_some() && membership.fabric.managers.contains(&vtep.address) => {
             FabricHostRole::Voter
         }
         true => FabricHostRole::Manager,
@@ -186,10 +186,10 @@ fn derive_host_role_from_records(
 /// The hosts by their records alone, each with its number.
 fn list_recorded_hosts(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
 ) -> Result<Vec<(u16, FabricHostStatus)>> {
     let all = mesh::read_fabric_hosts(ctx)?;
-    let overlay = own.overlay_config();
+    let overlay = membership.overlay_config();
     let agents = (!ctx.records.is_offline())
         .then(|| host::list_running_agents(ctx.records.kv()?))
         .transpose()?;
@@ -198,16 +198,16 @@ fn list_recorded_hosts(
     let relays = relay_candidate_hosts(&all);
     let host = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
         let (node, vtep) = records;
-        let ours = own_records.filter(|_| *name != own.name);
+        let ours = own_records.filter(|_| *name != membership.name);
         let relay = ours.and_then(|ours| {
             all.find_by_key_digest(choose_relay_between_hosts(ours, records, &relays)?.0.key)
         });
         let host = FabricHostStatus {
             address: vtep.address,
-            role: derive_host_role_from_records(own, node, vtep),
-            this_host: *name == own.name,
+            role: derive_host_role_from_records(membership, node, vtep),
+            this_host: *name == membership.name,
             behind_nat: vtep.behind_nat,
-            port: vtep.port.or(own.fabric.port),
+            port: vtep.port.or(membership.fabric.port),
             relay: relay.map(|(name, _)| name.to_owned()),
             member_fails: vtep.member_fails,
             member_keeps_up: None,
@@ -241,12 +241,12 @@ pub fn list_and_probe_hosts(
 /// for it may just be hearing of this one.
 pub fn probe_hosts_and_collect_status(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     most: Option<usize>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<FabricStatus> {
-    let mut all = list_recorded_hosts(ctx, own)?;
-    let end = Instant::now() + patience;
+    let mut all = list_recorded_hosts(ctx, membership)?;
+    let end = Instant::now() + timeout;
     let due = all
         .iter_mut()
         .filter(|(_, host)| !host.this_host && (most.is_none() || host.agent == Some(true)));
@@ -257,40 +257,42 @@ pub fn probe_hosts_and_collect_status(
     }
     let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
     if most.is_none() && !ctx.records.is_offline() {
-        probe_which_voters_are_caught_up(ctx, own, &mut hosts);
+        probe_which_voters_are_caught_up(ctx, membership, &mut hosts);
     }
-    let mut faults = faults::find_own_host_and_store_faults(ctx, own, &hosts)?;
+    let mut faults = faults::find_own_host_and_store_faults(ctx, membership, &hosts)?;
     faults.extend(
         hosts
             .iter()
-            .filter_map(|host| explain_fault_in_host_status(&own.overlay_config(), host)),
+            .filter_map(|host| explain_fault_in_host_status(&membership.overlay_config(), host)),
     );
     faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
     // Right after a join, which asks only some hosts, new managers have had no time to vote.
     let waiting = hosts
         .iter()
-        .filter(|it| it.role == FabricHostRole::Manager && own.etcd.is_none() && most.is_none())
+        .filter(|it| {
+            it.role == FabricHostRole::Manager && membership.etcd.is_none() && most.is_none()
+        })
         .filter(|it| it.probe.is_none_or(|it| it.small));
     let what = "it is a new manager, and its copy of the store is not ready yet";
     let hint = format!(
         "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` there says how",
-        own.fabric.control_port,
-        own.fabric.peer_port()
+        membership.fabric.control_port,
+        membership.fabric.peer_port()
     );
     faults.extend(
         waiting
             .map(|it| faults::new_finding_for_host(FindingCode::StoreLags, &it.name, what, &hint)),
     );
     Ok(FabricStatus {
-        transport: own.fabric.transport,
-        port: own.fabric.port,
-        mtu: own.overlay_config().inner_mtu(),
-        store: own
+        transport: membership.fabric.transport,
+        port: membership.fabric.port,
+        mtu: membership.overlay_config().inner_mtu(),
+        store: membership
             .etcd
             .as_ref()
             .map_or(BUILT_IN_STORE_LABEL.into(), |etcd| etcd.urls.clone()),
         store_answers: !ctx.records.is_offline(),
-        warnings: faults::missing_or_stale_backup_findings(ctx, own)?,
+        warnings: faults::missing_or_stale_backup_findings(ctx, membership)?,
         hosts,
         faults,
     })
@@ -312,7 +314,7 @@ pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
 /// A manager that no packet reaches has its fault already, and is not waited for again.
 fn probe_which_voters_are_caught_up(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     hosts: &mut [FabricHostStatus],
 ) {
     let voters: Vec<_> = hosts
@@ -321,13 +323,14 @@ fn probe_which_voters_are_caught_up(
         .collect();
     let at = |host: &&mut FabricHostStatus| {
         if host.this_host {
-            own.loopback_address()
+            membership.loopback_address()
         } else {
             host.address
         }
     };
     let addresses: Vec<_> = voters.iter().map(at).collect();
-    let answers = own.probe_store_members(&ctx.state_dir, FabricFileName::Certificate, &addresses);
+    let answers =
+        membership.probe_store_members(&ctx.state_dir, FabricFileName::Certificate, &addresses);
     for (host, answers) in voters.into_iter().zip(answers) {
         host.member_keeps_up = Some(answers);
     }

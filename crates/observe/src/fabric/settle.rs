@@ -52,11 +52,11 @@ pub fn is_store_restore_or_voter_change_recent(ctx: &Context, found: &FabricStat
 /// waits for both. `reopen` gives a context with the latest membership.
 pub fn wait_for_settled_status(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     reopen: impl Fn() -> Result<Context>,
 ) -> Result<FabricStatus> {
     let deadline = (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
-    let mut found = probe_hosts_and_collect_status(ctx, own, None, Duration::ZERO)?;
+    let mut found = probe_hosts_and_collect_status(ctx, membership, None, Duration::ZERO)?;
     while !found.faults.is_empty()
         && is_store_restore_or_voter_change_recent(ctx, &found)
         && deadline.sleep_before_retry()?

@@ -27,7 +27,7 @@ pub fn run_in_thread_with_timeout<T: Send + 'static>(
     ended.recv_timeout(QUERY_TIMEOUT).ok()
 }
 
-pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) -> Vec<Finding> {
+pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -> Vec<Finding> {
     let name = "agent";
     let state_dir = &ctx.state_dir;
     let has_tenants = || lookup::read_managed_networks(ctx).is_ok_and(|it| !it.tenants.is_empty());
@@ -39,7 +39,7 @@ pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) 
             return vec![FindingCode::AgentHangs.finding("", detail).with_fix(fix)];
         }
         Err(error)
-            if places.effective_unit_file(AGENT_UNIT).exists() || has_store && has_tenants() =>
+            if paths.effective_unit_file(AGENT_UNIT).exists() || has_store && has_tenants() =>
         {
             let fix = error.hints().join("; ");
             return vec![
@@ -48,7 +48,7 @@ pub fn check_agent_and_dns(ctx: &Context, places: &SetupPaths, has_store: bool) 
                     .with_fix(fix),
             ];
         }
-        Err(_) if places.is_host && systemd::is_init_system() => {
+        Err(_) if paths.is_host && systemd::is_init_system() => {
             let found = FindingCode::HostSetup.finding(name, "this host is not set up");
             return vec![found.with_fix("netpipe setup")];
         }

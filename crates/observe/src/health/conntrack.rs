@@ -60,13 +60,18 @@ pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(all)
 }
 
-fn check_host_table_usage(usage: ConntrackUsage, served: &ManagedNetworks) -> Option<Finding> {
+fn check_host_table_usage(
+    usage: ConntrackUsage,
+    managed_networks: &ManagedNetworks,
+) -> Option<Finding> {
     if usage.is_nearly_full() {
         let found = FindingCode::ConnectionsDropped.finding("", table_full_message(usage));
         return Some(found.with_fix(enlarge_table_hint(usage)));
     }
-    let limits = served.tenants.keys();
-    let (most, tenant) = limits.map(|it| (served.max_connections(it), it)).max()?;
+    let limits = managed_networks.tenants.keys();
+    let (most, tenant) = limits
+        .map(|it| (managed_networks.max_connections(it), it))
+        .max()?;
     let ConntrackUsage { entries, size } = usage;
     let table = format!("the conntrack table has {entries} of {size} entries");
     Some(if size > 0 && most > size / 2 {

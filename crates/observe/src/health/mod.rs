@@ -59,7 +59,7 @@ pub struct HealthReport {
 impl HealthReport {
     /// Examines this host, probes the other hosts and asks their agents, all at the same time, so that a dead host
     /// costs one timeout.
-    pub fn collect(ctx: &Context, places: &SetupPaths, extent: HealthCheckScope) -> Self {
+    pub fn collect(ctx: &Context, paths: &SetupPaths, extent: HealthCheckScope) -> Self {
         let settings = &*ctx.settings;
         let interrupt = &ctx.interrupt;
         let silent = &OnceLock::new();
@@ -84,7 +84,7 @@ impl HealthReport {
                 .shared_store_config()
                 .filter(|_| extent != HealthCheckScope::WithoutRecords);
             let inspecting = remote.map(|it| scope.spawn(|| it.access.fetch_certs_and_quotas()));
-            let (mut own, services) = check_host_and_shared_state(ctx, places, extent);
+            let (mut own, services) = check_host_and_shared_state(ctx, paths, extent);
 
             let members = inspecting.and_then(|it| it.join().ok()).unwrap_or_default();
             own.extend(store_capacity::check_quota_usage(ctx, &members));
@@ -137,13 +137,13 @@ impl HealthReport {
     pub fn collect_when_settled(
         options: &HostGlobalOptions,
         ctx: &mut Context,
-        places: &SetupPaths,
+        paths: &SetupPaths,
     ) -> Result<Self> {
         let deadline =
             (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
         // The agents may restart just after a look without faults, so only a whole judgement ends the wait.
         loop {
-            let health = Self::collect(ctx, places, HealthCheckScope::Full);
+            let health = Self::collect(ctx, paths, HealthCheckScope::Full);
             let found = health.fabric.as_ref().and_then(|it| it.as_ref().ok());
             let found = found.filter(|_| health.findings.iter().any(Finding::is_problem));
             if !found.is_some_and(|it| is_store_restore_or_voter_change_recent(ctx, it))
@@ -220,12 +220,12 @@ impl HealthReport {
 /// The findings about this host, and about the things that all hosts share.
 fn check_host_and_shared_state(
     ctx: &Context,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     extent: HealthCheckScope,
 ) -> (Vec<Finding>, AllServicesStatus) {
     let failure = ctx.records.kv().err();
     let mut read = AllServicesStatus::default();
-    let mut all = this_host::run_all_checks(ctx, places, failure.is_none(), extent);
+    let mut all = this_host::run_all_checks(ctx, paths, failure.is_none(), extent);
     match (failure, ctx.records.outage_error()) {
         // The faults of the fabric have the remedy.
         (None, Some(_)) if ctx.membership.is_some() => {}

@@ -21,19 +21,19 @@ const DEVICES_CHECK_NAME: &str = "engine devices";
 /// `answers` is false if the engine did not respond, which saves a second timeout.
 pub fn check_installed_hooks_and_units(
     ctx: &Context,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     answers: bool,
 ) -> Vec<Finding> {
     let mut all = vec![
         check_cdi_file_is_current(
             ctx,
-            &places.cdi_spec_file(),
-            check_file_and_its_program_exist("devices", &places.cdi_spec_file()),
+            &paths.cdi_spec_file(),
+            check_file_and_its_program_exist("devices", &paths.cdi_spec_file()),
         ),
-        check_file_and_its_program_exist("Podman hook", &places.oci_hook_file()),
+        check_file_and_its_program_exist("Podman hook", &paths.oci_hook_file()),
     ];
-    let has_member = SettingsFile::load_from_root(&places.root).is_ok_and(|it| it.member.is_some());
-    all.extend(check_systemd_units(places, has_member));
+    let has_member = SettingsFile::load_from_root(&paths.root).is_ok_and(|it| it.member.is_some());
+    all.extend(check_systemd_units(paths, has_member));
     if !answers {
         return all;
     }
@@ -48,7 +48,7 @@ pub fn check_installed_hooks_and_units(
             );
         }
         Ok(engine) => {
-            all.push(check_engine_reads_cdi(&engine, places));
+            all.push(check_engine_reads_cdi(&engine, paths));
             all.extend(check_netpipe_runtime_in_docker(&engine));
         }
         Err(error) => {
@@ -95,10 +95,10 @@ fn file_has_legacy_cli_flags(path: &Path) -> bool {
 }
 
 /// The units' files, and where systemd runs, its word on them.
-fn check_systemd_units(places: &SetupPaths, has_member: bool) -> Vec<Finding> {
-    let asks = places.is_host && systemd::is_init_system();
+fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
+    let asks = paths.is_host && systemd::is_init_system();
     let check = |name: &'static str| {
-        let path = places.effective_unit_file(name);
+        let path = paths.effective_unit_file(name);
         let unit = match asks.then(|| UnitStatus::query(name)).transpose() {
             Ok(unit) => unit,
             Err(error) => return Some(FindingCode::HostSetup.finding_from_error(name, &error)),
@@ -152,12 +152,12 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
 }
 
 /// Checks that the engine reads netpipe's CDI file.
-fn check_engine_reads_cdi(engine: &EngineInfo, places: &SetupPaths) -> Finding {
+fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
     let (offer, more) = setup::describe_engine_cdi_support(engine);
     if let Some(more) = more {
         return Finding::info(DEVICES_CHECK_NAME, offer).with_fix(more);
     }
-    let file = places.cdi_spec_file();
+    let file = paths.cdi_spec_file();
     let own = file.parent().and_then(|path| path.canonicalize().ok());
     let CdiSupport::In(read) = engine.cdi_support() else {
         return Finding::ok(DEVICES_CHECK_NAME, offer);

@@ -33,7 +33,7 @@ pub enum HealthCheckScope {
 /// needs something that has a finding of its own.
 pub fn run_all_checks(
     ctx: &Context,
-    places: &SetupPaths,
+    paths: &SetupPaths,
     has_store: bool,
     extent: HealthCheckScope,
 ) -> Vec<Finding> {
@@ -44,8 +44,8 @@ pub fn run_all_checks(
     let (engine, scope) = check_engine_responds(ctx);
     let answers = engine.status == FindingStatus::Ok;
     all.push(engine.always_shown());
-    all.extend(setup::check_installed_hooks_and_units(ctx, places, answers));
-    all.extend(agent::check_agent_and_dns(ctx, places, has_store));
+    all.extend(setup::check_installed_hooks_and_units(ctx, paths, answers));
+    all.extend(agent::check_agent_and_dns(ctx, paths, has_store));
     let has_containers = answers && has_store;
     if has_containers {
         all.extend(Finding::from_check_result(

@@ -76,17 +76,21 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
 /// The routing rules that name a tenant's subnet as the source, which the host never sees. A rule that covers one of
 /// the host's `own` addresses is meant for the host.
 fn find_ip_rules_on_pre_nat_subnets(
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     rules: &[RoutingRule],
     own: &[IpAddr],
 ) -> Vec<Finding> {
     let mut all = Vec::new();
-    for (name, spec) in served
+    for (name, spec) in managed_networks
         .networks
         .iter()
         .filter(|(_, it)| it.has_outbound_nat())
     {
-        let Some(&number) = spec.tenant.as_ref().and_then(|it| served.tenants.get(it)) else {
+        let Some(&number) = spec
+            .tenant
+            .as_ref()
+            .and_then(|it| managed_networks.tenants.get(it))
+        else {
             continue;
         };
         for rule in rules {
@@ -101,7 +105,7 @@ fn find_ip_rules_on_pre_nat_subnets(
             };
             let uplink = names::host_uplink_ifname(number);
             let ipv6 = from.is_ipv6();
-            let seen = served.uplinks.tenant_address(number, ipv6);
+            let seen = managed_networks.uplinks.tenant_address(number, ipv6);
             let applies = |other: &RoutingRule| {
                 (other.ipv6, other.table) == (ipv6, rule.table)
                     && (other.input.as_deref() == Some(uplink.as_str())

@@ -248,7 +248,7 @@ impl<'a> AccessListsOnPath<'a> {
     }
 
     /// Writes down the probes, so that `denied` tells them from the containers' own traffic.
-    pub fn append_to_probe_log(&self, wiring: &HostTopology<'_>) {
+    pub fn append_to_probe_log(&self, topology: &HostTopology<'_>) {
         let mut all = Vec::new();
         let is_denied = self.first_with_verdict(AccessVerdict::Denied).is_some();
         for gate in &self.0 {
@@ -257,7 +257,7 @@ impl<'a> AccessListsOnPath<'a> {
                 break;
             }
         }
-        probe_log::append_sent_trace_probes(wiring.ctx, all);
+        probe_log::append_sent_trace_probes(topology.ctx, all);
     }
 }
 
@@ -403,13 +403,13 @@ fn normalize_dns_name(name: &str) -> Option<DnsAlias> {
 /// Resolves a name that the source's list `out` names as the source itself would, because only the agent's answer
 /// opens its addresses. The result is empty for other names.
 pub(super) fn resolve_listed_name_via_tenant_dns(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
     let server = |name: &DnsAlias| {
-        wiring.attachments_of(from).find_map(|record| {
-            let spec = &wiring.managed_network_of(record)?.spec;
+        topology.attachments_of(from).find_map(|record| {
+            let spec = &topology.managed_network_of(record)?.spec;
             let list = record.effective_outbound_list(spec)?;
             let mut domains = list.domains();
             let is_listed = domains.any(|domain| domain.matches_name(name.as_str()));

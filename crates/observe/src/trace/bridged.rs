@@ -34,14 +34,14 @@ impl PathWalker<'_> {
     /// hop.
     pub(super) fn walk_across_bridge(
         &mut self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
         next: IpAddr,
     ) -> Result<Option<Blockage>> {
-        let near = match self.walk_into_bridge(leaving) {
+        let near = match self.walk_into_bridge(egress) {
             Ok(Some(near)) => near,
             Err(stop) => return Ok(Some(stop)),
             Ok(None) => {
-                self.add_parent_nic_hop(&leaving.link, next);
+                self.add_parent_nic_hop(&egress.link, next);
                 return Ok(None);
             }
         };
@@ -51,12 +51,12 @@ impl PathWalker<'_> {
         }
         let stop = match self.to {
             None => self.walk_through_tunnels(&near)?,
-            Some(to) => self.check_destination_bridge_port(&leaving.link, &near, to),
+            Some(to) => self.check_destination_bridge_port(&egress.link, &near, to),
         };
         if stop.is_some() {
             return Ok(stop);
         }
-        let source = leaving.source.unwrap_or(next);
+        let source = egress.source.unwrap_or(next);
         if self.to.is_some_and(|to| to.is_host) {
             return self.check_host_firewall(build_ping_flow_to_host(bridge, source, next));
         }
@@ -75,9 +75,9 @@ impl PathWalker<'_> {
     /// Follows the path from the container's interface into its bridge, if it has one.
     pub(super) fn walk_into_bridge(
         &mut self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
     ) -> std::result::Result<Option<TracedBridgePort>, Blockage> {
-        let Some(near) = self.wiring.find_bridge_port(&leaving.link).transpose()? else {
+        let Some(near) = self.wiring.find_bridge_port(&egress.link).transpose()? else {
             return Ok(None);
         };
         self.check_port_forwards(&near).map_or(Ok(()), Err)?;

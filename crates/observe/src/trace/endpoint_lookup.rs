@@ -25,10 +25,10 @@ pub(super) struct TraceDestination {
 }
 
 pub(super) fn resolve_and_open_source_netns(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     spot: &TraceEndpointArg,
 ) -> Result<TraceEndpointNetns> {
-    let ctx = wiring.ctx;
+    let ctx = topology.ctx;
     let ip = match spot {
         TraceEndpointArg::Host => return TraceEndpointNetns::open_host(ctx),
         TraceEndpointArg::Target(target) => {
@@ -54,7 +54,7 @@ pub(super) fn resolve_and_open_source_netns(
     targets.dedup();
     match &targets[..] {
         [target] => TraceEndpointNetns::open_target(ctx, target),
-        [] if wiring.host.link_by_address(ip).is_some() => TraceEndpointNetns::open_host(ctx),
+        [] if topology.host.link_by_address(ip).is_some() => TraceEndpointNetns::open_host(ctx),
         [] => Err(Error::usage(format!(
             "{ip} is not an address of this host or its containers"
         ))
@@ -74,32 +74,32 @@ fn may_be_on_other_host(ctx: &Context, error: &Error) -> bool {
 
 /// Everything that `to` stands for, which is at least one destination.
 pub(super) fn resolve_destinations(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     to: &TraceEndpointArg,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<TraceDestination>> {
     match to {
-        TraceEndpointArg::Address(ip) => Ok(vec![destination_for_address(wiring, *ip, from)?]),
+        TraceEndpointArg::Address(ip) => Ok(vec![destination_for_address(topology, *ip, from)?]),
         TraceEndpointArg::Host => Ok(vec![pick_nearest_endpoint_address(
-            wiring,
-            TraceEndpointNetns::open_host(wiring.ctx)?,
+            topology,
+            TraceEndpointNetns::open_host(topology.ctx)?,
             from,
         )?]),
-        TraceEndpointArg::Target(target) => resolve_name_to_destinations(wiring, target, from),
+        TraceEndpointArg::Target(target) => resolve_name_to_destinations(topology, target, from),
     }
 }
 
 pub(super) fn destination_for_address(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     ip: IpAddr,
     from: &TraceEndpointNetns,
 ) -> Result<TraceDestination> {
-    let ctx = wiring.ctx;
+    let ctx = topology.ctx;
     let mut all = find_attachments_with_address(ctx, ip)?;
-    all.retain(|record| wiring.is_in_same_address_space(from, record, ip));
-    let holder = pick_attachment_nearest_source(wiring, from, all);
-    let tenant = wiring.tenant_on_route_to(from, ip);
-    let is_tenants = tenant.is_some_and(|it| wiring.served.find_by_address(it, ip).is_some());
+    all.retain(|record| topology.is_in_same_address_space(from, record, ip));
+    let holder = pick_attachment_nearest_source(topology, from, all);
+    let tenant = topology.tenant_on_route_to(from, ip);
+    let is_tenants = tenant.is_some_and(|it| topology.served.find_by_address(it, ip).is_some());
     let is_far = |record: &AttachmentRecord| record.owner.host != ctx.host;
     let end = match holder.as_ref().filter(|record| !is_far(record)) {
         Some(record) => TraceEndpointNetns::open_target(ctx, &record.current_target()).ok(),
@@ -120,33 +120,35 @@ pub(super) fn destination_for_address(
 /// For a tenant's container, the tenant's names come first: a container of that name on this host may be another
 /// customer's. Then come the targets of this host and of others, the names without a tenant, and the outside.
 fn resolve_name_to_destinations(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<TraceDestination>> {
-    let ctx = wiring.ctx;
+    let ctx = topology.ctx;
     let name = target.to_string();
     if matches!(target, Target::Container(_)) {
-        let answers = name_lookup::resolve_in_tenants_of_source(wiring, &name, from)?;
+        let answers = name_lookup::resolve_in_tenants_of_source(topology, &name, from)?;
         if !answers.is_empty() {
             return addresses_to_destinations(ctx, answers);
         }
-        let is_in_tenant = wiring.attachments_of(from).any(|own| own.tenant.is_some());
+        let is_in_tenant = topology
+            .attachments_of(from)
+            .any(|own| own.tenant.is_some());
         if is_in_tenant
-            && let Some(stopped) = name_lookup::stopped_container_error(wiring, target, from)
+            && let Some(stopped) = name_lookup::stopped_container_error(topology, target, from)
         {
             return Err(stopped);
         }
     }
     let error = match TraceEndpointNetns::open_target(ctx, target) {
-        Ok(end) => return Ok(vec![pick_nearest_endpoint_address(wiring, end, from)?]),
+        Ok(end) => return Ok(vec![pick_nearest_endpoint_address(topology, end, from)?]),
         Err(error) if may_be_on_other_host(ctx, &error) => error,
         Err(error) => return Err(error),
     };
-    if let Some(found) = find_remote_destination(wiring, target, from)? {
+    if let Some(found) = find_remote_destination(topology, target, from)? {
         return Ok(vec![found]);
     }
-    let answers = name_lookup::resolve_in_tenantless_networks(wiring, &name, from)?;
+    let answers = name_lookup::resolve_in_tenantless_networks(topology, &name, from)?;
     if !answers.is_empty() {
         return addresses_to_destinations(ctx, answers);
     }
@@ -154,15 +156,15 @@ fn resolve_name_to_destinations(
     let answers =
         called.filter_map(|it| Some((it.static_and_leased_addresses().first()?.ip(), it)));
     let answers =
-        Vec::from_iter(answers.filter(|(ip, it)| wiring.is_in_same_address_space(from, it, *ip)));
+        Vec::from_iter(answers.filter(|(ip, it)| topology.is_in_same_address_space(from, it, *ip)));
     if !answers.is_empty() {
         return addresses_to_destinations(ctx, answers);
     }
-    match &name_lookup::resolve_external_name(wiring, &name, from)[..] {
-        [] if let Some(stopped) = name_lookup::stopped_container_error(wiring, target, from) => {
+    match &name_lookup::resolve_external_name(topology, &name, from)[..] {
+        [] if let Some(stopped) = name_lookup::stopped_container_error(topology, target, from) => {
             Err(stopped)
         }
-        [] if name == ctx.host => resolve_destinations(wiring, &TraceEndpointArg::Host, from),
+        [] if name == ctx.host => resolve_destinations(topology, &TraceEndpointArg::Host, from),
         [] if ctx.records.is_shared() => {
             Err(error
                 .with_hint("no other host has it running either: see `netpipe ls --all-hosts`"))
@@ -170,7 +172,7 @@ fn resolve_name_to_destinations(
         [] => Err(error),
         all => all
             .iter()
-            .map(|ip| destination_for_address(wiring, *ip, from))
+            .map(|ip| destination_for_address(topology, *ip, from))
             .collect(),
     }
 }
@@ -214,15 +216,15 @@ fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<Attach
 
 /// The attachment in one of the source's networks, or else one of this host.
 fn pick_attachment_nearest_source(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
     all: Vec<AttachmentRecord>,
 ) -> Option<AttachmentRecord> {
     all.into_iter().min_by_key(|record| {
-        let mut own = wiring.attachments_of(from);
+        let mut own = topology.attachments_of(from);
         let is_shared = own.any(|own| own.network.is_some() && own.network == record.network);
         let is_on = |ip: IpAddr| {
-            let leaving = from.look_up_route(ip, None, wiring);
+            let leaving = from.look_up_route(ip, None, topology);
             leaving.is_ok_and(|leaving| leaving.link.name == record.link.as_str())
         };
         let is_routed = from.is_host
@@ -232,10 +234,10 @@ fn pick_attachment_nearest_source(
                 .any(|held| is_on(held.ip()));
         (
             !is_shared && !is_routed,
-            !wiring
+            !topology
                 .attachments_of(from)
                 .any(|own| attachments_likely_share_network(own, record)),
-            record.owner.host != wiring.ctx.host,
+            record.owner.host != topology.ctx.host,
         )
     })
 }
@@ -243,14 +245,14 @@ fn pick_attachment_nearest_source(
 /// Picks the address of `end` that `from` reaches most directly. Addresses from netpipe come first:
 /// a container may also be on an engine's network, which rarely is the broken one.
 fn pick_nearest_endpoint_address(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     end: TraceEndpointNetns,
     from: &TraceEndpointNetns,
 ) -> Result<TraceDestination> {
     let mut all: Vec<IpAddr> = Vec::new();
     if !end.is_host {
         // Use the record, since the kernel may have lost the address.
-        let records = wiring
+        let records = topology
             .ctx
             .registry()?
             .attachments_of_target(&end.name.parse()?)?;
@@ -264,21 +266,21 @@ fn pick_nearest_endpoint_address(
         let near = from.global_addresses().find(|held| held.ip.contains(*ip));
         let ours = near.and_then(|held| from.link_by_address(held.ip.ip()));
         let [ours, theirs] =
-            [ours, end.link_by_address(*ip)].map(|link| wiring.find_segment(link?));
+            [ours, end.link_by_address(*ip)].map(|link| topology.find_segment(link?));
         let is_apart = ours
             .zip(theirs)
             .is_some_and(|(ours, theirs)| !ours.can_reach(&theirs));
-        let holder = wiring
+        let holder = topology
             .attachments_of(&end)
             .find(|record| attachment_has_address(record, *ip));
         let is_walled =
-            holder.is_some_and(|record| !wiring.is_in_same_address_space(from, record, *ip));
+            holder.is_some_and(|record| !topology.is_in_same_address_space(from, record, *ip));
         let is_uplink = end.is_host && names::uplink_supernet(ip.is_ipv6()).contains(*ip);
         let is_outside = end.is_host && holder.is_none();
         (is_walled, is_uplink, is_outside, near.is_none(), is_apart)
     };
     let address = all.into_iter().min_by_key(distance).ok_or_else(|| {
-        let hint = wiring.attach_command_hint(&end.name, Some(from));
+        let hint = topology.attach_command_hint(&end.name, Some(from));
         Error::failed(format!("`{}` has no address", end.name)).with_hint(hint)
     })?;
     Ok(TraceDestination {
@@ -291,20 +293,20 @@ fn pick_nearest_endpoint_address(
 
 /// A target of that name on another host that shares the store.
 fn find_remote_destination(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Result<Option<TraceDestination>> {
-    let mut all = wiring
+    let mut all = topology
         .ctx
         .registry()?
         .read_all_hosts_records()?
         .attachments
         .records;
-    all.retain(|record| record.owner.target == *target && record.owner.host != wiring.ctx.host);
+    all.retain(|record| record.owner.target == *target && record.owner.host != topology.ctx.host);
     all.retain(|record| !record.static_and_leased_addresses().is_empty());
     Ok(
-        pick_attachment_nearest_source(wiring, from, all).and_then(|record| {
+        pick_attachment_nearest_source(topology, from, all).and_then(|record| {
             Some(TraceDestination {
                 name: target.to_string(),
                 address: record.static_and_leased_addresses().first()?.ip(),

@@ -56,12 +56,12 @@ impl PathWalker<'_> {
     /// What the destination's own firewall stops. One that cannot be read stops nothing.
     pub(super) fn check_destination_firewall(
         &self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
         service: FlowProtocol,
     ) -> Option<Blockage> {
         let to = self.to.filter(|to| !to.is_host)?;
         let link = to.link_by_address(self.address)?;
-        let source = leaving.source?;
+        let source = egress.source?;
         let what = format!("traffic from {source}");
         let flow = SimulatedFlow::new_to_host(what, &link.name, source, self.address, service);
         let ask = || FirewallSimulator::open()?.find_blockers(&flow, BridgeNfCallFlags::default());

@@ -17,14 +17,14 @@ impl PathWalker<'_> {
     /// Follows the path from the container to its gateway, and onward if the gateway is this host.
     pub(super) fn walk_via_gateway(
         &mut self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
         gateway: IpAddr,
     ) -> Result<Option<Blockage>> {
-        if let Some(stop) = self.walk_across_bridge(leaving, gateway)? {
+        if let Some(stop) = self.walk_across_bridge(egress, gateway)? {
             return Ok(Some(stop));
         }
         let host = &self.wiring.host;
-        let record = self.wiring.attachment_of_link(self.from, &leaving.link);
+        let record = self.wiring.attachment_of_link(self.from, &egress.link);
         let network = record.and_then(|record| self.wiring.managed_network_of(record));
         let has_nat = network.is_some_and(|it| it.spec.nat && it.spec.gateways.contains(&gateway));
         let Some(entry) = host.link_by_address(gateway).cloned() else {
@@ -65,7 +65,7 @@ impl PathWalker<'_> {
             false => format!("routed from {} to {exit}", entry.name),
         };
         self.add_hop(&own, exit, detail);
-        let Some(source) = leaving.source else {
+        let Some(source) = egress.source else {
             return Ok(self.walk_host_to_container(&on));
         };
         if let Some(stop) = self
@@ -138,14 +138,14 @@ impl PathWalker<'_> {
     }
 
     /// Follows a path that starts on this host.
-    pub(super) fn walk_from_host(&mut self, leaving: &EgressRoute) -> Result<Option<Blockage>> {
-        let stop = self.walk_host_to_container(leaving);
-        let Some(source) = leaving.source.filter(|_| stop.is_none()) else {
+    pub(super) fn walk_from_host(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
+        let stop = self.walk_host_to_container(egress);
+        let Some(source) = egress.source.filter(|_| stop.is_none()) else {
             return Ok(stop);
         };
-        let what = format!("traffic from this host to `{}`", leaving.link.name);
+        let what = format!("traffic from this host to `{}`", egress.link.name);
         let mut flow = build_reverse_flow(
-            build_ping_flow_to_host(&leaving.link, self.address, source),
+            build_ping_flow_to_host(&egress.link, self.address, source),
             what,
             FilterHook::Output,
         );
@@ -154,15 +154,15 @@ impl PathWalker<'_> {
     }
 
     /// Follows the path from the host's interface into the container.
-    pub(super) fn walk_host_to_container(&mut self, leaving: &EgressRoute) -> Option<Blockage> {
+    pub(super) fn walk_host_to_container(&mut self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to.filter(|to| !to.is_host)?;
         let wiring = self.wiring;
         let inner = match to.require_usable_link(self.address) {
             Ok(inner) => inner,
             Err(stop) => return Some(stop),
         };
-        let exit = &leaving.link;
-        if leaving.gateway.is_none()
+        let exit = &egress.link;
+        if egress.gateway.is_none()
             && wiring
                 .find_parent_nic(inner)
                 .is_some_and(|it| it.index == exit.index)
@@ -195,14 +195,14 @@ impl PathWalker<'_> {
     /// `leaving` is the container's way, and `exit` the host's.
     pub(super) fn probe_beyond_host(
         &self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
         exit: &EgressRoute,
     ) -> Result<Option<Blockage>> {
         let own = &self.ctx.host;
         let to = self.address;
         let link = &exit.link;
         if reachability::answers_ping(to, 8) {
-            return Ok(self.check_missing_masquerade(leaving, exit));
+            return Ok(self.check_missing_masquerade(egress, exit));
         }
         let next = exit.gateway.unwrap_or(to);
         let by = link
@@ -226,16 +226,16 @@ impl PathWalker<'_> {
     /// Detects a source address that the other side cannot answer to.
     fn check_missing_masquerade(
         &self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
         exit: &EgressRoute,
     ) -> Option<Blockage> {
         let to = self.address;
-        let source = leaving.source?;
+        let source = egress.source?;
         let link = &exit.link.name;
         if conntrack::is_ping_source_natted(source, to, reachability::own_echo_id()).ok()? {
             return None;
         }
-        let record = self.wiring.attachment_of_link(self.from, &leaving.link);
+        let record = self.wiring.attachment_of_link(self.from, &egress.link);
         if record.is_some_and(|record| self.wiring.managed_network_of(record).is_some()) {
             // netpipe has its own rules for these, which the caller compares with the records.
             return None;

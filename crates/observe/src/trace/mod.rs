@@ -186,14 +186,14 @@ struct PathWalker<'a> {
 
 impl<'a> PathWalker<'a> {
     fn new(
-        wiring: &'a HostTopology<'a>,
+        topology: &'a HostTopology<'a>,
         from: &'a TraceEndpointNetns,
         found: &'a endpoint_lookup::TraceDestination,
         is_any: bool,
     ) -> Self {
         Self {
-            ctx: wiring.ctx,
-            wiring,
+            ctx: topology.ctx,
+            wiring: topology,
             from,
             to: found.end.as_ref(),
             far: found.far.as_ref(),
@@ -244,9 +244,9 @@ impl<'a> PathWalker<'a> {
     }
 
     /// Adds the first hop.
-    fn add_first_hop(&mut self, leaving: &EgressRoute) {
-        let source = leaving.source.map(|ip| ip.to_string()).unwrap_or_default();
-        self.add_hop(&self.from.name, &leaving.link.name, source);
+    fn add_first_hop(&mut self, egress: &EgressRoute) {
+        let source = egress.source.map(|ip| ip.to_string()).unwrap_or_default();
+        self.add_hop(&self.from.name, &egress.link.name, source);
     }
 
     fn add_hop(&mut self, at: &str, link: &str, detail: impl Into<String>) {
@@ -406,12 +406,12 @@ impl PathWalker<'_> {
     /// Follows the path, and tests it with the probes that its access lists permit.
     fn walk_and_probe(
         &mut self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
         gates: &AccessListsOnPath<'_>,
         port: Option<u16>,
     ) -> Result<Option<Blockage>> {
-        let expected = self.walk_configured_path(leaving)?;
-        if let Some(stop) = self.probe_for_bridge_loop(leaving) {
+        let expected = self.walk_configured_path(egress)?;
+        if let Some(stop) = self.probe_for_bridge_loop(egress) {
             return Ok(Some(stop));
         }
         self.may_ping = gates.allow_pings();
@@ -421,9 +421,9 @@ impl PathWalker<'_> {
             (_, Some(denial), _) if has_left => self.probe_intended_blockage(denial, port)?,
             (Some(stop), ..) if !self.may_ping => self.probe_intended_blockage(stop, port)?,
             (None, _, Some(port)) if !self.may_ping => {
-                probing::probe_tcp_port_for_blockage(self, Some(leaving), port)?
+                probing::probe_tcp_port_for_blockage(self, Some(egress), port)?
             }
-            (expected, ..) => probing::probe_path_and_explain_loss(self, leaving, expected, port)?,
+            (expected, ..) => probing::probe_path_and_explain_loss(self, egress, expected, port)?,
         };
         if stop.is_none() && !self.has_destination_hop() {
             self.add_destination_hop();
@@ -535,29 +535,29 @@ impl PathWalker<'_> {
     }
 
     /// Follows the configured path, and returns the first thing that would stop every packet.
-    fn walk_configured_path(&mut self, leaving: &EgressRoute) -> Result<Option<Blockage>> {
+    fn walk_configured_path(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
         let from = self.from;
-        self.add_first_hop(leaving);
+        self.add_first_hop(egress);
         if let Some(stop) = from
-            .check_link_usable(&leaving.link)
-            .or_else(|| self.check_source_port_security(leaving))
+            .check_link_usable(&egress.link)
+            .or_else(|| self.check_source_port_security(egress))
         {
             return Ok(Some(stop));
         }
-        if let Some(own) = self.source_attachment_via_router(leaving) {
-            return self.walk_through_router(leaving, own);
+        if let Some(own) = self.source_attachment_via_router(egress) {
+            return self.walk_through_router(egress, own);
         }
-        let stop = match leaving.gateway {
-            _ if from.is_host => self.walk_from_host(leaving)?,
-            None => self.walk_across_bridge(leaving, self.address)?,
-            Some(gateway) => self.walk_via_gateway(leaving, gateway)?,
+        let stop = match egress.gateway {
+            _ if from.is_host => self.walk_from_host(egress)?,
+            None => self.walk_across_bridge(egress, self.address)?,
+            Some(gateway) => self.walk_via_gateway(egress, gateway)?,
         };
         if stop.is_none() {
             self.add_destination_hop();
         }
-        let stop = stop.or_else(|| self.check_return_route(leaving));
-        let stop = stop.or_else(|| self.check_reply_port_security(leaving));
-        Ok(stop.or_else(|| self.check_destination_firewall(leaving, FlowProtocol::Ping)))
+        let stop = stop.or_else(|| self.check_return_route(egress));
+        let stop = stop.or_else(|| self.check_reply_port_security(egress));
+        Ok(stop.or_else(|| self.check_destination_firewall(egress, FlowProtocol::Ping)))
     }
 
     fn has_destination_hop(&self) -> bool {
@@ -581,9 +581,9 @@ impl PathWalker<'_> {
     }
 
     /// Checks that the destination has a route back to the source.
-    fn check_return_route(&self, leaving: &EgressRoute) -> Option<Blockage> {
+    fn check_return_route(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
-        let source = leaving.source?;
+        let source = egress.source?;
         let stop = to
             .look_up_route(source, Some(self.from), self.wiring)
             .err()?;

@@ -17,21 +17,21 @@ pub(super) type AddressWithAttachment = (IpAddr, AttachmentRecord);
 
 /// The answers of the source's tenants, from all hosts.
 pub(super) fn resolve_in_tenants_of_source(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
-    let found = find_tenant_dns_entries(wiring, name, from)?;
-    match_dns_records_to_attachments(wiring, found.iter().collect(), from)
+    let found = find_tenant_dns_entries(topology, name, from)?;
+    match_dns_records_to_attachments(topology, found.iter().collect(), from)
 }
 
 /// The addresses of those answers, which may also be a service's.
 pub(super) fn resolve_tenant_addresses(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<IpAddr>> {
-    let found = find_tenant_dns_entries(wiring, name, from)?;
+    let found = find_tenant_dns_entries(topology, name, from)?;
     Ok(filter_by_source_family(
         found.iter().map(|one| one.address).collect(),
         from,
@@ -39,18 +39,18 @@ pub(super) fn resolve_tenant_addresses(
 }
 
 fn find_tenant_dns_entries(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<NameRecord>> {
-    let own = wiring
+    let own = topology
         .attachments_of(from)
         .filter(|own| own.tenant.is_some());
     let own: Vec<_> = own.collect();
     if own.is_empty() {
         return Ok(Vec::new());
     }
-    let all = NameTablesByTenant::read(wiring.ctx)?;
+    let all = NameTablesByTenant::read(topology.ctx)?;
     let mut found = Vec::new();
     for record in own {
         let near = record
@@ -66,23 +66,23 @@ fn find_tenant_dns_entries(
 
 /// The answers among the networks without a tenant.
 pub(super) fn resolve_in_tenantless_networks(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
-    let all = NameTablesByTenant::read(wiring.ctx)?;
-    let mut own = wiring
+    let all = NameTablesByTenant::read(topology.ctx)?;
+    let mut own = topology
         .attachments_of(from)
         .filter(|own| own.tenant.is_none());
     let near = own.find_map(|own| own.static_and_leased_addresses().first().copied());
     let found = all
         .names_for_tenant(None)
         .and_then(|names| names.find(name, near));
-    match_dns_records_to_attachments(wiring, found.unwrap_or_default(), from)
+    match_dns_records_to_attachments(topology, found.unwrap_or_default(), from)
 }
 
 fn match_dns_records_to_attachments(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     mut found: Vec<&NameRecord>,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
@@ -93,7 +93,7 @@ fn match_dns_records_to_attachments(
     found.retain(|one| addresses.contains(&one.address));
     found.sort_by_key(|one| (one.address, &one.tenant, &one.host));
     found.dedup_by_key(|one| (one.address, one.tenant.clone(), one.host.clone()));
-    let records = wiring
+    let records = topology
         .ctx
         .registry()?
         .read_all_hosts_records()?
@@ -117,11 +117,11 @@ fn match_dns_records_to_attachments(
 /// The addresses of a name with a dot: from the agent if the source's list `out` has the name, or else from the host's
 /// resolver.
 pub(super) fn resolve_external_name(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
-    let listed = access_lists::resolve_listed_name_via_tenant_dns(wiring, name, from);
+    let listed = access_lists::resolve_listed_name_via_tenant_dns(topology, name, from);
     if !listed.is_empty() {
         return filter_by_source_family(listed, from);
     }
@@ -132,7 +132,7 @@ pub(super) fn resolve_external_name(
 
 /// The reason why the source's own lookup of a name fails, although the records or this host have addresses for it.
 pub(super) fn check_source_can_resolve(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Result<Option<Blockage>> {
@@ -142,11 +142,11 @@ pub(super) fn check_source_can_resolve(
     ) else {
         return Ok(None);
     };
-    let mut expected = resolve_tenant_addresses(wiring, name, from)?;
+    let mut expected = resolve_tenant_addresses(topology, name, from)?;
     let servers = dns_client::first_three_resolv_conf_servers(&conf);
     if expected.is_empty() && conf.listed.is_some() {
         expected.extend(
-            resolve_in_tenantless_networks(wiring, name, from)?
+            resolve_in_tenantless_networks(topology, name, from)?
                 .into_iter()
                 .map(|(ip, _)| ip),
         );
@@ -174,8 +174,8 @@ pub(super) fn check_source_can_resolve(
     let is_outside = || {
         name.contains('.')
             && !name.contains('@')
-            && wiring.ctx.resolve_target(target, None).is_err()
-            && resolve_in_tenantless_networks(wiring, name, from).is_ok_and(|it| it.is_empty())
+            && topology.ctx.resolve_target(target, None).is_err()
+            && resolve_in_tenantless_networks(topology, name, from).is_ok_and(|it| it.is_empty())
     };
     if servers.is_empty() || expected.is_empty() && !is_outside() {
         return Ok(None);
@@ -205,7 +205,7 @@ pub(super) fn check_source_can_resolve(
         }
         Some(_) => return Ok(None),
     };
-    let hint = match netpipe_context::agent::running_pid(&wiring.ctx.state_dir) {
+    let hint = match netpipe_context::agent::running_pid(&topology.ctx.state_dir) {
         None => {
             "start the agent, which starts the DNS server: systemctl start netpipe-agent".into()
         }
@@ -233,17 +233,17 @@ fn filter_by_source_family(mut all: Vec<IpAddr>, from: &TraceEndpointNetns) -> V
 /// Explains a name by a stopped container in one of the source's tenants. Docker's containers have no attachment
 /// while they are stopped, but the notes of their addresses name them.
 pub(super) fn stopped_container_error(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Option<Error> {
-    let registry = wiring.ctx.registry().ok()?;
+    let registry = topology.ctx.registry().ok()?;
     let asked = target.to_string();
-    let tenants = wiring
+    let tenants = topology
         .attachments_of(from)
         .filter_map(|it| it.tenant.as_ref());
-    let of_tenants = tenants.flat_map(|tenant| wiring.served.networks_of_tenant(tenant));
-    let own = wiring
+    let of_tenants = tenants.flat_map(|tenant| topology.served.networks_of_tenant(tenant));
+    let own = topology
         .attachments_of(from)
         .filter_map(|it| it.network.as_ref());
     let mut networks = own.chain(of_tenants.map(|network| &network.name));

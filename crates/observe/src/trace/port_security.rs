@@ -9,25 +9,25 @@ use netpipe_sys::link::Link;
 
 impl PathWalker<'_> {
     /// Checks the port by which the packets leave their source.
-    pub(super) fn check_source_port_security(&self, leaving: &EgressRoute) -> Option<Blockage> {
-        self.check_port_security(self.from, &leaving.link, leaving.source?)
+    pub(super) fn check_source_port_security(&self, egress: &EgressRoute) -> Option<Blockage> {
+        self.check_port_security(self.from, &egress.link, egress.source?)
     }
 
     /// Checks the port by which the answers leave the destination.
-    pub(super) fn check_reply_port_security(&self, leaving: &EgressRoute) -> Option<Blockage> {
+    pub(super) fn check_reply_port_security(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
         let back = to
-            .look_up_route(leaving.source?, Some(self.from), self.wiring)
+            .look_up_route(egress.source?, Some(self.from), self.wiring)
             .ok()?;
         self.check_port_security(to, &back.link, self.address)
     }
 
     /// Looks for a secured neighbour that has taken the destination's address by itself, so that no record has it.
-    pub(super) fn check_unrecorded_address_owner(&self, leaving: &EgressRoute) -> Option<Blockage> {
-        if self.to.is_some() || self.far.is_some() || leaving.gateway.is_some() {
+    pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
+        if self.to.is_some() || self.far.is_some() || egress.gateway.is_some() {
             return None;
         }
-        let ours = self.wiring.find_segment(&leaving.link)?;
+        let ours = self.wiring.find_segment(&egress.link)?;
         let mut secured = self
             .wiring
             .records

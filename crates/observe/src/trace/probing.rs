@@ -23,14 +23,14 @@ use netpipe_tenants::{access, exit};
 /// predicts.
 pub(super) fn probe_path_and_explain_loss(
     walk: &PathWalker<'_>,
-    leaving: &EgressRoute,
+    egress: &EgressRoute,
     expected: Option<Blockage>,
     port: Option<u16>,
 ) -> Result<Option<Blockage>> {
     let before = DropCounters::read_along_path(walk)?;
     if ping_destination(walk, SMALL_PING_BYTES)? {
-        return match probe_for_duplicate_address(walk, leaving, expected)? {
-            None => probe_mtu_and_port(walk, leaving, port),
+        return match probe_for_duplicate_address(walk, egress, expected)? {
+            None => probe_mtu_and_port(walk, egress, port),
             stop => Ok(stop),
         };
     }
@@ -65,31 +65,31 @@ pub(super) fn probe_path_and_explain_loss(
         (Some(stop), _) => stop,
         // The refusal has come all the way back.
         (None, Some(port)) if connection == Some(TcpProbeResult::Refused) => {
-            return probe_tcp_port_for_blockage(walk, Some(leaving), port);
+            return probe_tcp_port_for_blockage(walk, Some(egress), port);
         }
-        (None, _) => diagnose_unexplained_loss(walk, leaving)?,
+        (None, _) => diagnose_unexplained_loss(walk, egress)?,
     };
     Ok(Some(stop.with_proof(sent)))
 }
 
 /// Explains lost packets for which the configuration gives no reason.
-fn diagnose_unexplained_loss(walk: &PathWalker<'_>, leaving: &EgressRoute) -> Result<Blockage> {
+fn diagnose_unexplained_loss(walk: &PathWalker<'_>, egress: &EgressRoute) -> Result<Blockage> {
     let from = walk.from;
     let to = walk.address;
     if let Some(stop) = check_conntrack_full(walk).or_else(|| walk.check_fabric_host_isolation()) {
         return Ok(stop);
     }
-    if let Some(stop) = walk.check_unrecorded_address_owner(leaving) {
+    if let Some(stop) = walk.check_unrecorded_address_owner(egress) {
         return Ok(stop);
     }
     if let Some(stop) = walk.probe_fabric_tunnel()? {
         return Ok(stop);
     }
     if !walk.is_proxied {
-        if let Some(stop) = probe_for_silent_next_hop(walk, leaving)? {
+        if let Some(stop) = probe_for_silent_next_hop(walk, egress)? {
             return Ok(stop);
         }
-        if let Some(stop) = check_stale_neighbour_entry(walk, leaving)? {
+        if let Some(stop) = check_stale_neighbour_entry(walk, egress)? {
             return Ok(stop);
         }
     }
@@ -97,12 +97,12 @@ fn diagnose_unexplained_loss(walk: &PathWalker<'_>, leaving: &EgressRoute) -> Re
         return Ok(stop);
     }
     if let Some(exit) = &walk.exit
-        && let Some(stop) = walk.probe_beyond_host(leaving, exit)?
+        && let Some(stop) = walk.probe_beyond_host(egress, exit)?
     {
         return Ok(stop);
     }
-    let own = walk.wiring.attachment_of_link(from, &leaving.link);
-    let is_routed = walk.router.is_some() || leaving.gateway.is_some();
+    let own = walk.wiring.attachment_of_link(from, &egress.link);
+    let is_routed = walk.router.is_some() || egress.gateway.is_some();
     if let Some(stop) = walk
         .wiring
         .check_router_and_nat_drift(own.filter(|_| is_routed))
@@ -114,14 +114,14 @@ fn diagnose_unexplained_loss(walk: &PathWalker<'_>, leaving: &EgressRoute) -> Re
     }
     let is_foreign =
         |ip: &IpAddr| walk.router.is_none() && walk.wiring.host.link_by_address(*ip).is_none();
-    if let Some(gateway) = leaving.gateway.filter(is_foreign) {
+    if let Some(gateway) = egress.gateway.filter(is_foreign) {
         let why = format!("packets to {to} are handed to {gateway}, and no answer comes back");
         let hint = format!("see whether {to} answers pings, and the routes of {gateway} both ways");
         return Ok(Blockage::new("gateway", why, hint).without_drift_repair_hint());
     }
     let why = format!("packets to {to} are lost, and nothing here explains it");
     let command =
-        from.format_command_in_netns(&format!("tcpdump -ni {} host {to}", leaving.link.name));
+        from.format_command_in_netns(&format!("tcpdump -ni {} host {to}", egress.link.name));
     let hint = format!("{command}, and the same on each interface above");
     Ok(Blockage::new(last_hop_name(walk), why, hint))
 }
@@ -179,21 +179,21 @@ fn ping_destination(walk: &PathWalker<'_>, size: usize) -> Result<bool> {
 /// The remaining tests once small packets are answered: a full-size packet, then the port.
 fn probe_mtu_and_port(
     walk: &PathWalker<'_>,
-    leaving: &EgressRoute,
+    egress: &EgressRoute,
     port: Option<u16>,
 ) -> Result<Option<Blockage>> {
-    let size = leaving
+    let size = egress
         .link
         .mtu
         .saturating_sub(reachability::ip_and_icmp_header_bytes(walk.address));
     if ping_destination(walk, size as usize)? {
         port.map_or(Ok(None), |port| {
-            probe_tcp_port_for_blockage(walk, Some(leaving), port)
+            probe_tcp_port_for_blockage(walk, Some(egress), port)
         })
     } else {
         walk.probe_fabric_tunnel()?
             .or_else(|| walk.find_tunnel_mtu_fault())
-            .map_or_else(|| diagnose_mtu_loss(walk, leaving), Ok)
+            .map_or_else(|| diagnose_mtu_loss(walk, egress), Ok)
             .map(Some)
     }
 }
@@ -396,13 +396,13 @@ fn first_engine_network_of_destination(walk: &PathWalker<'_>) -> Option<String> 
 /// the same addresses.
 fn probe_for_duplicate_address(
     walk: &PathWalker<'_>,
-    leaving: &EgressRoute,
+    egress: &EgressRoute,
     expected: Option<Blockage>,
 ) -> Result<Option<Blockage>> {
     if walk.is_proxied {
         return Ok(None);
     }
-    let macs = probe_next_hop_macs(walk, leaving, walk.address)?;
+    let macs = probe_next_hop_macs(walk, egress, walk.address)?;
     // Linux answers for each of its addresses on all its interfaces in the segment.
     let links = walk.to.map_or(&[][..], |to| &to.inside.links);
     let is_its = |mac: &netpipe_spec::Mac| links.iter().any(|link| link.mac == Some(*mac));
@@ -447,14 +447,14 @@ fn probe_for_duplicate_address(
 /// The MACs that answer for the next hop.
 fn probe_next_hop_macs(
     walk: &PathWalker<'_>,
-    leaving: &EgressRoute,
+    egress: &EgressRoute,
     next: IpAddr,
 ) -> Result<Vec<netpipe_spec::Mac>> {
-    let is_near = leaving.gateway.is_none_or(|gateway| gateway == next);
-    let Some(mac) = leaving.link.mac.filter(|_| is_near) else {
+    let is_near = egress.gateway.is_none_or(|gateway| gateway == next);
+    let Some(mac) = egress.link.mac.filter(|_| is_near) else {
         return Ok(Vec::new());
     };
-    let by = arp_probe::ProbeSourceInterface::new(leaving.link.index, mac);
+    let by = arp_probe::ProbeSourceInterface::new(egress.link.index, mac);
     let interrupt = &walk.ctx.interrupt;
     let ask = || arp_probe::probe_macs_using_ip(next, by, interrupt);
     walk.from.netns.run_inside(ask)?
@@ -462,13 +462,13 @@ fn probe_next_hop_macs(
 
 fn probe_for_silent_next_hop(
     walk: &PathWalker<'_>,
-    leaving: &EgressRoute,
+    egress: &EgressRoute,
 ) -> Result<Option<Blockage>> {
-    let next = leaving.gateway.unwrap_or(walk.address);
-    let Some(mac) = leaving.link.mac else {
+    let next = egress.gateway.unwrap_or(walk.address);
+    let Some(mac) = egress.link.mac else {
         return Ok(None);
     };
-    let by = arp_probe::ProbeSourceInterface::new(leaving.link.index, mac);
+    let by = arp_probe::ProbeSourceInterface::new(egress.link.index, mac);
     let interrupt = &walk.ctx.interrupt;
     let ask = || arp_probe::probe_addresses_in_use(by, &[next], interrupt);
     let answers = walk.from.netns.run_inside(ask)??;
@@ -480,8 +480,8 @@ fn probe_for_silent_next_hop(
             .find_dead_tunnel()
             .or_else(|| walk.if_unanswered.clone()));
     }
-    let why = format!("nobody on `{}` answers for {next}", leaving.link.name);
-    let hint = match leaving.gateway {
+    let why = format!("nobody on `{}` answers for {next}", egress.link.name);
+    let hint = match egress.gateway {
         Some(_) => "see whether the router runs and is on this segment".to_owned(),
         None => format!("see whether the machine with {next} runs and is on this segment"),
     };
@@ -491,10 +491,10 @@ fn probe_for_silent_next_hop(
 /// Detects a stale neighbour entry.
 fn check_stale_neighbour_entry(
     walk: &PathWalker<'_>,
-    leaving: &EgressRoute,
+    egress: &EgressRoute,
 ) -> Result<Option<Blockage>> {
-    let next = leaving.gateway.unwrap_or(walk.address);
-    let link = &leaving.link;
+    let next = egress.gateway.unwrap_or(walk.address);
+    let link = &egress.link;
     let read = || {
         Ok(neigh::find_mac(
             &mut NetlinkSocket::open()?,
@@ -503,7 +503,7 @@ fn check_stale_neighbour_entry(
         ))
     };
     let known: KernelResult<_> = walk.from.netns.run_inside(read)?;
-    let there = probe_next_hop_macs(walk, leaving, next)?;
+    let there = probe_next_hop_macs(walk, egress, next)?;
     let Some((known, now)) = known.ok().flatten().zip(there.first().copied()) else {
         return Ok(None);
     };
@@ -520,15 +520,15 @@ fn check_stale_neighbour_entry(
 }
 
 /// Explains why small packets pass and those of the interface's MTU do not.
-fn diagnose_mtu_loss(walk: &PathWalker<'_>, leaving: &EgressRoute) -> Result<Blockage> {
+fn diagnose_mtu_loss(walk: &PathWalker<'_>, egress: &EgressRoute) -> Result<Blockage> {
     let here = walk.hops.iter().filter(|hop| hop.at == walk.ctx.host);
     let passed = here.filter_map(|hop| walk.wiring.host_links().find(|link| link.name == hop.link));
     let inner = walk
         .to
         .and_then(|to: &TraceEndpointNetns| to.link_by_address(walk.address));
     let least = passed.chain(inner).min_by_key(|link| link.mtu);
-    let mtu = leaving.link.mtu;
-    let name = &leaving.link.name;
+    let mtu = egress.link.mtu;
+    let name = &egress.link.name;
     let (why, less) = match least.filter(|link| link.mtu < mtu) {
         Some(link) => (
             format!(
@@ -543,7 +543,7 @@ fn diagnose_mtu_loss(walk: &PathWalker<'_>, leaving: &EgressRoute) -> Result<Blo
         ),
     };
     // The agent gives a link its recorded MTU again.
-    let hint = match walk.wiring.attachment_of_link(walk.from, &leaving.link) {
+    let hint = match walk.wiring.attachment_of_link(walk.from, &egress.link) {
         Some(own) if own.engine_network.is_some() => {
             format!("create its network again, with the MTU {less}")
         }

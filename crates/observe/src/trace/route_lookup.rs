@@ -18,13 +18,13 @@ impl TraceEndpointNetns {
         &self,
         to: IpAddr,
         other: Option<&Self>,
-        wiring: &HostTopology<'_>,
+        topology: &HostTopology<'_>,
     ) -> Result<EgressRoute, Blockage> {
         let ask = || route_get::lookup_route_to_ip(&mut NetlinkSocket::open()?, to, None);
         let way = self.netns.run_inside(ask).ok().and_then(Result::ok);
-        let way = way.ok_or_else(|| self.diagnose_missing_route(to, other, wiring))?;
+        let way = way.ok_or_else(|| self.diagnose_missing_route(to, other, topology))?;
         let link = self.link_by_index(way.link);
-        let link = link.ok_or_else(|| self.diagnose_missing_route(to, other, wiring))?;
+        let link = link.ok_or_else(|| self.diagnose_missing_route(to, other, topology))?;
         let own = self.inside.addresses_on_link(link.index);
         let mut own = own.filter(|held| held.ip.is_ipv4() == to.is_ipv4() && !held.link_scope);
         Ok(EgressRoute {
@@ -38,11 +38,11 @@ impl TraceEndpointNetns {
     pub fn missing_bridge_address_hint(
         &self,
         ip: IpAddr,
-        wiring: &HostTopology<'_>,
+        topology: &HostTopology<'_>,
     ) -> Option<String> {
         let held = self.find_address(ip)?;
-        let port = wiring.find_bridge_port(self.link_by_address(ip)?)?.ok()?;
-        let mut own = wiring.host.inside.addresses_on_link(port.bridge.index);
+        let port = topology.find_bridge_port(self.link_by_address(ip)?)?.ok()?;
+        let mut own = topology.host.inside.addresses_on_link(port.bridge.index);
         let bridge = &port.bridge.name;
         let free = free_address_placeholder(&held.ip);
         let is_missing = !own.any(|own| own.ip.contains(ip));
@@ -53,16 +53,16 @@ impl TraceEndpointNetns {
         &self,
         to: IpAddr,
         other: Option<&Self>,
-        wiring: &HostTopology<'_>,
+        topology: &HostTopology<'_>,
     ) -> Blockage {
         let name = &self.name;
         if self.is_host {
-            let hint = other.and_then(|other| other.missing_bridge_address_hint(to, wiring));
+            let hint = other.and_then(|other| other.missing_bridge_address_hint(to, topology));
             let hint = hint.unwrap_or_else(|| format!("ip route add {to} via ROUTER"));
             return Blockage::new(name, format!("this host has no route to {to}"), hint);
         }
         let Some(link) = self.non_builtin_links().next() else {
-            let hint = wiring.attach_command_hint(name, other);
+            let hint = topology.attach_command_hint(name, other);
             return Blockage::new(name, "it has no network interface", hint);
         };
         if let Some(link) = self
@@ -74,13 +74,13 @@ impl TraceEndpointNetns {
         let mut own = self.global_addresses();
         let Some(held) = own.find(|held| held.ip.is_ipv4() == to.is_ipv4()) else {
             let why = format!("`{}` has no address of the family of {to}", link.name);
-            let hint = match wiring.attachment_of_link(self, link) {
+            let hint = match topology.attachment_of_link(self, link) {
                 Some(record) => format!(
                     "netpipe attach {name} {} ADDRESS --ifname {}",
                     record.link_label(),
                     link.name
                 ),
-                None => wiring.attach_command_hint(name, other),
+                None => topology.attach_command_hint(name, other),
             };
             return Blockage::new(name, why, hint);
         };
@@ -93,9 +93,9 @@ impl TraceEndpointNetns {
             return Blockage::new(name, why, hint).without_drift_repair_hint();
         }
         if let Some(theirs) = meets {
-            return self.subnet_mismatch_blockage(held, theirs, wiring);
+            return self.subnet_mismatch_blockage(held, theirs, topology);
         }
-        let hint = self.missing_route_hint("default", held, wiring);
+        let hint = self.missing_route_hint("default", held, topology);
         Blockage::new(name, format!("it has no route to {to}"), hint)
     }
 
@@ -109,14 +109,14 @@ impl TraceEndpointNetns {
         &self,
         ours: &InterfaceAddress,
         theirs: &InterfaceAddress,
-        wiring: &HostTopology<'_>,
+        topology: &HostTopology<'_>,
     ) -> Blockage {
         let own = ours.ip;
         let far = theirs.ip;
         let name = &self.name;
         let why = format!("{own} and {far} are in different subnets, and no route connects them");
         let subnet = format!("{}/{}", far.network(), far.prefix());
-        let route = self.missing_route_hint(&subnet, ours, wiring);
+        let route = self.missing_route_hint(&subnet, ours, topology);
         let hint = format!("give both addresses of one subnet, or add a route: {route}");
         Blockage::new(name, why, hint)
     }
@@ -125,9 +125,9 @@ impl TraceEndpointNetns {
         &self,
         destination: &str,
         held: &InterfaceAddress,
-        wiring: &HostTopology<'_>,
+        topology: &HostTopology<'_>,
     ) -> String {
-        let router = wiring.guess_gateway(self, held);
+        let router = topology.guess_gateway(self, held);
         let router = router.map_or_else(|| "ROUTER".to_owned(), |ip| ip.to_string());
         format!("netpipe route {} add {destination} via {router}", self.name)
     }

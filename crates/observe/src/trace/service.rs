@@ -99,17 +99,17 @@ impl Tracer<'_> {
 
 /// The traces to a port that the backends of a service publish; none if it is no such port.
 pub(super) fn trace_published_service_port(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
     outer: SocketAddr,
 ) -> Result<Vec<TraceResult>> {
-    let here = wiring.ctx.host.as_str();
+    let here = topology.ctx.host.as_str();
     let ip = outer.ip();
     let port = outer.port();
-    if wiring.services.all.is_empty() {
+    if topology.services.all.is_empty() {
         return Ok(Vec::new());
     }
-    let Some(host) = find_host_by_address(wiring, from, ip) else {
+    let Some(host) = find_host_by_address(topology, from, ip) else {
         return Ok(Vec::new());
     };
     // A port that is not on every host leads only to the backends of its own host.
@@ -122,12 +122,12 @@ pub(super) fn trace_published_service_port(
             ports.any(|it| it.host_ports().contains(&port) && (it.fabric || one.host == host));
         is_there && backend_dnat_address(one, outer).is_some()
     };
-    let mut services = wiring.services.all.iter();
+    let mut services = topology.services.all.iter();
     let Some(service) = services.find(|it| it.backends.iter().any(|one| publishes(&one))) else {
         return Ok(Vec::new());
     };
     let front = TracedFrontend {
-        wiring,
+        wiring: topology,
         from,
         service,
         address: ip,
@@ -163,15 +163,15 @@ pub(super) fn trace_published_service_port(
 /// The host that the source means by an address. Other hosts count only from this host itself, because their lists
 /// see no other source's own address.
 fn find_host_by_address(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
     ip: IpAddr,
 ) -> Option<String> {
-    if wiring.address_reaches_this_host(from, ip) {
-        return Some(wiring.ctx.host.clone());
+    if topology.address_reaches_this_host(from, ip) {
+        return Some(topology.ctx.host.clone());
     }
-    wiring.ctx.fabric_overlay().filter(|_| from.is_host)?;
-    let mut hosts = mesh::read_fabric_hosts(wiring.ctx).ok()?.0.into_iter();
+    topology.ctx.fabric_overlay().filter(|_| from.is_host)?;
+    let mut hosts = mesh::read_fabric_hosts(topology.ctx).ok()?.0.into_iter();
     let found = hosts.find(|(_, (_, vtep))| vtep.address == ip || vtep.addresses.contains(&ip));
     found.map(|(name, _)| name)
 }
@@ -192,7 +192,7 @@ fn tag_first_trace_with_service(
 
 /// Explains a name that was not found by the service of a tenant that the source is not in.
 pub(super) fn add_other_tenant_hint(
-    wiring: &HostTopology<'_>,
+    topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
     to: &TraceEndpointArg,
     error: Error,
@@ -201,9 +201,9 @@ pub(super) fn add_other_tenant_hint(
         return error;
     };
     let name = target.to_string();
-    let mut services = wiring.services.all.iter();
+    let mut services = topology.services.all.iter();
     let is_in = |one: &ServiceView| {
-        wiring
+        topology
             .attachments_of(from)
             .any(|it| it.tenant.as_ref() == Some(&one.tenant))
     };

@@ -42,24 +42,24 @@ impl<'a> PathWalker<'a> {
     /// The source's attachment, if its packets go to a tenant's router.
     pub(super) fn source_attachment_via_router(
         &self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
     ) -> Option<TenantAttachment<'a>> {
         let own =
-            self.to_tenant_attachment(self.wiring.attachment_of_link(self.from, &leaving.link)?)?;
+            self.to_tenant_attachment(self.wiring.attachment_of_link(self.from, &egress.link)?)?;
         let spec = &own.network.spec;
-        let next = leaving.gateway.unwrap_or(self.address);
+        let next = egress.gateway.unwrap_or(self.address);
         (spec.is_routed() || spec.gateways.contains(&next)).then_some(own)
     }
 
     /// Follows the path from the source into its router, and keeps that for its counters.
     pub(super) fn walk_into_router(
         &mut self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
         own: TenantAttachment<'a>,
     ) -> Result<Option<Blockage>> {
         self.is_proxied = own.network.spec.is_routed();
         if !self.is_proxied
-            && let Err(stop) = self.walk_into_bridge(leaving)
+            && let Err(stop) = self.walk_into_bridge(egress)
         {
             return Ok(Some(stop));
         }
@@ -70,10 +70,10 @@ impl<'a> PathWalker<'a> {
     /// Follows the path from the source to wherever its router sends the packets.
     pub(super) fn walk_through_router(
         &mut self,
-        leaving: &EgressRoute,
+        egress: &EgressRoute,
         own: TenantAttachment<'a>,
     ) -> Result<Option<Blockage>> {
-        if let Some(stop) = self.walk_into_router(leaving, own)? {
+        if let Some(stop) = self.walk_into_router(egress, own)? {
             return Ok(Some(stop));
         }
         let wiring = self.wiring;
@@ -89,8 +89,8 @@ impl<'a> PathWalker<'a> {
             return Ok(Some(stop));
         }
         self.add_destination_hop();
-        let stop = self.check_return_route(leaving);
-        Ok(stop.or_else(|| self.check_destination_firewall(leaving, FlowProtocol::Ping)))
+        let stop = self.check_return_route(egress);
+        Ok(stop.or_else(|| self.check_destination_firewall(egress, FlowProtocol::Ping)))
     }
 
     /// The router's link to an attachment: its port, or the leg into its VLAN.

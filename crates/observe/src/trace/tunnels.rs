@@ -124,13 +124,13 @@ impl PathWalker<'_> {
     }
 
     /// Detects a loop through the source's bridge, which makes every other probe a matter of luck.
-    pub(super) fn probe_for_bridge_loop(&self, leaving: &EgressRoute) -> Option<Blockage> {
+    pub(super) fn probe_for_bridge_loop(&self, egress: &EgressRoute) -> Option<Blockage> {
         let near = self
             .wiring
-            .find_bridge_port(&leaving.link)
+            .find_bridge_port(&egress.link)
             .and_then(Result::ok);
         let bridge = near.as_ref().map(|it| &it.bridge);
-        let bridge = bridge.or(self.from.is_host.then_some(&leaving.link))?;
+        let bridge = bridge.or(self.from.is_host.then_some(&egress.link))?;
         let live = LiveBridge::read(self.ctx, &bridge.name)?;
         probe_for_loop(&live, &self.ctx.interrupt).map(|it| self.tunnel_fault_to_blockage(it))
     }

@@ -119,18 +119,20 @@ fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableR
 /// and have the packets of this interface leave by the other.
 pub fn reject_route_held_by_other_link(
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<()> {
-    let link = inside.link(&record.owner.ifname).map(|link| link.index);
+    let link = netns_state
+        .link(&record.owner.ifname)
+        .map(|link| link.index);
     for NonMainTableRoute { table, route } in desired_non_main_table_routes(record) {
         let is_in_place = |one: &&NonMainTableRoute| {
             let place = |route: &Route| (route.destination, route.metric);
             one.table == table && Some(one.route.link) != link && place(&one.route) == place(&route)
         };
-        let Some(other) = inside.policy.routes.iter().find(is_in_place) else {
+        let Some(other) = netns_state.policy.routes.iter().find(is_in_place) else {
             continue;
         };
-        let holder = inside.link_name(other.route.link);
+        let holder = netns_state.link_name(other.route.link);
         return Err(Error::conflict(format!(
             "table {table} has the route `{} dev {}` already",
             other.route,
@@ -144,13 +146,13 @@ pub fn reject_route_held_by_other_link(
 /// The steps for what the attachment lacks of its routes in other tables.
 pub fn plan_route_and_rule_additions(
     record: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<PolicyRoutingStep> {
     let dev = &record.owner.ifname;
-    let link = inside.link(dev).map(|link| link.index);
+    let link = netns_state.link(dev).map(|link| link.index);
     let there = |wanted: &NonMainTableRoute| {
         let key = |one: &NonMainTableRoute| (one.table, one.route.destination, one.route.gateway);
-        let mut all = inside.policy.routes.iter();
+        let mut all = netns_state.policy.routes.iter();
         all.any(|one| Some(one.route.link) == link && key(one) == key(wanted))
     };
     let routes = desired_non_main_table_routes(record)
@@ -164,7 +166,7 @@ pub fn plan_route_and_rule_additions(
         .collect();
     let own = record.addresses.iter().map(|address| address.ip());
     let mut rules = desired_source_ip_rules(record, own);
-    rules.retain(|rule| !inside.policy.rules.contains(rule));
+    rules.retain(|rule| !netns_state.policy.rules.contains(rule));
     steps.extend(rules.into_iter().map(PolicyRoutingStep::AddRule));
     steps
 }
@@ -181,12 +183,12 @@ pub fn delete_rule_steps(record: &AttachmentRecord, addresses: &[IpNetwork]) -> 
 pub fn plan_route_and_rule_removals(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Vec<PolicyRoutingStep> {
     let dev = &before.owner.ifname;
-    let link = inside.link(dev).map(|link| link.index);
+    let link = netns_state.link(dev).map(|link| link.index);
     let exists = |old: &NonMainTableRoute| {
-        inside.policy.routes.iter().any(|it| {
+        netns_state.policy.routes.iter().any(|it| {
             Some(it.route.link) == link && it.table == old.table && it.route.is_same_as(&old.route)
         })
     };

@@ -91,9 +91,9 @@ impl RouterStep {
         }
     }
 
-    pub fn to_shell_command(&self, within: &HostOrRouterNetns, enter: &str) -> String {
+    pub fn to_shell_command(&self, netns: &HostOrRouterNetns, enter: &str) -> String {
         let text = self.format_command_without_netns(enter);
-        match within {
+        match netns {
             HostOrRouterNetns::Router(name) if !text.starts_with('#') => {
                 format!("ip netns exec {name} {text}")
             }

@@ -30,14 +30,14 @@ use netpipe_sys::lock::FileLock;
 
 pub fn connect_container(
     ctx: &Context,
-    call: &CniEnvParameters,
+    cni_env: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<Value, CniError> {
     let mut adding = AddOperation {
         ctx,
-        call,
+        call: cni_env,
         config,
-        network: CniNetworkOptions::from_config(call, config)?,
+        network: CniNetworkOptions::from_config(cni_env, config)?,
         delegate: IpamDelegate::from_config(config),
         is_connected: false,
         has_asked: false,
@@ -233,7 +233,7 @@ impl AddOperation<'_> {
     /// Gets the addresses from another plugin.
     fn allocate_from_ipam_plugin(
         &mut self,
-        inside: &NetnsSnapshot,
+        netns_state: &NetnsSnapshot,
         args: &mut AttachLinkArgs,
     ) -> Result<CniAddressPlan, CniError> {
         let Some(delegate) = &self.delegate else {
@@ -247,7 +247,7 @@ impl AddOperation<'_> {
         // After a refusal, DEL would free the addresses of the interface that is there.
         let target = self.call.container_target()?;
         let ifname = self.call.parse_ifname()?;
-        if inside.link(&ifname).is_some() {
+        if netns_state.link(&ifname).is_some() {
             return Err(Error::conflict(format!("`{target}` has `{ifname}` already")).into());
         }
         // A link in a served network is made with its addresses, and has no server to ask for them.

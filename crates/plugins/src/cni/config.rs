@@ -214,8 +214,8 @@ impl CniConfig {
 
     /// The addresses that were asked for this container. For each family, the first source that names
     /// one decides: nerdctl passes `--ip` in one and `--ip6` in another.
-    pub fn requested_ips(&self, call: &CniEnvParameters) -> Vec<String> {
-        let of_args = Vec::from_iter(call.get_cni_arg("IP").map(str::to_owned));
+    pub fn requested_ips(&self, cni_env: &CniEnvParameters) -> Vec<String> {
+        let of_args = Vec::from_iter(cni_env.get_cni_arg("IP").map(str::to_owned));
         let sources = [&self.runtime_config.ips, &self.args.cni.ips, &of_args];
         let of_family = |v6: bool| {
             let mut each = sources.into_iter().map(|source| {
@@ -231,10 +231,10 @@ impl CniConfig {
         [of_family(false), of_family(true)].concat()
     }
 
-    pub fn requested_mac<'c>(&'c self, call: &'c CniEnvParameters) -> Option<&'c str> {
+    pub fn requested_mac<'c>(&'c self, cni_env: &'c CniEnvParameters) -> Option<&'c str> {
         let asked = [&self.runtime_config.mac, &self.args.cni.mac];
         let asked = asked.into_iter().find_map(Option::as_deref);
-        asked.or_else(|| call.get_cni_arg("MAC"))
+        asked.or_else(|| cni_env.get_cni_arg("MAC"))
     }
 
     /// Whether the runtime still has the container in this network, in a call of GC.

@@ -26,8 +26,8 @@ pub fn is_invoked_as_ipam(config: &CniConfig) -> bool {
 }
 
 /// The addresses that were asked for the container. Their subnets tell the lengths.
-pub fn parse_requested_ips(call: &CniEnvParameters, config: &CniConfig) -> Result<Vec<IpAddr>> {
-    let all = config.requested_ips(call).into_iter();
+pub fn parse_requested_ips(cni_env: &CniEnvParameters, config: &CniConfig) -> Result<Vec<IpAddr>> {
+    let all = config.requested_ips(cni_env).into_iter();
     all.map(|ip| netpipe_spec::parse_ip(ip.split('/').next().unwrap_or_default()))
         .collect()
 }
@@ -113,7 +113,7 @@ impl IpamCall<'_> {
 }
 
 pub fn run_ipam_command(
-    call: &CniEnvParameters,
+    cni_env: &CniEnvParameters,
     config: &CniConfig,
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {
@@ -121,7 +121,7 @@ pub fn run_ipam_command(
     let named: Option<NetworkName> = take_typed_key(&mut keys, "network")?;
     let ranges = HostLocalConfig::take_from_ipam_section(&mut keys, config);
     let mut given = DriverOptions::new(keys);
-    let purpose = match call.command.as_str() {
+    let purpose = match cni_env.command.as_str() {
         // STATUS must fail while no new address can be given out.
         "STATUS" => StoreAccessMode::Claim,
         _ => StoreAccessMode::RESTORE,
@@ -149,19 +149,19 @@ pub fn run_ipam_command(
         (None, (Some(link), vlan)) => NetworkName::default_for_link(&link, vlan),
         (None, (None, _)) => config.name.parse()?,
     };
-    let holder = format!("{}/{}/{}", config.name, call.container, call.ifname);
+    let holder = format!("{}/{}/{}", config.name, cni_env.container, cni_env.ifname);
     let own = IpamCall {
-        call,
+        call: cni_env,
         config,
         name,
         holder,
     };
-    let ranges = match call.command.as_str() {
+    let ranges = match cni_env.command.as_str() {
         "DEL" | "CHECK" | "GC" => HostLocalConfig::default(),
         _ => ranges?,
     };
     call::run_keeping_error_code(ctx, warn, |ctx| {
-        match call.command.as_str() {
+        match cni_env.command.as_str() {
             "ADD" => return own.allocate_addresses(ctx, &ranges).map(Some),
             "DEL" => ipam::release_addresses_of_owner(ctx, &own.name, &own.holder)?,
             "CHECK" if ipam::has_reserved_address(ctx, &own.name, &own.holder)? => {}

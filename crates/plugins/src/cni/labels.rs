@@ -24,7 +24,7 @@ struct Label {
 
 /// The places where runtimes put labels, in the order of their precedence.
 fn collect_label_maps_by_precedence(
-    call: &CniEnvParameters,
+    cni_env: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<[BTreeMap<String, String>; 4]> {
     let annotations = config.runtime_config.annotations.clone();
@@ -33,7 +33,7 @@ fn collect_label_maps_by_precedence(
         .labels()
         .map(|all| deserialize_json_value_of_key("args.cni.labels", all));
     let labels: Vec<Label> = labels.transpose()?.unwrap_or_default();
-    let args = call.args.iter().map(|(key, value)| {
+    let args = cni_env.args.iter().map(|(key, value)| {
         let key = match key.as_str() {
             "NETPIPE_IN" => IN_LABEL,
             "NETPIPE_OUT" => OUT_LABEL,
@@ -53,14 +53,14 @@ fn collect_label_maps_by_precedence(
 
 /// For each label, the first source that has it decides. The keys `in` and `out` come after all sources.
 pub(super) fn read_container_labels(
-    call: &CniEnvParameters,
+    cni_env: &CniEnvParameters,
     config: &CniConfig,
     warn: &dyn Fn(&str),
 ) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
-    let podmans = find_container_if_podman_calls(&call.container, warn)
+    let podmans = find_container_if_podman_calls(&cni_env.container, warn)
         .transpose()?
         .unwrap_or_default();
-    let mut sources = Vec::from(collect_label_maps_by_precedence(call, config)?);
+    let mut sources = Vec::from(collect_label_maps_by_precedence(cni_env, config)?);
     // Podman's labels come before the configuration's.
     sources.insert(3, BTreeMap::clone(&podmans.labels));
     // A mistake in an access list is an error even if another source overrides that list.
@@ -90,11 +90,11 @@ pub(super) fn read_container_labels(
 
 /// Refuses lists where another plugin makes the link.
 pub(super) fn reject_access_lists_in_ipam_mode(
-    call: &CniEnvParameters,
+    cni_env: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<()> {
     let keys = config.top_level_options();
-    let lists = read_container_labels(call, config, &|_| ())?.0.lists?;
+    let lists = read_container_labels(cni_env, config, &|_| ())?.0.lists?;
     if lists.without_image_lists().is_empty()
         && !keys.contains_key("in")
         && !keys.contains_key("out")

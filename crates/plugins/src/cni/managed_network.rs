@@ -69,7 +69,7 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
 /// which a runtime may connect at the same time, from taking the same ports.
 pub(super) fn lock_and_fill_port_and_alias_options(
     ctx: &Context,
-    call: &CniEnvParameters,
+    cni_env: &CniEnvParameters,
     config: &CniConfig,
     name: &NetworkName,
     network: &NetworkSpec,
@@ -82,11 +82,11 @@ pub(super) fn lock_and_fill_port_and_alias_options(
         lock = Some(lock::acquire_exclusive(
             &ctx.state_dir,
             "ports",
-            &call.container,
+            &cni_env.container,
             &ctx.interrupt,
         )?);
-        let target = call.container_target()?;
-        let ifname = call.parse_ifname()?;
+        let target = cni_env.container_target()?;
+        let ifname = cni_env.parse_ifname()?;
         let ports = publish::select_ports_for_network(
             ctx,
             &target,

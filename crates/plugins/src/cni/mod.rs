@@ -66,26 +66,26 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
 }
 
 fn dispatch_command(
-    call: &CniEnvParameters,
+    cni_env: &CniEnvParameters,
     config: &CniConfig,
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {
     config.require_supported_version()?;
     if ipam::is_invoked_as_ipam(config) {
-        if call.command == "ADD" {
-            labels::reject_access_lists_in_ipam_mode(call, config)?;
+        if cni_env.command == "ADD" {
+            labels::reject_access_lists_in_ipam_mode(cni_env, config)?;
         }
-        return ipam::run_ipam_command(call, config, warn);
+        return ipam::run_ipam_command(cni_env, config, warn);
     }
     // Only ADD and STATUS read the other keys: runtimes call DEL after a refused ADD, until it succeeds.
     let host = DriverOptions::new(network::top_level_and_ipam_options(config)).take_options();
     let plugin = CniPlugin {
-        call,
+        call: cni_env,
         config,
         host: host.map_err(CniError::invalid_config)?,
         warn,
     };
-    match call.command.as_str() {
+    match cni_env.command.as_str() {
         "ADD" => plugin.handle_add().map(Some),
         "DEL" => plugin.handle_del().map(|()| None),
         "CHECK" => plugin.handle_check().map(|()| None),

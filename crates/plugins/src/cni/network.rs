@@ -80,7 +80,7 @@ pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
 
 impl<'a> CniNetworkOptions<'a> {
     pub fn from_config(
-        call: &'a CniEnvParameters,
+        cni_env: &'a CniEnvParameters,
         config: &'a CniConfig,
     ) -> Result<Self, CniError> {
         let mut all = config.top_level_options();
@@ -122,7 +122,7 @@ impl<'a> CniNetworkOptions<'a> {
         let options = PluginNetworkOptions::parse(all).map_err(CniError::invalid_config)?;
         let addresses = addresses.iter().flat_map(|text| text.split(','));
         Ok(Self {
-            call,
+            call: cni_env,
             config,
             options,
             keys,

@@ -81,11 +81,11 @@ fn cni_route_to_spec(route: &CniRoute, near: Option<IpAddr>) -> Result<RouteSpec
 /// The places of the container's routes, and of those that the request and its addresses bring.
 fn list_used_route_keys(
     given: &CniResult,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     options: &AttachLinkOptions,
 ) -> Vec<RouteKey> {
-    let main = inside.routes.iter().map(|route| (None, route));
-    let others = inside
+    let main = netns_state.routes.iter().map(|route| (None, route));
+    let others = netns_state
         .policy
         .routes
         .iter()
@@ -114,10 +114,10 @@ fn list_used_route_keys(
 /// Adds the given routes to the options. Returns the default routes that no option can express.
 pub fn merge_ipam_routes_into_options(
     given: &CniResult,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     options: &mut AttachLinkOptions,
 ) -> Result<Vec<RouteSpec>, CniError> {
-    let mut taken = list_used_route_keys(given, inside, options);
+    let mut taken = list_used_route_keys(given, netns_state, options);
     let mut seen = Vec::new();
     let mut defaults = Vec::new();
     for route in &given.routes {

@@ -436,9 +436,9 @@ fn finish_link_name_routes_and_dns(
 fn add_internal_default_routes(
     ctx: &Context,
     record: &AttachmentRecord,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
+    let mut site = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
     let Some(link) = site.inside.link_by_mac(record.mac) else {
         return Ok(());
     };

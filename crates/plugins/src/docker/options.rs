@@ -127,13 +127,15 @@ pub(super) fn is_internal_network(options: &DriverOptionMap) -> bool {
 }
 
 impl DockerNetworkOptions {
-    pub fn parse(mut all: DriverOptionMap, mut internal: bool) -> Result<Self> {
-        reject_dhcp_options(&all)?;
-        let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut all)?;
-        let has_tunnel = TUNNEL_OPTION_KEYS.iter().any(|key| all.contains_key(*key));
-        let mut is_plain = !has_attach_point_option(&all) && !has_tunnel;
-        let mode = builtin_driver_options::get_nic_mode(&all);
-        if bridge.is_some() && all.contains_key(TENANT_OPTION) {
+    pub fn parse(mut options: DriverOptionMap, mut internal: bool) -> Result<Self> {
+        reject_dhcp_options(&options)?;
+        let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut options)?;
+        let has_tunnel = TUNNEL_OPTION_KEYS
+            .iter()
+            .any(|key| options.contains_key(*key));
+        let mut is_plain = !has_attach_point_option(&options) && !has_tunnel;
+        let mode = builtin_driver_options::get_nic_mode(&options);
+        if bridge.is_some() && options.contains_key(TENANT_OPTION) {
             let why = format!(
                 "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined with `tenant`"
             );
@@ -141,18 +143,18 @@ impl DockerNetworkOptions {
                 "leave that option out; in an override file, write `driver_opts: !override`",
             ));
         }
-        let tenant = take_tenant_option(&mut all, !is_plain || mode.is_some())?;
-        let lists = take_access_lists(&mut all, tenant.is_some())?;
-        let exit = take_exit_option(&mut all, tenant.is_some())?;
+        let tenant = take_tenant_option(&mut options, !is_plain || mode.is_some())?;
+        let lists = take_access_lists(&mut options, tenant.is_some())?;
+        let exit = take_exit_option(&mut options, tenant.is_some())?;
         is_plain &= tenant.is_none();
         if let Some(mode) = mode.filter(|_| is_plain && bridge.is_none()) {
-            drop_mode_without_parent(&mut all, mode)?;
+            drop_mode_without_parent(&mut options, mode)?;
             (is_plain, internal) = (false, true);
         }
-        let has_parent = all.contains_key("parent");
-        let on_host = take_bridge_driver_options(&mut all, internal, has_parent)?;
-        let prefix =
-            take_text_option(&mut all, IFNAME_PREFIX_OPTION).filter(|prefix| !prefix.is_empty());
+        let has_parent = options.contains_key("parent");
+        let on_host = take_bridge_driver_options(&mut options, internal, has_parent)?;
+        let prefix = take_text_option(&mut options, IFNAME_PREFIX_OPTION)
+            .filter(|prefix| !prefix.is_empty());
         if let Some(Err(error)) = prefix
             .as_ref()
             .map(|prefix| format!("{prefix}0").parse::<IfName>())
@@ -160,17 +162,17 @@ impl DockerNetworkOptions {
             return Err(error.with_prefix(&format!("option `{IFNAME_PREFIX_OPTION}`")));
         }
         if let Some(name) = bridge {
-            let other = all.insert("bridge".into(), name.as_str().into());
+            let other = options.insert("bridge".into(), name.as_str().into());
             if has_parent || other.is_some_and(|other| other != name.as_str()) {
                 let why = format!("`{BRIDGE_NAME_OPTION}` names a second link");
                 return Err(Error::usage(why).with_hint("leave one of the two out"));
             }
         }
-        let is_tunnels = has_tunnel && all.contains_key("vlan");
+        let is_tunnels = has_tunnel && options.contains_key("vlan");
         let trunk = is_tunnels
-            .then(|| take_text_option(&mut all, "trunk"))
+            .then(|| take_text_option(&mut options, "trunk"))
             .flatten();
-        let mut given = DriverOptions::new(all);
+        let mut given = DriverOptions::new(options);
         reject_agent_or_docker_owned_options(&given)?;
         let link = take_link_option(&mut given)?;
         let words = given.to_args::<AttachLinkOptions>()?;
@@ -197,17 +199,26 @@ impl DockerNetworkOptions {
     }
 }
 
-fn take_tenant_option(all: &mut DriverOptionMap, names_link: bool) -> Result<Option<TenantName>> {
-    let Some(tenant) = take_text_option(all, TENANT_OPTION) else {
+fn take_tenant_option(
+    options: &mut DriverOptionMap,
+    names_link: bool,
+) -> Result<Option<TenantName>> {
+    let Some(tenant) = take_text_option(options, TENANT_OPTION) else {
         return Ok(None);
     };
     let tenant = tenant
         .parse()
         .map_err(|error: Error| error.with_prefix("option `tenant`"))?;
-    if names_link || ["vlan", "trunk"].iter().any(|key| all.contains_key(*key)) {
+    if names_link
+        || ["vlan", "trunk"]
+            .iter()
+            .any(|key| options.contains_key(*key))
+    {
         let why = "the option `tenant` cannot be combined with a link, a mode, a VLAN or a tunnel";
         let others = netpipe_spec::join_with_commas(
-            all.keys().map(|key| netpipe_spec::escape_and_truncate(key)),
+            options
+                .keys()
+                .map(|key| netpipe_spec::escape_and_truncate(key)),
         );
         return Err(Error::usage(why).with_hint(format!(
             "leave `tenant` out, or the option among these: {others}"
@@ -217,8 +228,8 @@ fn take_tenant_option(all: &mut DriverOptionMap, names_link: bool) -> Result<Opt
 }
 
 /// Takes `in` and `out`, which are defaults of the tenant's network and not options of each link.
-fn take_access_lists(all: &mut DriverOptionMap, has_tenant: bool) -> Result<AccessLists> {
-    let given = ["in", "out"].map(|key| all.remove_entry(key));
+fn take_access_lists(options: &mut DriverOptionMap, has_tenant: bool) -> Result<AccessLists> {
+    let given = ["in", "out"].map(|key| options.remove_entry(key));
     let given: DriverOptionMap = given.into_iter().flatten().collect();
     if let Some(key) = given.keys().next().filter(|_| !has_tenant) {
         let why = format!("the option `{key}` needs the option `tenant`");
@@ -233,10 +244,10 @@ fn take_access_lists(all: &mut DriverOptionMap, has_tenant: bool) -> Result<Acce
 }
 
 fn take_exit_option(
-    all: &mut DriverOptionMap,
+    options: &mut DriverOptionMap,
     has_tenant: bool,
 ) -> Result<Option<TenantExitSelector>> {
-    let Some(text) = take_text_option(all, "exit") else {
+    let Some(text) = take_text_option(options, "exit") else {
         return Ok(None);
     };
     if !has_tenant {
@@ -249,11 +260,11 @@ fn take_exit_option(
     exit.map(Some)
 }
 
-fn reject_dhcp_options(all: &DriverOptionMap) -> Result<()> {
+fn reject_dhcp_options(options: &DriverOptionMap) -> Result<()> {
     let asks = |(key, value): &(&String, &Value)| {
         key.starts_with("dhcp") || ["address", "ipam"].contains(&key.as_str()) && *value == "dhcp"
     };
-    let found = all.iter().find(asks);
+    let found = options.iter().find(asks);
     found.map_or(Ok(()), |(key, _)| Err(dhcp_unsupported_error(key)))
 }
 
@@ -270,8 +281,11 @@ const TUNNEL_OPTION_KEYS: [&str; 4] = ["group", "key", "remote", "vni"];
 
 /// Docker puts a macvlan or ipvlan without a parent on a dummy link, where containers reach only each
 /// other. A bridge does the same.
-fn drop_mode_without_parent(all: &mut DriverOptionMap, mode: NicSubinterfaceMode) -> Result<()> {
-    all.remove("mode");
+fn drop_mode_without_parent(
+    options: &mut DriverOptionMap,
+    mode: NicSubinterfaceMode,
+) -> Result<()> {
+    options.remove("mode");
     match mode {
         NicSubinterfaceMode::Bridge
         | NicSubinterfaceMode::L2
@@ -287,26 +301,26 @@ fn drop_mode_without_parent(all: &mut DriverOptionMap, mode: NicSubinterfaceMode
 /// Takes the options of Docker's bridge driver, and those that Docker carries out itself. Returns
 /// whether the host may have the gateway's address, of IPv4 and of IPv6.
 fn take_bridge_driver_options(
-    all: &mut DriverOptionMap,
+    options: &mut DriverOptionMap,
     internal: bool,
     has_parent: bool,
 ) -> Result<[bool; 2]> {
-    all.retain(|key, _| !OPTIONS_HANDLED_BY_DOCKER.contains(&key.as_str()));
+    options.retain(|key, _| !OPTIONS_HANDLED_BY_DOCKER.contains(&key.as_str()));
     for (key, done, hint) in FIXED_VALUE_OPTIONS {
-        take_option_with_one_allowed_value(all, key, done, hint)?;
+        take_option_with_one_allowed_value(options, key, done, hint)?;
     }
-    if take_bool_option(all, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
+    if take_bool_option(options, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
         return Err(
             unsupported_option_error(MASQUERADE_OPTION, "false", GWBRIDGE_NAT_HINT)
                 .with_hint("or pass --internal"),
         );
     }
     let mut on_host = [
-        take_bool_option(all, INHIBIT_IPV4_OPTION)? != Some(true),
+        take_bool_option(options, INHIBIT_IPV4_OPTION)? != Some(true),
         true,
     ];
     for (key, on_host) in GATEWAY_MODE_OPTIONS.into_iter().zip(&mut on_host) {
-        match take_text_option(all, key).as_deref() {
+        match take_text_option(options, key).as_deref() {
             None | Some("nat") => {}
             Some("isolated") if internal => *on_host = false,
             Some("isolated") => {
@@ -352,8 +366,8 @@ pub(super) struct EndpointOptions {
 }
 
 impl EndpointOptions {
-    pub fn reject_unknown(all: &DriverOptionMap) -> Result<()> {
-        if let Some(key) = all.keys().find(|key| !key.starts_with("com.docker.")) {
+    pub fn reject_unknown(options: &DriverOptionMap) -> Result<()> {
+        if let Some(key) = options.keys().find(|key| !key.starts_with("com.docker.")) {
             let why = format!(
                 "`{}` is no option of a container's connection",
                 escape_and_truncate(key)
@@ -363,8 +377,8 @@ impl EndpointOptions {
         Ok(())
     }
 
-    pub fn parse(all: &DriverOptionMap) -> Result<Self> {
-        let text = |key: &str| all.get(key).and_then(Value::as_str).unwrap_or_default();
+    pub fn parse(options: &DriverOptionMap) -> Result<Self> {
+        let text = |key: &str| options.get(key).and_then(Value::as_str).unwrap_or_default();
         let is_off =
             |sysctl: &str| sysctl.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
         let name = Some(text(ENDPOINT_IFNAME_OPTION)).filter(|name| !name.is_empty());

@@ -250,9 +250,9 @@ fn edit_stored_attachment_fields(
 fn add_reply_and_service_routes(
     ctx: &Context,
     record: &AttachmentRecord,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
+    let mut site = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
     let Some(link) = site.inside.link_by_mac(record.mac) else {
         return Ok(());
     };
@@ -282,9 +282,9 @@ pub(super) fn remove_service_routes_during_join(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
+    let mut site = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
     let mut lifted = Vec::new();
     for route in &site.inside.routes {
         let spec = RouteSpec {

@@ -289,17 +289,19 @@ fn sync_endpoint_record_from_container(
 fn build_record_for_moved_link(
     ctx: &Context,
     record: &AttachmentRecord,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     endpoint: &ContainerEndpoint,
 ) -> Result<Option<AttachmentRecord>> {
-    let Some(link) = inspect::find_link_ignoring_name(record, &mut site.host, &site.inside)? else {
+    let Some(link) =
+        inspect::find_link_ignoring_name(record, &mut open_target.host, &open_target.inside)?
+    else {
         return Ok(None);
     };
-    let inside = &site.inside;
+    let inside = &open_target.inside;
     let mut after = record.clone();
-    after.owner.target = site.place.target.clone();
+    after.owner.target = open_target.place.target.clone();
     after.owner.ifname = link.name.parse()?;
-    after.sandbox.clone_from(&site.place.sandbox);
+    after.sandbox.clone_from(&open_target.place.sandbox);
     after.netns_cookie = inside.cookie;
     after.boot_id = ctx.boot_id()?.to_owned();
     if record.is_routed_by_docker() {

@@ -202,33 +202,35 @@ fn any_text_is_a_list_or_a_plain_error() {
     });
 }
 
-fn arbitrary_port_range(draw: &mut ValueGenerator<'_>) -> PortRange {
-    let [one, other] = [(); 2].map(|()| u16::from_le_bytes(draw.gen_byte_array()).max(1));
+fn arbitrary_port_range(generator: &mut ValueGenerator<'_>) -> PortRange {
+    let [one, other] = [(); 2].map(|()| u16::from_le_bytes(generator.gen_byte_array()).max(1));
     PortRange {
         first: one.min(other),
-        last: if draw.gen_bool() {
+        last: if generator.gen_bool() {
             one.max(other)
         } else {
             one.min(other)
         },
-        protocol: draw.pick_one(&PortProtocol::ALL),
+        protocol: generator.pick_one(&PortProtocol::ALL),
     }
 }
 
-fn arbitrary_subnet(draw: &mut ValueGenerator<'_>) -> IpNetwork {
-    let is_ipv4 = draw.gen_bool();
-    let ip = draw.gen_ip(is_ipv4).to_canonical();
-    draw.gen_subnet_around(ip)
+fn arbitrary_subnet(generator: &mut ValueGenerator<'_>) -> IpNetwork {
+    let is_ipv4 = generator.gen_bool();
+    let ip = generator.gen_ip(is_ipv4).to_canonical();
+    generator.gen_subnet_around(ip)
 }
 
 #[test]
 fn each_entry_is_read_back_from_its_print() {
     netpipe_fuzz::fuzz_generated(1000, &|draw| {
-        let name = |draw: &mut ValueGenerator<'_>| format!("x{}", draw.gen_string(20, "abc019_-"));
-        let who = |draw: &mut ValueGenerator<'_>| match draw.gen_below(7) {
-            0 => InboundSource::Subnet(arbitrary_subnet(draw)),
-            1 => InboundSource::Network(name(draw).parse().unwrap()),
-            2 => InboundSource::Name(name(draw).parse().unwrap()),
+        let name = |generator: &mut ValueGenerator<'_>| {
+            format!("x{}", generator.gen_string(20, "abc019_-"))
+        };
+        let who = |generator: &mut ValueGenerator<'_>| match generator.gen_below(7) {
+            0 => InboundSource::Subnet(arbitrary_subnet(generator)),
+            1 => InboundSource::Network(name(generator).parse().unwrap()),
+            2 => InboundSource::Name(name(generator).parse().unwrap()),
             nth => [
                 InboundSource::Any,
                 InboundSource::Lan,

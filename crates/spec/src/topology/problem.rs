@@ -52,26 +52,36 @@ pub struct FileProblems {
 }
 
 impl FileProblems {
-    pub fn add(&mut self, spot: FilePosition, path: &str, error: Error) {
-        self.add_lazily(spot, path, || error);
+    pub fn add(&mut self, position: FilePosition, path: &str, error: Error) {
+        self.add_lazily(position, path, || error);
     }
 
     /// Adds one that takes a while to word, if it is kept.
-    pub fn add_lazily(&mut self, spot: FilePosition, path: &str, error: impl FnOnce() -> Error) {
+    pub fn add_lazily(
+        &mut self,
+        position: FilePosition,
+        path: &str,
+        error: impl FnOnce() -> Error,
+    ) {
         if self.all.len() == MAX_PROBLEMS {
             self.left_out += 1;
             return;
         }
         self.all.push(FileProblem {
-            spot,
+            spot: position,
             path: path.to_owned(),
             error: error(),
         });
     }
 
     /// The value, or none after its mistake was added.
-    pub fn ok_or_add<T>(&mut self, spot: FilePosition, path: &str, read: Result<T>) -> Option<T> {
-        read.map_err(|error| self.add(spot, path, error)).ok()
+    pub fn ok_or_add<T>(
+        &mut self,
+        position: FilePosition,
+        path: &str,
+        read: Result<T>,
+    ) -> Option<T> {
+        read.map_err(|error| self.add(position, path, error)).ok()
     }
 
     pub fn is_empty(&self) -> bool {

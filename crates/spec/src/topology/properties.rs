@@ -66,25 +66,25 @@ fn files_parse_or_report_located_problems() {
     });
 }
 
-fn arbitrary_scalar(draw: &mut ValueGenerator<'_>) -> String {
-    match draw.gen_below(3) {
-        0 => draw.gen_string(4, YAML_SPECIAL_CHARS),
-        1 => draw.gen_string(6, "ab1.:/@=+-%"),
-        _ => draw
+fn arbitrary_scalar(generator: &mut ValueGenerator<'_>) -> String {
+    match generator.gen_below(3) {
+        0 => generator.gen_string(4, YAML_SPECIAL_CHARS),
+        1 => generator.gen_string(6, "ab1.:/@=+-%"),
+        _ => generator
             .pick_one(&["", "null", "~", "<<", "no", "010", "---", "a:"])
             .into(),
     }
 }
 
-fn arbitrary_mapping(draw: &mut ValueGenerator<'_>, depth: usize) -> YamlOutputNode {
-    let item = |draw: &mut ValueGenerator<'_>| {
-        if depth > 0 && draw.gen_bool() {
-            arbitrary_mapping(draw, depth - 1)
+fn arbitrary_mapping(generator: &mut ValueGenerator<'_>, depth: usize) -> YamlOutputNode {
+    let item = |generator: &mut ValueGenerator<'_>| {
+        if depth > 0 && generator.gen_bool() {
+            arbitrary_mapping(generator, depth - 1)
         } else {
-            YamlOutputNode::Text(arbitrary_scalar(draw))
+            YamlOutputNode::Text(arbitrary_scalar(generator))
         }
     };
-    let mut entries = draw.gen_vec(3, |draw| {
+    let mut entries = generator.gen_vec(3, |draw| {
         if draw.gen_bool() {
             (
                 arbitrary_scalar(draw),

@@ -54,20 +54,24 @@ pub struct EtcdKv {
 }
 
 impl EtcdKv {
-    pub fn open(access: &KvClientConfig) -> netpipe_base::Result<Self> {
+    pub fn open(client_config: &KvClientConfig) -> netpipe_base::Result<Self> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
             .or_fail_with(|| "cannot start a runtime".into())?;
-        let connection =
-            match block_on_runtime(&runtime, access.connect_to_responsive_member()).flatten() {
-                Ok(connection) => connection,
-                Err(error) => {
-                    // Dropping the runtime would wait for a name server that does not answer either.
-                    runtime.shutdown_background();
-                    return Err(error);
-                }
-            };
+        let connection = match block_on_runtime(
+            &runtime,
+            client_config.connect_to_responsive_member(),
+        )
+        .flatten()
+        {
+            Ok(connection) => connection,
+            Err(error) => {
+                // Dropping the runtime would wait for a name server that does not answer either.
+                runtime.shutdown_background();
+                return Err(error);
+            }
+        };
         Ok(Self {
             runtime: Some(runtime),
             connection,

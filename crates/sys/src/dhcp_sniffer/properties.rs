@@ -11,33 +11,33 @@ use crate::dhcp_message::{
 use netpipe_fuzz::{ValueGenerator, assert_printable};
 use netpipe_spec::{DhcpClientId, IfName, Mac};
 
-fn gen_lease(draw: &mut ValueGenerator<'_>) -> Dhcp4Lease {
-    let seconds = draw.gen_u32().max(3);
-    let rebind = 2 + draw.gen_u32() % (seconds - 2);
-    let domain = |draw: &mut ValueGenerator<'_>| {
-        let mut labels = draw.gen_vec(3, |draw| draw.gen_string(2, "ab"));
+fn gen_lease(generator: &mut ValueGenerator<'_>) -> Dhcp4Lease {
+    let seconds = generator.gen_u32().max(3);
+    let rebind = 2 + generator.gen_u32() % (seconds - 2);
+    let domain = |generator: &mut ValueGenerator<'_>| {
+        let mut labels = generator.gen_vec(3, |draw| draw.gen_string(2, "ab"));
         labels.push("test".into());
         labels.join(".")
     };
-    let route = |draw: &mut ValueGenerator<'_>| {
-        let length = draw.gen_below(33);
-        let mut to = draw.gen_byte_array::<4>();
+    let route = |generator: &mut ValueGenerator<'_>| {
+        let length = generator.gen_below(33);
+        let mut to = generator.gen_byte_array::<4>();
         to[length.div_ceil(8)..].fill(0);
-        (to.into(), length as u8, draw.gen_ipv4())
+        (to.into(), length as u8, generator.gen_ipv4())
     };
     Dhcp4Lease {
-        address: draw.gen_ipv4(),
-        mask: draw.gen_ipv4(),
-        server: draw.gen_ipv4(),
+        address: generator.gen_ipv4(),
+        mask: generator.gen_ipv4(),
+        server: generator.gen_ipv4(),
         seconds,
-        renew: 1 + draw.gen_u32() % (rebind - 1),
+        renew: 1 + generator.gen_u32() % (rebind - 1),
         rebind,
-        routers: draw.gen_vec(3, ValueGenerator::gen_ipv4),
-        mtu: draw.gen_option(|draw| draw.gen_u32() as u16),
-        dns: draw.gen_vec(3, ValueGenerator::gen_ipv4),
-        search: draw.gen_vec(4, domain),
-        domain: draw.gen_option(domain),
-        routes: draw.gen_option(|draw| draw.gen_vec(40, route)),
+        routers: generator.gen_vec(3, ValueGenerator::gen_ipv4),
+        mtu: generator.gen_option(|draw| draw.gen_u32() as u16),
+        dns: generator.gen_vec(3, ValueGenerator::gen_ipv4),
+        search: generator.gen_vec(4, domain),
+        domain: generator.gen_option(domain),
+        routes: generator.gen_option(|draw| draw.gen_vec(40, route)),
     }
 }
 
@@ -67,7 +67,7 @@ fn encode_domain_search_list(names: &[String]) -> Vec<u8> {
 }
 
 /// A server's message, with options in parts (RFC 3396), also in the fields `file` and `sname`.
-fn encode_lease_as_ack(lease: &Dhcp4Lease, draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let octets = |all: &[Ipv4Addr]| all.iter().flat_map(Ipv4Addr::octets).collect();
     let mut all: Vec<(u8, Vec<u8>)> = vec![
         (53, vec![DHCPACK]),
@@ -87,16 +87,16 @@ fn encode_lease_as_ack(lease: &Dhcp4Lease, draw: &mut ValueGenerator<'_>) -> Vec
             let known = usize::from(length.div_ceil(8));
             [&[*length][..], &to.octets()[..known], &router.octets()[..]].concat()
         });
-        all.push((draw.pick_one(&[121, 249]), each.collect()));
+        all.push((generator.pick_one(&[121, 249]), each.collect()));
     }
-    let first = draw.gen_below(all.len());
+    let first = generator.gen_below(all.len());
     all.rotate_left(first);
     let mut parts = Vec::new();
     for (code, value) in all {
-        let size = draw.pick_one(&[255, 255, 3, 100]);
+        let size = generator.pick_one(&[255, 255, 3, 100]);
         let empty = value.is_empty().then_some(&[][..]);
         for part in value.chunks(size).chain(empty) {
-            let padding = vec![0; draw.gen_below(2)];
+            let padding = vec![0; generator.gen_below(2)];
             parts.push([&[code, part.len() as u8][..], part, &padding[..]].concat());
         }
     }
@@ -108,7 +108,7 @@ fn encode_lease_as_ack(lease: &Dhcp4Lease, draw: &mut ValueGenerator<'_>) -> Vec
     for (bit, start, room) in [(2, 44, 64), (1, 108, 128)] {
         let mut field = vec![255];
         while let Some(part) =
-            parts.pop_if(|last| field.len() + last.len() <= room && draw.gen_bool())
+            parts.pop_if(|last| field.len() + last.len() <= room && generator.gen_bool())
         {
             field.splice(..0, part);
             overload |= bit;

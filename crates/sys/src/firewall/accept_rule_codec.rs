@@ -43,12 +43,12 @@ pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &Accep
     );
 }
 
-fn encode_ifname_match(list: &mut AttributeWriter, direction: MatchDirection, name: &str) {
-    nft_expr::emit_ifname_load(list, direction.packet_side(), 0);
+fn encode_ifname_match(attrs: &mut AttributeWriter, direction: MatchDirection, name: &str) {
+    nft_expr::emit_ifname_load(attrs, direction.packet_side(), 0);
     // With its NUL the name is compared as a whole; without, as a prefix.
     let whole = format!("{name}\0");
     let bytes = name.strip_suffix('*').unwrap_or(&whole).as_bytes();
-    nft_expr::emit_cmp(list, NFT_CMP_EQ, bytes);
+    nft_expr::emit_cmp(attrs, NFT_CMP_EQ, bytes);
 }
 
 /// The bytes of an IPv6 address. No rule of netpipe's loads more.
@@ -168,14 +168,14 @@ impl<'a> AcceptRuleParser<'a> {
         Some(())
     }
 
-    fn consume_payload_load(&mut self, data: AttributeReader<'a>) -> Option<()> {
-        let length = data.find_be32(NFTA_PAYLOAD_LEN)?;
+    fn consume_payload_load(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
+        let length = attrs.find_be32(NFTA_PAYLOAD_LEN)?;
         if length > MAX_ADDRESS_BYTES {
             return None;
         }
-        let header = data.find_be32(NFTA_PAYLOAD_BASE)? == NFT_PAYLOAD_NETWORK_HEADER;
+        let header = attrs.find_be32(NFTA_PAYLOAD_BASE)? == NFT_PAYLOAD_NETWORK_HEADER;
         self.loaded = Some(LoadedRegister::Header {
-            offset: data.find_be32(NFTA_PAYLOAD_OFFSET)?,
+            offset: attrs.find_be32(NFTA_PAYLOAD_OFFSET)?,
             length,
             bits: length.checked_mul(8)?,
         });
@@ -183,11 +183,11 @@ impl<'a> AcceptRuleParser<'a> {
     }
 
     /// A mask on what was loaded, that has its set bits first.
-    fn consume_bitwise_mask(&mut self, data: AttributeReader<'a>) -> Option<()> {
+    fn consume_bitwise_mask(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
         let Some(LoadedRegister::Header { length, bits, .. }) = &mut self.loaded else {
             return None;
         };
-        let value = |kind| data.find_nested(kind)?.find(NFTA_DATA_VALUE);
+        let value = |kind| attrs.find_nested(kind)?.find(NFTA_DATA_VALUE);
         let found = value(NFTA_BITWISE_MASK)?;
         let flipped = value(NFTA_BITWISE_XOR)?;
         *bits = found.iter().map(|byte| byte.count_ones()).sum();
@@ -195,9 +195,9 @@ impl<'a> AcceptRuleParser<'a> {
         (whole && flipped.iter().all(|byte| *byte == 0)).then_some(())
     }
 
-    fn consume_cmp(&mut self, data: AttributeReader<'a>) -> Option<()> {
-        let value = data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
-        if data.find_be32(NFTA_CMP_OP)? != NFT_CMP_EQ {
+    fn consume_cmp(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
+        let value = attrs.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
+        if attrs.find_be32(NFTA_CMP_OP)? != NFT_CMP_EQ {
             return None;
         }
         match self.loaded.take()? {

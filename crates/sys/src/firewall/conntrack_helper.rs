@@ -57,8 +57,8 @@ impl ConntrackHelper {
         });
     }
 
-    pub(super) fn encode_objref(self, list: &mut AttributeWriter) {
-        emit_named_expr_element(list, "objref", |data| {
+    pub(super) fn encode_objref(self, attrs: &mut AttributeWriter) {
+        emit_named_expr_element(attrs, "objref", |data| {
             data.put_be32(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_HELPER);
             data.put_str(NFTA_OBJREF_IMM_NAME, self.name);
         });

@@ -127,8 +127,8 @@ fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
     }
 }
 
-fn find_two_byte_attribute(data: AttributeReader<'_>, kind: u16) -> Option<[u8; 2]> {
-    data.find(kind)?.try_into().ok()
+fn find_two_byte_attribute(attrs: AttributeReader<'_>, kind: u16) -> Option<[u8; 2]> {
+    attrs.find(kind)?.try_into().ok()
 }
 
 fn parse_vlan_protocol(value: Option<[u8; 2]>) -> VlanProtocol {
@@ -138,11 +138,11 @@ fn parse_vlan_protocol(value: Option<[u8; 2]>) -> VlanProtocol {
         .unwrap_or_default()
 }
 
-fn fill_bridge_fields(link: &mut Link, data: AttributeReader<'_>) {
-    let state = data.find(IFLA_BR_STP_STATE).and_then(parse_u32);
+fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
+    let state = attrs.find(IFLA_BR_STP_STATE).and_then(parse_u32);
     link.stp = state.is_some_and(|state| state != 0);
-    let is_set = |kind| data.find(kind) == Some(&[1]);
-    let options = data
+    let is_set = |kind| attrs.find(kind) == Some(&[1]);
+    let options = attrs
         .find(IFLA_BR_MULTI_BOOLOPT)
         .and_then(|it| parse_u32(it.get(..4)?));
     link.snooping = if !is_set(IFLA_BR_MCAST_SNOOPING) {
@@ -161,15 +161,15 @@ fn fill_bridge_fields(link: &mut Link, data: AttributeReader<'_>) {
     link.vlan_filtering = is_set(IFLA_BR_VLAN_FILTERING);
     // A kernel without VLAN filtering leaves the next two out (`br_fill_info` in
     // net/bridge/br_netlink.c).
-    let told = find_two_byte_attribute(data, IFLA_BR_VLAN_PROTOCOL);
+    let told = find_two_byte_attribute(attrs, IFLA_BR_VLAN_PROTOCOL);
     link.knows_vlans = told.is_some();
     link.vlan_protocol = parse_vlan_protocol(told);
-    let pvid = find_two_byte_attribute(data, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
+    let pvid = find_two_byte_attribute(attrs, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
     link.default_pvid = pvid.and_then(VlanId::new);
 }
 
-fn fill_macvlan_fields(link: &mut Link, data: AttributeReader<'_>) {
-    link.nic_mode = match data.find(IFLA_MACVLAN_MODE).and_then(parse_u32) {
+fn fill_macvlan_fields(link: &mut Link, attrs: AttributeReader<'_>) {
+    link.nic_mode = match attrs.find(IFLA_MACVLAN_MODE).and_then(parse_u32) {
         Some(1) => Some(NicSubinterfaceMode::Private),
         Some(2) => Some(NicSubinterfaceMode::Vepa),
         Some(4) => Some(NicSubinterfaceMode::Bridge),
@@ -177,7 +177,7 @@ fn fill_macvlan_fields(link: &mut Link, data: AttributeReader<'_>) {
         Some(16) => Some(NicSubinterfaceMode::Source),
         _ => None,
     };
-    let listed = data
+    let listed = attrs
         .find_nested(IFLA_MACVLAN_MACADDR_DATA)
         .into_iter()
         .flatten();

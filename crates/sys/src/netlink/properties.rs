@@ -21,9 +21,9 @@ fn encode_link_message(link: LinkMessage) -> Vec<u8> {
 }
 
 /// An error or the end of a dump, with the kernel's words (netlink(7), `NETLINK_EXT_ACK`).
-fn gen_error_message(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let kind = draw.pick_one(&[NLMSG_ERROR, NLMSG_DONE]);
-    let is_capped = draw.gen_bool();
+fn gen_error_message(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let kind = generator.pick_one(&[NLMSG_ERROR, NLMSG_DONE]);
+    let is_capped = generator.gen_bool();
     let mut body = AttributeWriter::with_header(&(-libc::EINVAL).to_ne_bytes());
     if kind == NLMSG_ERROR {
         body.0.extend(24u32.to_ne_bytes());
@@ -87,12 +87,12 @@ fn attribute_reader_agrees_with_netlink_crate() {
 }
 
 /// The message of a VLAN link. This and the next ones claim that theirs is read as it was meant.
-fn gen_and_round_trip_vlan_link(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let name = draw.gen_string(15, "eth0.é");
-    let alias = draw.gen_string(40, "ab :/\n");
-    let mac = Mac(draw.gen_byte_array());
-    let id = draw.gen_below(4096) as u16;
-    let [index, mtu, master, flags] = [(); 4].map(|()| draw.gen_u32());
+fn gen_and_round_trip_vlan_link(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let name = generator.gen_string(15, "eth0.é");
+    let alias = generator.gen_string(40, "ab :/\n");
+    let mac = Mac(generator.gen_byte_array());
+    let id = generator.gen_below(4096) as u16;
+    let [index, mtu, master, flags] = [(); 4].map(|()| generator.gen_u32());
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.header.flags = LinkFlags::from_bits_retain(flags);
@@ -107,7 +107,7 @@ fn gen_and_round_trip_vlan_link(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
             LinkInfo::Data(InfoData::Vlan(vec![InfoVlan::Id(id)])),
         ]),
     ];
-    message.attributes.rotate_left(draw.gen_below(6));
+    message.attributes.rotate_left(generator.gen_below(6));
     let is_up = message.header.flags.contains(LinkFlags::Up);
     let body = encode_link_message(message);
     let link = link::parse_link_message(&body).unwrap();
@@ -118,21 +118,21 @@ fn gen_and_round_trip_vlan_link(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body
 }
 
-fn gen_and_round_trip_tunnel(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let kind = draw.pick_one(&TunnelKind::ALL);
-    let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && draw.gen_bool();
-    let mut end = || Some(draw.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
+fn gen_and_round_trip_tunnel(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let kind = generator.pick_one(&TunnelKind::ALL);
+    let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && generator.gen_bool();
+    let mut end = || Some(generator.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
     let local = end();
     let remote = end();
     let encap = TunnelEncapParams {
         kind,
         local: local.filter(|_| kind != TunnelKind::Geneve),
         remote,
-        id: Some(draw.gen_u32()).filter(|_| !kind.is_gre() || draw.gen_bool()),
-        ttl: draw.gen_byte(),
-        tos: draw.gen_byte(),
-        port: (!kind.is_gre()).then(|| draw.gen_u32() as u16),
-        learning: kind == TunnelKind::Vxlan && draw.gen_bool(),
+        id: Some(generator.gen_u32()).filter(|_| !kind.is_gre() || generator.gen_bool()),
+        ttl: generator.gen_byte(),
+        tos: generator.gen_byte(),
+        port: (!kind.is_gre()).then(|| generator.gen_u32() as u16),
+        learning: kind == TunnelKind::Vxlan && generator.gen_bool(),
     };
     let mut body = AttributeWriter::with_header(&[0; 16]);
     body.put_nested(libc::IFLA_LINKINFO, |info| {
@@ -146,8 +146,8 @@ fn gen_and_round_trip_tunnel(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body.0
 }
 
-fn gen_and_round_trip_port_vlans(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let ranges = draw.gen_vec(4, |draw| {
+fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let ranges = generator.gen_vec(4, |draw| {
         let first = draw.gen_below(4096) as u16;
         first..=first + u16::from(draw.gen_byte() % 4)
     });
@@ -173,26 +173,26 @@ fn gen_and_round_trip_port_vlans(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body
 }
 
-fn gen_and_round_trip_qdisc(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn gen_and_round_trip_qdisc(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let netem = Netem {
-        limit: draw.gen_u32(),
-        delay: u64::from(draw.gen_u32()) * 800,
-        jitter: draw.gen_u32().into(),
-        loss: draw.gen_u32(),
-        duplicate: draw.gen_u32(),
-        corrupt: draw.gen_u32(),
-        reorder: draw.gen_u32(),
-        gap: draw.gen_u32(),
+        limit: generator.gen_u32(),
+        delay: u64::from(generator.gen_u32()) * 800,
+        jitter: generator.gen_u32().into(),
+        loss: generator.gen_u32(),
+        duplicate: generator.gen_u32(),
+        corrupt: generator.gen_u32(),
+        reorder: generator.gen_u32(),
+        gap: generator.gen_u32(),
         odd: false,
     };
-    let rate = 125 + u64::from(draw.gen_u32()) * 29;
+    let rate = 125 + u64::from(generator.gen_u32()) * 29;
     let tbf = Tbf {
         rate,
-        burst: u64::from(draw.gen_u32()).min(rate) as u32,
-        limit: draw.gen_u32(),
+        burst: u64::from(generator.gen_u32()).min(rate) as u32,
+        limit: generator.gen_u32(),
     };
     let mut wanted = ShapingQdiscs::default();
-    let (kind, handle, options) = if draw.gen_bool() {
+    let (kind, handle, options) = if generator.gen_bool() {
         (
             "tbf",
             qdisc::TBF_HANDLE,
@@ -218,14 +218,14 @@ fn gen_and_round_trip_qdisc(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     body.0
 }
 
-fn gen_and_round_trip_any_message(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+fn gen_and_round_trip_any_message(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let all: [fn(&mut ValueGenerator<'_>) -> Vec<u8>; 4] = [
         gen_and_round_trip_vlan_link,
         gen_and_round_trip_tunnel,
         gen_and_round_trip_port_vlans,
         gen_and_round_trip_qdisc,
     ];
-    draw.pick_one(&all)(draw)
+    generator.pick_one(&all)(generator)
 }
 
 #[test]

@@ -174,9 +174,9 @@ impl OvsdbClient {
     pub(super) fn wait_for_config_applied(
         &mut self,
         wanted: i64,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<bool> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         while self.done < wanted {
             match self.receive_message(deadline) {
                 Ok(_) => {}

@@ -35,8 +35,8 @@ pub(crate) fn plan_access_table_change(
         return Ok(None);
     }
     tracing::debug!(%tenant, "comparing all access lists");
-    let wanted = |seen: &mut NftTableSnapshot| {
-        Ok(read_access_table_inputs(ctx, site)?.build_desired_ruleset(seen))
+    let wanted = |snapshot: &mut NftTableSnapshot| {
+        Ok(read_access_table_inputs(ctx, site)?.build_desired_ruleset(snapshot))
     };
     ACCESS_TABLE.plan_full_sync(ctx.store_id()?, tenant, table, wanted)
 }
@@ -45,11 +45,11 @@ pub(crate) fn plan_access_table_change(
 pub(super) fn is_base_ruleset_intact(
     ctx: &Context,
     table: &mut OpenNftTable,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
     let wanted = access::desired::build_base_ruleset(
-        served,
+        managed_networks,
         tenant,
         &read_host_lan_addresses_by_netlink()?,
         &[],
@@ -106,9 +106,9 @@ fn read_access_table_inputs<'f>(
     })
 }
 
-fn router_ports_by_address(there: &RouterNetlinkDump) -> BTreeMap<IpAddr, String> {
-    let routes = there.routes.iter().filter_map(|route| {
-        let port = &there.links.get(&route.link?)?.name;
+fn router_ports_by_address(router_state: &RouterNetlinkDump) -> BTreeMap<IpAddr, String> {
+    let routes = router_state.routes.iter().filter_map(|route| {
+        let port = &router_state.links.get(&route.link?)?.name;
         (!names::is_uplink_vlan_tunnel_or_bridge(port)).then(|| (route.to.ip(), port.clone()))
     });
     routes.collect()

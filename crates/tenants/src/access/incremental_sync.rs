@@ -216,16 +216,16 @@ fn patch_table_for_attachments(
 /// Adds the wanted pieces for an address of a local attachment. Pieces that must not be deleted are removed from `seen`.
 fn collect_desired_nft_entries_for_ip(
     wanted: &mut DesiredChainsAndElements,
-    seen: &mut NftTableSnapshot,
-    served: &ManagedNetworks,
+    snapshot: &mut NftTableSnapshot,
+    managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
     let holding =
         AddressOwnerAndNames::new(&AttachmentIdAndAccessListNames::from_record(record), true);
     wanted.elements.extend(holding.build_set_elements(ip));
-    access::desired::add_desired_chains_for_attachment_ip(wanted, served, record, ip);
-    access::desired::preserve_lost_network_chains(seen, served, record, ip);
+    access::desired::add_desired_chains_for_attachment_ip(wanted, managed_networks, record, ip);
+    access::desired::preserve_lost_network_chains(snapshot, managed_networks, record, ip);
 }
 
 /// Whether the router has other lists or names for an attachment than its record. It takes no lock.

@@ -21,7 +21,7 @@ use netpipe_sys::route::{route_get, tenant_exit_rule};
 /// Reads the facts that the exits depend on, and the routes of their own tables.
 pub(crate) fn read_host_routing_state(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
 ) -> Result<(HostRoutingState, Vec<NonMainTableRoute>)> {
     let mut host = ctx.open_host_netlink()?;
     let (mut routes, others) = policy_routing::list_routes_and_rules(&mut host)
@@ -30,7 +30,7 @@ pub(crate) fn read_host_routing_state(
         .routes
         .into_iter()
         .partition(|it| exit::desired::is_exit_routing_table(it.table));
-    if served.exits.is_empty() {
+    if managed_networks.exits.is_empty() {
         return Ok((HostRoutingState::default(), own));
     }
     routes.extend(others.into_iter().map(|it| it.route));
@@ -43,11 +43,16 @@ pub(crate) fn read_host_routing_state(
     });
     let addresses = links::list_non_tenant_addresses(&mut host)?;
     let mut found = Vec::new();
-    for name in BTreeSet::from_iter(served.exits.values().filter_map(TenantExitSelector::link)) {
+    for name in BTreeSet::from_iter(
+        managed_networks
+            .exits
+            .values()
+            .filter_map(TenantExitSelector::link),
+    ) {
         found.extend(links::find(&mut host, name)?);
     }
     let named = BTreeSet::from_iter(
-        served
+        managed_networks
             .exits
             .values()
             .flat_map(TenantExitSelector::addresses),
@@ -69,12 +74,12 @@ pub(crate) fn read_host_routing_state(
 /// The ways of all tenants with an exit, as this host is now.
 pub fn read_and_resolve_exits(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
 ) -> Result<Vec<ResolvedExit>> {
-    if served.exits.is_empty() {
+    if managed_networks.exits.is_empty() {
         return Ok(Vec::new());
     }
-    Ok(served.resolve_exits(&read_host_routing_state(ctx, served)?.0))
+    Ok(managed_networks.resolve_exits(&read_host_routing_state(ctx, managed_networks)?.0))
 }
 
 /// The exits' share of NAT's plan.
@@ -90,16 +95,16 @@ pub(crate) struct ExitPlan {
 /// A host without exits looks for leftover routing only in a `whole` comparison.
 pub(crate) fn plan_exit_changes(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     nat: &HostNatConfig,
     is_whole: bool,
 ) -> Result<ExitPlan> {
     let found = nft_diff::read_table(TABLE_NAME, true)?;
-    if served.exits.is_empty() && found.is_none() && !is_whole {
+    if managed_networks.exits.is_empty() && found.is_none() && !is_whole {
         return Ok(ExitPlan::default());
     }
-    let (state, routes) = read_host_routing_state(ctx, served)?;
-    let all = served.resolve_exits(&state);
+    let (state, routes) = read_host_routing_state(ctx, managed_networks)?;
+    let all = managed_networks.resolve_exits(&state);
     let before = found
         .as_ref()
         .map_or_else(BTreeSet::new, |it| it.elements.clone());
@@ -114,7 +119,7 @@ pub(crate) fn plan_exit_changes(
             nft_diff::plan_table_change(&HostOrRouterNetns::Host, found, table, Vec::new());
         (change, after)
     };
-    let stale = plan_stale_flow_deletion(served, &all, &(&before ^ &after));
+    let stale = plan_stale_flow_deletion(managed_networks, &all, &(&before ^ &after));
     // Without it, `rp_filter` looks up the way back of the exit's packets in the main table.
     let switch = |link: &IfName| (format!("net/ipv4/conf/{link}/src_valid_mark"), link.clone());
     let bound = all
@@ -137,7 +142,7 @@ fn routing_step_to_planned_change(line: String, step: TenantExitRoutingStep) -> 
 /// Ends the outbound connections of the tenants whose elements have `changed`. They would keep their earlier source
 /// address, and the table would drop a flow of UDP for as long as its client sends.
 fn plan_stale_flow_deletion(
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     all: &[ResolvedExit],
     changed: &BTreeSet<SetElement>,
 ) -> Option<PlannedChange> {
@@ -147,9 +152,11 @@ fn plan_stale_flow_deletion(
             .filter_map(exit::desired::parse_uplink_from_set_element),
     );
     let mut sources = BTreeMap::new();
-    let numbers = served.tenants.values().copied();
+    let numbers = managed_networks.tenants.values().copied();
     for number in numbers.filter(|it| changed.contains(names::host_uplink_ifname(*it).as_str())) {
-        for address in [false, true].map(|ipv6| served.uplinks.tenant_address(number, ipv6)) {
+        for address in
+            [false, true].map(|ipv6| managed_networks.uplinks.tenant_address(number, ipv6))
+        {
             let own = all.iter().find(|it| it.address == address);
             let source = own.and_then(|it| Some(it.way.as_ref().ok()?.source));
             sources.insert(address, source);

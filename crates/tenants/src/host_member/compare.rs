@@ -162,7 +162,7 @@ pub fn plan_host_gateway_dnat_changes(
 /// left out, and so is one that another member's routes have been `planned` for.
 fn plan_host_routes_to_tenant_subnets(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     member: &AttachmentRecord,
     planned: &mut Vec<IpNetwork>,
 ) -> Result<Vec<PlannedChange>> {
@@ -185,7 +185,7 @@ fn plan_host_routes_to_tenant_subnets(
         return Ok(Vec::new());
     }
     there.retain(|route| member.routes.iter().all(|own| own.destination != route.to));
-    let mut wanted = served.host_routes_to_tenant_subnets(member, link.index);
+    let mut wanted = managed_networks.host_routes_to_tenant_subnets(member, link.index);
     if !wanted.is_empty() {
         let reached = list_destinations_used_by_host(ctx, member)?;
         let taken = reached.iter().map(|(to, _)| to).chain(planned.iter());

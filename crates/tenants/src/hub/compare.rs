@@ -83,10 +83,10 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
 
 fn plan_extra_tunnel_deletion(
     netns: &str,
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
     wanted: &[DesiredOverlayLink],
 ) -> Vec<PlannedChange> {
-    let mut surplus = netns_diff::link_names_matching(there, names::is_tunnel_ifname);
+    let mut surplus = netns_diff::link_names_matching(router_state, names::is_tunnel_ifname);
     for tunnel in wanted {
         surplus.remove(&tunnel.name);
     }
@@ -103,12 +103,12 @@ fn plan_extra_tunnel_deletion(
 fn plan_hub_netns_and_tunnel_removal(
     ctx: &Context,
     name: String,
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
 ) -> Result<Vec<PlannedChange>> {
     if !named_netns::exists(&name) {
         return Ok(Vec::new());
     }
-    let mut all = plan_extra_tunnel_deletion(&name, there, &[]);
+    let mut all = plan_extra_tunnel_deletion(&name, router_state, &[]);
     for tenant in lookup::list_tenants_with_router(ctx)? {
         let router = names::router_netns_name(&tenant, ctx.store_id()?);
         if let Some(mut open) = RouterNetnsHandle::open(&router)? {

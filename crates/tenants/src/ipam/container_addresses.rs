@@ -134,15 +134,12 @@ impl<'a> ContainerAddressRequest<'a> {
     fn probe_for_duplicates(
         &self,
         host: &mut NetlinkSocket,
-        wanted: &AddressConflictQuery<'_>,
+        query: &AddressConflictQuery<'_>,
     ) -> Result<()> {
         match &self.near {
             Some(link) if neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)? => {
                 let asked_by = std::slice::from_ref(link);
-                let wanted = AddressConflictQuery {
-                    asked_by,
-                    ..*wanted
-                };
+                let wanted = AddressConflictQuery { asked_by, ..*query };
                 address::reclaim_probe_and_check_free(self.ctx, host, &wanted)
             }
             _ => Ok(()),

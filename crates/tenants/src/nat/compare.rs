@@ -53,10 +53,10 @@ fn required_route_localnet_sysctls(
 /// needed. NAT stays while there are routers, even without records.
 pub(crate) fn plan_nat_changes(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     ports: bool,
 ) -> Result<ConvergePlan> {
-    let nat = served.nat_config();
+    let nat = managed_networks.nat_config();
     let before = NatUndoState::read(ctx)?;
     let is_needed = nat.is_needed();
     // A host without NAT may lack the right to read tables.
@@ -77,7 +77,7 @@ pub(crate) fn plan_nat_changes(
             "has tenants or NAT on this host, in",
         ));
     }
-    let is_orphan = |tenant| !served.tenants.contains_key(&tenant);
+    let is_orphan = |tenant| !managed_networks.tenants.contains_key(&tenant);
     if !is_needed
         && lookup::list_tenants_with_router(ctx)?
             .into_iter()
@@ -85,7 +85,7 @@ pub(crate) fn plan_nat_changes(
     {
         return Ok(ConvergePlan::default());
     }
-    let forwards = ports.then(|| list_host_port_forwards(ctx, served, there.as_ref()));
+    let forwards = ports.then(|| list_host_port_forwards(ctx, managed_networks, there.as_ref()));
     let forwards = forwards.transpose()?;
     let mut lent = before
         .clone()
@@ -98,7 +98,8 @@ pub(crate) fn plan_nat_changes(
             .iter()
             .flat_map(|all| required_route_localnet_sysctls(&nat, all)),
     );
-    let exits = (!is_others).then(|| exit::compare::plan_exit_changes(ctx, served, &nat, ports));
+    let exits =
+        (!is_others).then(|| exit::compare::plan_exit_changes(ctx, managed_networks, &nat, ports));
     let exits = exits.transpose()?.unwrap_or_default();
     needed.extend(exits.switches);
     needed.retain(|_, link| !failed.contains(link));
@@ -109,9 +110,12 @@ pub(crate) fn plan_nat_changes(
         |key| ports || !is_route_localnet_sysctl(key),
     )?);
     if ports {
-        rest.extend(forwarding::plan_forwarding_on_tenant_uplinks(served));
+        rest.extend(forwarding::plan_forwarding_on_tenant_uplinks(
+            managed_networks,
+        ));
         rest.extend(uplink_addressing::plan_missing_routes_to_snat_ips(
-            ctx, served,
+            ctx,
+            managed_networks,
         )?);
     }
     rest.extend(forwarding::plan_global_ipv6_forwarding(
@@ -132,7 +136,7 @@ pub(crate) fn plan_nat_changes(
     if !is_others {
         rest.extend(forward_policy::plan_iptables_accept_rule_changes(&nat)?);
     }
-    if uplink_addressing::needs_range_choice(ctx, served) {
+    if uplink_addressing::needs_range_choice(ctx, managed_networks) {
         let line = "the range of the tenants' addresses on the host is not chosen";
         rest.push(PlannedChange::new(line.into(), Vec::new()));
     }
@@ -166,23 +170,23 @@ pub(crate) fn plan_nat_changes(
 /// The ports of the host's attachments, and those on every host.
 fn list_host_port_forwards(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     there: Option<&NftTableSnapshot>,
 ) -> Result<BTreeSet<PortForward>> {
     let published = ctx.registry()?.attachments_publishing_ports()?;
-    let mut all = served.build_port_forwards(&published).host;
-    all.extend(LocalFabricPorts::new(ctx, served, &published, there)?.forwards);
+    let mut all = managed_networks.build_port_forwards(&published).host;
+    all.extend(LocalFabricPorts::new(ctx, managed_networks, &published, there)?.forwards);
     Ok(all)
 }
 
 /// Only the changes that published ports need. They touch no bridge, so they need no lock of one.
 pub(crate) fn plan_published_port_changes(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     published: &[AttachmentRecord],
     mut forwards: BTreeSet<PortForward>,
 ) -> Result<ConvergePlan> {
-    let nat = served.nat_config();
+    let nat = managed_networks.nat_config();
     let before = NatUndoState::read(ctx)?;
     let Some(mut lent) = before.clone().filter(|_| nat.is_needed()) else {
         return Ok(ConvergePlan::default());
@@ -192,7 +196,8 @@ pub(crate) fn plan_published_port_changes(
     let switches =
         forwarding::plan_sysctl_changes(ctx, &needed, &mut lent, is_route_localnet_sysctl)?;
     let there = nft_diff::read_table(NAT_TABLE, true)?;
-    forwards.extend(LocalFabricPorts::new(ctx, served, published, there.as_ref())?.forwards);
+    forwards
+        .extend(LocalFabricPorts::new(ctx, managed_networks, published, there.as_ref())?.forwards);
     let with = |bridges| build_desired_nat_table(ctx, &nat, &lent, &forwards, &bridges);
     let kept = there.as_ref().map(EngineBridgeFilter::from_nft_table);
     let mut table = with(kept.unwrap_or_default())?;

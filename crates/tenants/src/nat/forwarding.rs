@@ -144,14 +144,16 @@ pub(crate) fn plan_sysctl_changes(
 
 /// Turns the uplinks' switches on again. Whoever turns the global one off turns them off too, and routers do not
 /// follow the host's routing: each change of it would have all of them compared.
-pub(crate) fn plan_forwarding_on_tenant_uplinks(served: &ManagedNetworks) -> Vec<PlannedChange> {
+pub(crate) fn plan_forwarding_on_tenant_uplinks(
+    managed_networks: &ManagedNetworks,
+) -> Vec<PlannedChange> {
     let mut keys = BTreeSet::new();
-    for spec in served
+    for spec in managed_networks
         .networks
         .values()
         .filter(|spec| spec.has_outbound_nat())
     {
-        if let Some(number) = served.tenant_number_of(spec) {
+        if let Some(number) = managed_networks.tenant_number_of(spec) {
             let uplink = names::host_uplink_ifname(number);
             let families = spec.subnets.iter().map(IpNetwork::is_ipv6);
             keys.extend(families.map(|ipv6| link_sysctl_key(ipv6, uplink.as_str())));

@@ -24,38 +24,44 @@ use netpipe_sys::route::{policy_routing, static_route};
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
 /// An outdated agent would restore the link-local addresses, so the choice waits for its end.
-pub(crate) fn needs_range_choice(ctx: &Context, served: &ManagedNetworks) -> bool {
+pub(crate) fn needs_range_choice(ctx: &Context, managed_networks: &ManagedNetworks) -> bool {
     tenant_snat_range::read_saved(ctx).is_none()
-        && served.nat_config().has_ipv4_tenant_uplinks()
+        && managed_networks.nat_config().has_ipv4_tenant_uplinks()
         && !agent::is_agent_0_2_or_older_running(&ctx.state_dir)
 }
 
 /// Chooses the range if that is due, and returns whether it was. The caller has the lock of the routes.
-pub(crate) fn choose_and_store_range(ctx: &Context, served: &mut ManagedNetworks) -> Result<bool> {
-    if !needs_range_choice(ctx, served) {
+pub(crate) fn choose_and_store_range(
+    ctx: &Context,
+    managed_networks: &mut ManagedNetworks,
+) -> Result<bool> {
+    if !needs_range_choice(ctx, managed_networks) {
         return Ok(false);
     }
-    served.uplinks = choose_tenant_snat_range(ctx, served)?;
+    managed_networks.uplinks = choose_tenant_snat_range(ctx, managed_networks)?;
     // Tenants that have traffic already need the way to their new addresses before any table names those.
     if nat_undo::state_file_exists(ctx) {
-        let mut changes = plan_missing_routes_to_snat_ips(ctx, served)?;
+        let mut changes = plan_missing_routes_to_snat_ips(ctx, managed_networks)?;
         changes.extend(super::forward_policy::plan_missing_iptables_accept_rules(
-            &served.nat_config(),
+            &managed_networks.nat_config(),
         )?);
         ConvergePlan::from(changes).apply(ctx, None)?;
     }
-    tenant_snat_range::save(ctx, served.uplinks)?;
+    tenant_snat_range::save(ctx, managed_networks.uplinks)?;
     Ok(true)
 }
 
 /// Forgets the range after the host's last tenant.
-pub(crate) fn release_range_if_unused(ctx: &Context, served: &ManagedNetworks) -> Result<()> {
+pub(crate) fn release_range_if_unused(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+) -> Result<()> {
     let is_unused = tenant_snat_range::read_saved(ctx).is_some()
-        && !served.nat_config().has_ipv4_tenant_uplinks();
+        && !managed_networks.nat_config().has_ipv4_tenant_uplinks();
     if is_unused
         && lookup::list_tenants_with_router(ctx)?
             .iter()
-            .all(|it| served.tenants.contains_key(it))
+            .all(|it| managed_networks.tenants.contains_key(it))
     {
         tenant_snat_range::delete_saved(ctx)?;
     }
@@ -78,7 +84,7 @@ pub fn list_host_route_destinations(ctx: &Context) -> Result<Vec<IpNetwork>> {
 /// their outbound access, or escape a rule that is meant to stop them.
 fn choose_tenant_snat_range(
     ctx: &Context,
-    served: &mut ManagedNetworks,
+    managed_networks: &mut ManagedNetworks,
 ) -> Result<TenantSnatRange> {
     let link_local = TenantSnatRange::default();
     let mut host = ctx.open_host_netlink()?;
@@ -92,15 +98,19 @@ fn choose_tenant_snat_range(
         let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
         used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
     }
-    let on_host = served.networks.values().filter(|it| it.tenant.is_none());
+    let on_host = managed_networks
+        .networks
+        .values()
+        .filter(|it| it.tenant.is_none());
     used.extend(on_host.flat_map(|spec| &spec.subnets));
     let private = TenantSnatRange::choose_unused(&used);
     // A rule may also accept the range as part of a wider one, or by a set.
     let mut obstacles = |range| {
-        served.uplinks = range;
+        managed_networks.uplinks = range;
         let mut survey = FirewallBlockerCollector::new(ctx).ok()?;
-        for name in served.networks.keys() {
-            crate::firewall_check::check_outbound_access(&mut survey, served, name).ok()?;
+        for name in managed_networks.networks.keys() {
+            crate::firewall_check::check_outbound_access(&mut survey, managed_networks, name)
+                .ok()?;
         }
         Some(survey.found.len())
     };
@@ -136,9 +146,9 @@ fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
 /// Adds the host's routes to the tenants whose uplinks are up.
 pub(crate) fn plan_missing_routes_to_snat_ips(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
 ) -> Result<Vec<PlannedChange>> {
-    if !served.uplinks.is_private() {
+    if !managed_networks.uplinks.is_private() {
         return Ok(Vec::new());
     }
     let mut host = ctx.open_host_netlink()?;
@@ -148,10 +158,10 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
     let mut changes = Vec::new();
     let held = links::list_addresses(&mut host)?;
     let held = BTreeMap::from_iter(held.iter().map(|it| (it.ip, it.link)));
-    for number in served.tenants.values().copied() {
+    for number in managed_networks.tenants.values().copied() {
         let [own, _] = names::uplink_address_pair(number, false);
         let is_missing = |item: &NetnsConfigObject| matches!(item, NetnsConfigObject::Route(it) if !there.contains(&it.to));
-        if let Some(route) = served
+        if let Some(route) = managed_networks
             .uplinks
             .host_route_to_tenant(number)
             .filter(is_missing)

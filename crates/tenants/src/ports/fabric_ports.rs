@@ -76,7 +76,7 @@ impl LocalFabricPorts {
     /// `published` are the host's attachments with ports, and `nat` is its table with the elements.
     pub(crate) fn new(
         ctx: &Context,
-        served: &ManagedNetworks,
+        managed_networks: &ManagedNetworks,
         published: &[AttachmentRecord],
         nat: Option<&NftTableSnapshot>,
     ) -> Result<Self> {
@@ -95,7 +95,7 @@ impl LocalFabricPorts {
         let is_there =
             |it: &PortForward| nat.is_some_and(|nat| nat.elements.contains(&it.nft_map_element()));
         for ((protocol, port), (tenant, service)) in claims.0 {
-            let forwards = served.port_forwards_to_router(&tenant, protocol, port);
+            let forwards = managed_networks.port_forwards_to_router(&tenant, protocol, port);
             let has_it = |record: &&AttachmentRecord| {
                 let mut own = record.publish.iter().filter(|it| !it.fabric);
                 !record.detaching
@@ -199,10 +199,11 @@ pub(crate) fn plan_ingress_table_change(
 /// The changes of an existing router whose tenant has got its first such port, or has lost its last.
 pub(crate) fn plan_ingress_setup_or_teardown(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<Vec<PlannedChange>> {
-    let Some(netns) = lookup::open_router_netns(ctx, tenant)?.filter(|_| served.overlay.is_some())
+    let Some(netns) =
+        lookup::open_router_netns(ctx, tenant)?.filter(|_| managed_networks.overlay.is_some())
     else {
         return Ok(Vec::new());
     };
@@ -216,7 +217,7 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     }
     let known = mesh::read_hosts_and_container_locations(ctx, &[])?;
     let hosts = is_wanted.then_some(&known.mesh.hosts);
-    let own = served.for_tenant(tenant);
+    let own = managed_networks.for_tenant(tenant);
     let Some(table) = plan_ingress_table_change(ctx, own, Some(&netns), hosts, known.is_current)?
     else {
         return Ok(Vec::new());
@@ -227,7 +228,7 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     } else {
         PlannedChange::for_extra_object
     };
-    let routes = served.reply_routes_via_ingress_hosts(tenant, &known.mesh.hosts);
+    let routes = managed_networks.reply_routes_via_ingress_hosts(tenant, &known.mesh.hosts);
     let routes = routes.iter().map(|item| change(&within, item));
     Ok(routes.chain([table]).collect())
 }

@@ -32,10 +32,10 @@ use netpipe_sys::{addr, sysctl};
 /// Whether a router has its links to the host, its bridges, and its table, which is made last.
 pub(crate) fn router_has_links_and_nft_table(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let Some(wanted) = served.build_desired_router(tenant, ctx.store_id()?) else {
+    let Some(wanted) = managed_networks.build_desired_router(tenant, ctx.store_id()?) else {
         return Ok(false);
     };
     let Some(netns) = router::open_named_netns_if_exists(&wanted.netns)? else {
@@ -120,7 +120,7 @@ pub(crate) enum RouterCreateOrRemovePolicy {
 /// The changes that a router needs, in order.
 pub(crate) fn plan_router_changes(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     gone: &[NamedNetworkSpec],
     leeway: RouterCreateOrRemovePolicy,
@@ -131,7 +131,7 @@ pub(crate) fn plan_router_changes(
     let mut open = RouterNetnsHandle::open(&name)?;
     if open.is_none()
         && leeway != RouterCreateOrRemovePolicy::Make
-        && !lookup::host_needs_router_for_networks(ctx, served, tenant)?
+        && !lookup::host_needs_router_for_networks(ctx, managed_networks, tenant)?
     {
         return Ok(Vec::new());
     }
@@ -141,7 +141,7 @@ pub(crate) fn plan_router_changes(
         .map(RouterNetnsHandle::read_snapshot)
         .transpose()?;
     let there = there.unwrap_or_default();
-    let wanted = served.build_desired_router(tenant, store);
+    let wanted = managed_networks.build_desired_router(tenant, store);
     let mut changes = plan_extra_link_deletion(ctx, &name, &mark, &there, wanted.as_ref(), gone);
     let Some(wanted) = wanted else {
         let force = matches!(
@@ -155,13 +155,13 @@ pub(crate) fn plan_router_changes(
             .then(|| netns_diff::plan_empty_netns_creation(&name)),
     );
     let site = RouterSnapshot {
-        served,
+        served: managed_networks,
         tenant,
         netns: open.as_ref().map(|open| &open.netns),
         there: &there,
         routed: &router_snapshot::list_routed_attachments(
             ctx,
-            served.for_tenant(tenant),
+            managed_networks.for_tenant(tenant),
             open.is_some(),
         )?,
     };
@@ -197,11 +197,12 @@ fn plan_extra_link_deletion(
     ctx: &Context,
     netns: &str,
     mark: &str,
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
     wanted: Option<&DesiredRouter>,
     gone: &[NamedNetworkSpec],
 ) -> Vec<PlannedChange> {
-    let present = netns_diff::link_names_matching(there, names::is_uplink_vlan_tunnel_or_bridge);
+    let present =
+        netns_diff::link_names_matching(router_state, names::is_uplink_vlan_tunnel_or_bridge);
     let mut all = &present | &vlan_link::vlan_veth_names_of_networks(gone).collect();
     if let Some(router) = wanted {
         all.retain(|name| !router.inside.contains(&NetnsConfigObject::Up(name.clone())));
@@ -225,7 +226,7 @@ fn plan_extra_link_deletion(
 /// The pairs are deleted first, because a socket in the namespace would keep them alive.
 fn plan_router_removal(
     name: String,
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
     pairs: Vec<PlannedChange>,
     force: bool,
 ) -> Vec<PlannedChange> {
@@ -236,7 +237,7 @@ fn plan_router_removal(
         "its tenant has no network".into(),
         vec![Step::DelNetns { name }],
     );
-    let mut links = there.links.values();
+    let mut links = router_state.links.values();
     if !force
         && links
             .any(|link| link.peer_elsewhere && !names::is_uplink_vlan_tunnel_or_bridge(&link.name))
@@ -257,15 +258,18 @@ fn plan_router_removal(
 /// The ports that the tenant's routed attachments have in the router. A missing port is its attachment's to
 /// make.
 fn desired_container_veth_config(
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     routed: &[AttachmentRecord],
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
 ) -> BTreeSet<NetnsConfigObject> {
-    let present = netns_diff::link_names_matching(there, |_| true);
+    let present = netns_diff::link_names_matching(router_state, |_| true);
     let mut items = BTreeSet::new();
     for record in routed.iter().filter(|record| !record.detaching) {
         if let (Some(port), Some(name)) = (&record.router_port, &record.network)
-            && let Some(spec) = served.networks.get(name).filter(|_| present.contains(port))
+            && let Some(spec) = managed_networks
+                .networks
+                .get(name)
+                .filter(|_| present.contains(port))
         {
             // A member that has yet to follow a larger subnet needs its gateway too: without an IPv4 address, the port
             // would lose its routes.
@@ -504,11 +508,11 @@ fn read_port_publishing_attachments(
 /// Compares only the table of a router. A missing router gets its elements when it is created.
 pub(crate) fn plan_table_if_router_exists(
     ctx: &Context,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     forwards: &PortForwardMaps,
 ) -> Result<Option<PlannedChange>> {
-    let both = served
+    let both = managed_networks
         .build_desired_router(tenant, ctx.store_id()?)
         .zip(lookup::open_router_netns(ctx, tenant)?);
     let Some((mut router, netns)) = both else {

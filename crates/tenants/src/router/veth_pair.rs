@@ -20,13 +20,13 @@ pub(crate) struct HostVethEndPlan {
 pub(crate) fn plan_veth_pair(
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
     pair: &RouterToHostVethPair,
     mtu: u32,
 ) -> Result<HostVethEndPlan> {
     let name = &pair.outside;
     let found = links::find(host, name)?;
-    let mut inside = there.links.values();
+    let mut inside = router_state.links.values();
     let inside = inside.find(|link| link.name == pair.inside.as_str());
     let marked = Step::new_set_owner_mark(NetnsSide::Host, name, router.mark.clone());
     let mut steps = Vec::new();

@@ -74,7 +74,7 @@ pub(crate) fn plan_veth_into_bridge_vlan(
     ctx: &Context,
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
     leg: &RouterVlanLink,
     prepared: &mut AlreadyPlannedBridges,
 ) -> (Option<PlannedChange>, bool) {
@@ -84,7 +84,7 @@ pub(crate) fn plan_veth_into_bridge_vlan(
         let end = veth_pair::plan_veth_pair(
             host,
             router,
-            there,
+            router_state,
             &leg.pair,
             link_kind::choose_link_mtu(&found, None),
         )?;

@@ -45,13 +45,13 @@ pub(crate) fn plan_service_changes(
 /// Whether each service address has its route, and each backend of this host that is in force has its port.
 pub fn vips_have_routes_and_backends_veths(
     netns: Option<&Netns>,
-    there: &RouterNetlinkDump,
+    router_state: &RouterNetlinkDump,
     own: &[AttachmentRecord],
 ) -> Result<bool> {
     let Some(mut table) = SERVICES_TABLE.open_in_netns(netns)? else {
-        return Ok(table::existing_service_routes(there).is_empty());
+        return Ok(table::existing_service_routes(router_state).is_empty());
     };
-    let ports = netns_diff::link_names_matching(there, |_| true);
+    let ports = netns_diff::link_names_matching(router_state, |_| true);
     let cannot = || SERVICES_TABLE.read_error_message();
     let is_cut = |it: &&AttachmentRecord| {
         it.backend.is_some() && !it.router_port.iter().any(|port| ports.contains(port))
@@ -73,7 +73,7 @@ pub fn vips_have_routes_and_backends_veths(
     let counts = BTreeSet::from_iter(table.read_set_elements(&counts).or_fail_with(cannot())?);
     Ok(
         BackendsByFrontend::from_set_elements(&counts).service_address_routes()
-            == table::existing_service_routes(there),
+            == table::existing_service_routes(router_state),
     )
 }
 
@@ -94,12 +94,12 @@ fn desired_frontends(
     site: &RouterSnapshot<'_>,
     ctx: &Context,
     known: &MeshSnapshot,
-    seen: &NftTableSnapshot,
+    snapshot: &NftTableSnapshot,
 ) -> Result<BackendsByFrontend> {
     let kept = if known.is_current {
         BackendsByFrontend::default()
     } else {
-        BackendsByFrontend::from_set_elements(&seen.elements)
+        BackendsByFrontend::from_set_elements(&snapshot.elements)
     };
     let offers = &known.mesh.services;
     let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);

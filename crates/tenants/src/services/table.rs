@@ -26,14 +26,19 @@ pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTable
 };
 
 /// The routes that a router has for service addresses.
-pub(crate) fn existing_service_routes(there: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
-    let Some(index) = there
+pub(crate) fn existing_service_routes(
+    router_state: &RouterNetlinkDump,
+) -> BTreeSet<NetnsConfigObject> {
+    let Some(index) = router_state
         .link_by_name(&names::lo_ifname())
         .map(|link| link.index)
     else {
         return BTreeSet::new();
     };
-    let own = there.routes.iter().filter(|it| it.link == Some(index));
+    let own = router_state
+        .routes
+        .iter()
+        .filter(|it| it.link == Some(index));
     own.map(|it| NetnsConfigObject::Route(it.with_link(Some(names::lo_ifname()))))
         .collect()
 }

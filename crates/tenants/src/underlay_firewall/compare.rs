@@ -65,8 +65,8 @@ pub(crate) fn plan_host_table_deletion(ctx: &Context) -> Result<Option<PlannedCh
 }
 
 /// The endpoints that are given by address. A name may stand for other addresses at each comparison.
-fn external_etcd_addresses(own: &FabricMembership) -> Vec<SocketAddr> {
-    let access = own
+fn external_etcd_addresses(membership: &FabricMembership) -> Vec<SocketAddr> {
+    let access = membership
         .etcd
         .as_ref()
         .and_then(|it| KvClientConfig::parse_endpoints(&it.urls).ok());
@@ -77,12 +77,12 @@ fn external_etcd_addresses(own: &FabricMembership) -> Vec<SocketAddr> {
 
 fn find_fabric_lan_links(
     ctx: &Context,
-    own: &FabricMembership,
+    membership: &FabricMembership,
     hosts: &FabricHosts,
 ) -> Result<BTreeSet<IfName>> {
     let mut netlink = ctx.open_host_netlink()?;
     let ends = hosts.0.values().map(|(_, vtep)| vtep.address);
-    let ends: Vec<IpAddr> = ends.chain([own.local]).collect();
+    let ends: Vec<IpAddr> = ends.chain([membership.local]).collect();
     let mut held = links::list_addresses(&mut netlink)?;
     held.retain(|held| ends.iter().any(|ip| held.ip.contains(*ip)));
     let mut all = BTreeSet::new();

@@ -74,17 +74,17 @@ fn longest_container_wait(items: &[&AttachmentItem], options: &ApplyOptions) -> 
 
 /// Compares all attachments of a file, and counts the unchanged ones.
 pub(super) fn plan_attachments(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) -> Vec<TargetChangePlan> {
     let mut plans = Vec::new();
-    let mut checker = DriftChecker::new(survey.ctx);
-    for (target, items) in group_by_target(survey.topology) {
+    let mut checker = DriftChecker::new(host_records.ctx);
+    for (target, items) in group_by_target(host_records.topology) {
         // The caller that runs or shows the plans reports the interruption.
-        if survey.ctx.interrupt.fail_if_interrupted().is_err() {
+        if host_records.ctx.interrupt.fail_if_interrupted().is_err() {
             break;
         }
-        let plan = plan_attachments_of_target(survey, &mut checker, &target, &items);
+        let plan = plan_attachments_of_target(host_records, &mut checker, &target, &items);
         report.unchanged += items.len() - plan.items.len();
         if !plan.items.is_empty() {
             plans.push(plan);
@@ -113,7 +113,7 @@ pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&Attachme
 
 /// The work for a request; none if it is unchanged. A request that cannot be compared is refused.
 fn build_attachment_task(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     mut request: AttachRequest,
     record: Option<&AttachmentRecord>,
     judged: Result<(AttachmentAction, Vec<String>)>,
@@ -127,20 +127,21 @@ fn build_attachment_task(
     let mut services = None;
     match (&verdict, record) {
         (AttachmentAction::Replace, Some(record)) => {
-            if survey.options.prune == PruneMode::No {
+            if host_records.options.prune == PruneMode::No {
                 request = compare::with_previous_shape_and_security(&request, record);
             }
-            let AccessLists { inbound, outbound } = desired_access_lists(survey, &request, record);
+            let AccessLists { inbound, outbound } =
+                desired_access_lists(host_records, &request, record);
             (request.config.inbound, request.config.outbound) = (inbound, outbound);
-            request.config.services = desired_services(survey, &request, record);
+            request.config.services = desired_services(host_records, &request, record);
         }
         (AttachmentAction::Refused(_), _) | (_, None) => {}
         // The attach recovers an unfinished record, and then sets the file's lists.
         (_, Some(record)) if record.is_unfinished() => {}
         (_, Some(record)) => {
-            lists = Some(desired_access_lists(survey, &request, record))
+            lists = Some(desired_access_lists(host_records, &request, record))
                 .filter(|it| *it != record.own_access_lists());
-            services = Some(desired_services(survey, &request, record))
+            services = Some(desired_services(host_records, &request, record))
                 .filter(|names| *names != record.service_names());
         }
     }
@@ -157,11 +158,13 @@ fn build_attachment_task(
 
 /// The file's access lists, and those of the record that stay because they are not pruned.
 fn desired_access_lists(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AccessLists {
-    if survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref())) {
+    if host_records
+        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
+    {
         request
             .access_lists()
             .with_host_default_deny(&request.target)
@@ -174,11 +177,12 @@ fn desired_access_lists(
 
 /// The file's services, or else those of the record unless they are pruned. Those of a container's labels stay.
 pub(super) fn desired_services(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<ServiceName> {
-    if survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref()))
+    if host_records
+        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
         && record.at_start.is_none()
     {
         request.services.clone()
@@ -202,24 +206,28 @@ fn with_label_access_lists(
 }
 
 fn plan_attachments_of_target(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
     target: &Target,
     items: &[&AttachmentItem],
 ) -> TargetChangePlan {
-    let ctx = survey.ctx;
-    let options = survey.options;
+    let ctx = host_records.ctx;
+    let options = host_records.options;
     let wait = longest_container_wait(items, options);
     let place = ctx.resolve_target(target, wait);
     let asked = items.iter().map(|item| {
-        let mut request = file_item_to_attach_request(survey, item)?;
-        move_request_off_pruned_network(survey, &mut request)?;
+        let mut request = file_item_to_attach_request(host_records, item)?;
+        move_request_off_pruned_network(host_records, &mut request)?;
         Ok(request)
     });
     let resolved: Vec<Result<AttachRequest>> = asked.collect();
     let name = place.as_ref().map_or(target, |place| &place.target);
-    let records = survey.attachments.get(name).cloned().unwrap_or_default();
-    let pairs = match_requests_to_records(survey, &resolved, &records);
+    let records = host_records
+        .attachments
+        .get(name)
+        .cloned()
+        .unwrap_or_default();
+    let pairs = match_requests_to_records(host_records, &resolved, &records);
     let entered = match &place {
         Ok(place) => checker.preload_target(place, &records),
         Err(_) => Ok(()),
@@ -234,14 +242,15 @@ fn plan_attachments_of_target(
             (Ok(request), Err(error), _) => (request, Err(Error::failed(error.to_string()))),
             (Ok(request), Ok(()), None) => (request, Ok((AttachmentAction::New, Vec::new()))),
             (Ok(request), Ok(()), Some((record, place))) => {
-                let judged = decide_attachment_action(survey, checker, place, &request, record);
+                let judged =
+                    decide_attachment_action(host_records, checker, place, &request, record);
                 (request, judged)
             }
         };
-        out.extend(build_attachment_task(survey, request, record, judged));
+        out.extend(build_attachment_task(host_records, request, record, judged));
     }
     if let Ok(place) = &place {
-        assign_ifnames_to_new_links(survey, place, &records, &mut out);
+        assign_ifnames_to_new_links(host_records, place, &records, &mut out);
     }
     TargetChangePlan {
         place,
@@ -282,7 +291,7 @@ fn build_attachment_report_entry(
 /// that name an interface match first, then the others in order, then those that differ in
 /// prefix length, and last those that can take over the link of a record that would be pruned.
 pub(super) fn match_requests_to_records(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     requests: &[Result<AttachRequest>],
     records: &[AttachmentRecord],
 ) -> Vec<Option<usize>> {
@@ -316,7 +325,7 @@ pub(super) fn match_requests_to_records(
             && pair.is_none()
         {
             *pair = (0..records.len()).find(|at| {
-                !taken[*at] && can_reuse_pruned_attachment(survey, request, &records[*at])
+                !taken[*at] && can_reuse_pruned_attachment(host_records, request, &records[*at])
             });
             if let Some(at) = *pair {
                 taken[at] = true;
@@ -329,19 +338,20 @@ pub(super) fn match_requests_to_records(
 /// Whether a record that would be pruned can change into the request instead. Pruning comes first, so it still
 /// removes a record that is in the way of another attachment or of its network's change.
 fn can_reuse_pruned_attachment(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
-    if !survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref()))
-        || !may_replace(survey, request, record)
+    if !host_records
+        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
+        || !may_replace(host_records, request, record)
     {
         return false;
     }
 
     let mut freed = record.addresses.clone();
     freed.retain(|own| request.static_addresses().all(|it| it.ip != *own));
-    let is_in_the_way = survey.topology.attachments.iter().any(|item| {
+    let is_in_the_way = host_records.topology.attachments.iter().any(|item| {
         let is_sibling =
             item.request.target == request.target && item.request.addresses != request.addresses;
         let is_needed = |own: &IpNetwork| {
@@ -353,18 +363,25 @@ fn can_reuse_pruned_attachment(
     });
 
     let keeps_network = record.network.as_ref().is_none_or(|name| {
-        let listed = survey.topology.networks.iter().find(|it| it.name == *name);
-        match (survey.find_network(name), listed) {
+        let listed = host_records
+            .topology
+            .networks
+            .iter()
+            .find(|it| it.name == *name);
+        match (host_records.find_network(name), listed) {
             (Some(known), Some(listed)) => known.spec == listed.request.spec,
-            (Some(known), None) => {
-                !survey.should_prune_settings(survey.is_owned_by_topology(known.topology.as_ref()))
-            }
+            (Some(known), None) => !host_records
+                .should_prune_settings(host_records.is_owned_by_topology(known.topology.as_ref())),
             (None, listed) => listed.is_none(),
         }
     });
     !is_in_the_way
         && keeps_network
-        && omitted_options::can_change_in_place(request, record, &survey.networks_after_apply())
+        && omitted_options::can_change_in_place(
+            request,
+            record,
+            &host_records.networks_after_apply(),
+        )
 }
 
 /// The error for recreating an attachment that does not belong to this topology.
@@ -397,17 +414,22 @@ fn describe_addresses_to_add(found: &AttachRequestDiff) -> Vec<String> {
 
 /// If the record is pruned, whatever it has beyond the request and its network is a conflict too.
 fn diff_request_with_record(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AttachRequestDiff {
     let mut found = diff_request_against_record(request, record);
-    if survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref())) {
-        let networks = survey.network_specs();
+    if host_records
+        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
+    {
+        let networks = host_records.network_specs();
         found
             .conflicts
             .extend(omitted_options::describe_unrequested_settings(
-                survey.ctx, request, record, &networks,
+                host_records.ctx,
+                request,
+                record,
+                &networks,
             ));
         found
             .conflicts
@@ -415,14 +437,14 @@ fn diff_request_with_record(
                 request, record,
             ));
         // An exported file does not tell these apart, and applying it must change nothing.
-        if found.conflicts.is_empty() && survey.options.prune == PruneMode::Settings {
+        if found.conflicts.is_empty() && host_records.options.prune == PruneMode::Settings {
             found.conflicts = omitted_options::describe_setting_origin_mismatches(request, record);
         }
     }
     // Two services cannot share a port, so backends that do cannot change their service one after the other.
     let moves =
-        record.published_ports_service() != desired_services(survey, request, record).first();
-    if moves && shares_port_with_other_backend(survey, record) {
+        record.published_ports_service() != desired_services(host_records, request, record).first();
+    if moves && shares_port_with_other_backend(host_records, record) {
         let why = "it shares a port with another backend of its service";
         found.conflicts.push(why.into());
     }
@@ -430,7 +452,7 @@ fn diff_request_with_record(
 }
 
 fn shares_port_with_other_backend(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     record: &AttachmentRecord,
 ) -> bool {
     let clashes = |port| {
@@ -439,47 +461,48 @@ fn shares_port_with_other_backend(
             .iter()
             .any(|own| own.conflicting_host_port(port).is_some())
     };
-    let mut others = survey.attachments.values().flatten();
+    let mut others = host_records.attachments.values().flatten();
     record.backend.is_some()
         && others.any(|other| other.owner != record.owner && other.publish.iter().any(clashes))
 }
 
 fn may_replace(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
-    survey.is_owned_by_topology(record.topology.as_ref())
-        || survey.options.replace
+    host_records.is_owned_by_topology(record.topology.as_ref())
+        || host_records.options.replace
         || request.replace
 }
 
 /// Whether the attachment will get exactly the settings of the request, as far as its record tells.
 pub(super) fn will_overwrite_conflicting_settings(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
-    may_replace(survey, request, record)
-        && !diff_request_with_record(survey, request, record)
+    may_replace(host_records, request, record)
+        && !diff_request_with_record(host_records, request, record)
             .conflicts
             .is_empty()
 }
 
 /// Decides the work for a recorded attachment, and gives the reasons.
 fn decide_attachment_action(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<(AttachmentAction, Vec<String>)> {
-    if place.container != record.container {
+    if resolved_target.container != record.container {
         let reason = "it belongs to an earlier container".into();
         return Ok((AttachmentAction::Mend, vec![reason]));
     }
-    let own = survey.is_owned_by_topology(record.topology.as_ref());
-    let is_exact = survey.should_prune_settings(own) && may_replace(survey, request, record);
+    let own = host_records.is_owned_by_topology(record.topology.as_ref());
+    let is_exact =
+        host_records.should_prune_settings(own) && may_replace(host_records, request, record);
     if record.is_unfinished() {
         let verdict = if is_exact {
             AttachmentAction::Replace
@@ -488,11 +511,11 @@ fn decide_attachment_action(
         };
         return Ok((verdict, vec![format!("it is {}", record.state_label())]));
     }
-    let found = diff_request_with_record(survey, request, record);
+    let found = diff_request_with_record(host_records, request, record);
     let mut relisted = record
         .own_access_lists()
-        .describe_differences(&desired_access_lists(survey, request, record));
-    let services = desired_services(survey, request, record);
+        .describe_differences(&desired_access_lists(host_records, request, record));
+    let services = desired_services(host_records, request, record);
     relisted.extend(ServiceName::describe_list_difference(
         &record.service_names(),
         &services,
@@ -500,14 +523,14 @@ fn decide_attachment_action(
     // Unlike a repeated attach, this also changes the routes of addresses and services, and is finished after a crash.
     let changes_in_place = is_exact
         && (found.adds_addresses() || !relisted.is_empty())
-        && omitted_options::can_change_in_place(request, record, &survey.network_specs());
+        && omitted_options::can_change_in_place(request, record, &host_records.network_specs());
     if !found.conflicts.is_empty() || changes_in_place {
-        if may_replace(survey, request, record) {
+        if may_replace(host_records, request, record) {
             let missing = describe_addresses_to_add(&found);
             relisted.extend(describe_shape_difference(
                 request,
                 record,
-                survey.should_prune_settings(own),
+                host_records.should_prune_settings(own),
             ));
             return Ok((
                 AttachmentAction::Replace,
@@ -516,7 +539,10 @@ fn decide_attachment_action(
         }
         return Err(not_owned_error(record, &found.conflicts));
     }
-    if !relisted.is_empty() && record.topology.is_some() && !may_replace(survey, request, record) {
+    if !relisted.is_empty()
+        && record.topology.is_some()
+        && !may_replace(host_records, request, record)
+    {
         return Err(not_owned_error(record, &relisted));
     }
     let mut reasons = describe_addresses_to_add(&found);
@@ -534,7 +560,7 @@ fn decide_attachment_action(
     };
     reasons.extend(diff.lines);
     let (verdict, reasons) =
-        match describe_shape_difference(request, record, survey.should_prune_settings(own)) {
+        match describe_shape_difference(request, record, host_records.should_prune_settings(own)) {
             _ if !reasons.is_empty() => (verdict, reasons),
             Some(reason) => (AttachmentAction::Reshape, vec![reason]),
             None if !relisted.is_empty() => (AttachmentAction::Update, Vec::new()),
@@ -565,8 +591,8 @@ fn describe_shape_difference(
 /// Names new attachments up front where they could be confused with each other or with an existing
 /// one of the same target.
 fn assign_ifnames_to_new_links(
-    survey: &HostRecordsSnapshot<'_>,
-    place: &ResolvedTarget,
+    host_records: &HostRecordsSnapshot<'_>,
+    resolved_target: &ResolvedTarget,
     records: &[AttachmentRecord],
     items: &mut [AttachmentTask],
 ) {
@@ -577,20 +603,24 @@ fn assign_ifnames_to_new_links(
     if nameless == 0 || (nameless == 1 && records.is_empty()) {
         return;
     }
-    let Ok((mut inside, _)) = NetnsSnapshot::read(&place.netns, |_| Vec::new()) else {
+    let Ok((mut inside, _)) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new()) else {
         // The attach will report the error.
         return;
     };
-    survey.hide_detached_links(&place.target, &mut inside);
+    host_records.hide_detached_links(&resolved_target.target, &mut inside);
     let mut taken: Vec<IfName> = records
         .iter()
         .map(|record| record.owner.ifname.clone())
         .chain(items.iter().filter_map(|item| item.request.ifname.clone()))
         .collect();
-    let veths = survey.veths.get(&place.target).into_iter().flatten();
+    let veths = host_records
+        .veths
+        .get(&resolved_target.target)
+        .into_iter()
+        .flatten();
     taken.extend(veths.map(|(name, _)| name.clone()));
     for item in items.iter_mut().filter(|item| is_nameless(item)) {
-        let name = inside.first_free_ifname(place, &taken);
+        let name = inside.first_free_ifname(resolved_target, &taken);
         item.change.name = format!("{} {name}", item.request.target);
         item.request.ifname = Some(name.clone());
         taken.push(name);
@@ -599,17 +629,17 @@ fn assign_ifnames_to_new_links(
 
 /// Sets the network of a request whose link's current network is about to be pruned.
 fn move_request_off_pruned_network(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     request: &mut AttachRequest,
 ) -> Result<()> {
-    if survey.leaving.is_empty() || request.no_register || request.network.is_some() {
+    if host_records.leaving.is_empty() || request.no_register || request.network.is_some() {
         return Ok(());
     }
-    let mut networks = survey.network_specs();
+    let mut networks = host_records.network_specs();
     let now =
         network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
-    if survey.leaving.contains(&now) && request.peer.is_none() {
-        networks.retain(|(name, _)| !survey.leaving.contains(name));
+    if host_records.leaving.contains(&now) && request.peer.is_none() {
+        networks.retain(|(name, _)| !host_records.leaving.contains(name));
         let then =
             network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
         request.network = Some(then).filter(|then| *then != now);

@@ -40,10 +40,10 @@ pub(super) struct BridgeTask {
 
 /// The change that a bridge needs, if any.
 pub(super) fn plan_creation_or_change(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
 ) -> Option<(ResourceChange, Result<BridgeTask>)> {
-    let action = if survey.is_bridge_to_be_created(&item.name) {
+    let action = if host_records.is_bridge_to_be_created(&item.name) {
         ChangeAction::Add
     } else {
         ChangeAction::Change
@@ -53,7 +53,7 @@ pub(super) fn plan_creation_or_change(
         what.push(format!("with {}", join_with_commas(&item.addresses)));
     }
     let mut change = ResourceChange::new(action, ResourceKind::Bridge, &item.name, what.join(" "));
-    let wanted = build_bridge_task(survey, item);
+    let wanted = build_bridge_task(host_records, item);
     if let Ok(wanted) = &wanted {
         if wanted.commands.is_empty() && wanted.exact.is_none() && wanted.repairs.is_empty() {
             return None;
@@ -89,10 +89,16 @@ fn options_missing_from_record(
     (sets || adds || more.stp || more.vlans.is_some()).then_some(more)
 }
 
-fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Result<BridgeTask> {
-    let ctx = survey.ctx;
+fn build_bridge_task(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &BridgeItem,
+) -> Result<BridgeTask> {
+    let ctx = host_records.ctx;
     let name = &item.name;
-    let record = survey.bridges.iter().find(|record| record.name == *name);
+    let record = host_records
+        .bridges
+        .iter()
+        .find(|record| record.name == *name);
     let mut wanted = BridgeTask {
         name: name.clone(),
         more: Some(DesiredBridgeConfig::from(item)),
@@ -100,22 +106,23 @@ fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Res
         ports: Vec::new(),
         exact: None,
         gone: Vec::new(),
-        pruned: list_ports_to_prune(survey, item)?,
+        pruned: list_ports_to_prune(host_records, item)?,
         repairs: PendingRepairs::default(),
         commands: Vec::new(),
     };
-    let own = record.is_some_and(|record| survey.is_owned_by_topology(record.topology.as_ref()));
+    let own =
+        record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
     let all_options = build_exact_request(item, record);
-    if survey.should_prune_settings(own) {
+    if host_records.should_prune_settings(own) {
         let mut now = all_options.clone();
         now.addresses
-            .retain(|ip| !will_attachment_release_ip(survey, name, ip.ip()));
+            .retain(|ip| !will_attachment_release_ip(host_records, name, ip.ip()));
         wanted.exact = change::reclaim_ips_and_plan_change(ctx, &now)?;
         if wanted
             .exact
             .as_ref()
             .is_some_and(|exact| exact.commands.is_empty())
-            && only_restates_current_settings(survey, &now, record)?
+            && only_restates_current_settings(host_records, &now, record)?
         {
             wanted.exact = None;
         }
@@ -131,12 +138,12 @@ fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Res
         // recorded anew.
         let keeps_record = match &more {
             Some(more) => {
-                !survey.is_bridge_to_be_created(name)
+                !host_records.is_bridge_to_be_created(name)
                     && bridge::is_existing_permanent_bridge(ctx, more)?
             }
             None => {
-                !survey.is_bridge_to_be_created(name)
-                    || !survey.should_prune_settings(own)
+                !host_records.is_bridge_to_be_created(name)
+                    || !host_records.should_prune_settings(own)
                     || change::describe_options_not_in_request(made, &all_options).is_empty()
             }
         };
@@ -155,7 +162,7 @@ fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Res
     if let Some(more) = &mut wanted.more {
         let all = std::mem::take(&mut more.addresses).into_iter();
         let (addresses, now): (Vec<_>, _) =
-            all.partition(|ip| will_attachment_release_ip(survey, name, ip.ip()));
+            all.partition(|ip| will_attachment_release_ip(host_records, name, ip.ip()));
         more.addresses = now;
         // A tunnel may have lowered the MTU by then.
         wanted.later = (!addresses.is_empty()).then(|| DesiredBridgeConfig {
@@ -174,25 +181,29 @@ fn build_bridge_task(survey: &HostRecordsSnapshot<'_>, item: &BridgeItem) -> Res
 
 /// Whether an attachment on the bridge has an address that the file takes from it.
 fn will_attachment_release_ip(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     bridge: &IfName,
     ip: IpAddr,
 ) -> bool {
     let has = |record: &&AttachmentRecord| {
         record.link == *bridge && record.addresses.iter().any(|own| own.ip() == ip)
     };
-    let mut records = survey.attachments.values().flatten().filter(has);
+    let mut records = host_records.attachments.values().flatten().filter(has);
     records.any(|record| {
-        let all = survey.topology.attachments.iter().map(|item| &item.request);
+        let all = host_records
+            .topology
+            .attachments
+            .iter()
+            .map(|item| &item.request);
         let all =
             all.filter(|request| canonicalize_netns_path(&request.target) == record.owner.target);
         let requests: Vec<_> = all.collect();
         let keeps = |request: &&AttachRequest| {
             request.wants_auto_address() || request.static_addresses().any(|own| own.ip.ip() == ip)
         };
-        let own = survey.is_owned_by_topology(record.topology.as_ref());
-        let may_change = !requests.is_empty() && (own || survey.options.replace);
-        (may_change || survey.should_prune_settings(own)) && !requests.iter().any(keeps)
+        let own = host_records.is_owned_by_topology(record.topology.as_ref());
+        let may_change = !requests.is_empty() && (own || host_records.options.replace);
+        (may_change || host_records.should_prune_settings(own)) && !requests.iter().any(keeps)
     })
 }
 
@@ -213,15 +224,15 @@ fn list_vanished_ports(
 
 /// A port of `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
 fn list_ports_to_prune(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
 ) -> Result<Vec<port::NicPortAddRequest>> {
-    if !survey.options.prune.removes_objects() {
+    if !host_records.options.prune.removes_objects() {
         return Ok(Vec::new());
     }
-    let mut records = port::list_nic_port_records_of_bridge(survey.ctx, &item.name)?;
+    let mut records = port::list_nic_port_records_of_bridge(host_records.ctx, &item.name)?;
     records.retain(|record| {
-        survey.is_owned_by_topology(record.topology.as_ref())
+        host_records.is_owned_by_topology(record.topology.as_ref())
             && item.ports.iter().all(|port| port.name != record.nic)
     });
 
@@ -267,15 +278,15 @@ fn plan_nic_port_adds_and_repairs(
 /// Whether a file only adds to the record what the bridge has anyway. `export` writes that, such as a tunnel's MTU,
 /// and recording it would pin it.
 fn only_restates_current_settings(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     request: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
 ) -> Result<bool> {
     let Some(made) = record.and_then(|record| record.made.as_ref()) else {
         return Ok(false);
     };
-    let link = links::find(&mut survey.ctx.open_host_netlink()?, &request.name)?;
-    Ok(survey.options.prune != PruneMode::Settings
+    let link = links::find(&mut host_records.ctx.open_host_netlink()?, &request.name)?;
+    Ok(host_records.options.prune != PruneMode::Settings
         && change::describe_options_not_in_request(made, request).is_empty()
         && (request.mtu == made.mtu || request.mtu == link.map(|link| link.mtu)))
 }

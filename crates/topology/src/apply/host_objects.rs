@@ -45,15 +45,15 @@ impl DeferredBridgeAddresses {
 
 /// Applies the sections in order, and reports each change.
 pub(super) fn apply_network_and_link_sections(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) -> DeferredBridgeAddresses {
-    let ctx = survey.ctx;
+    let ctx = host_records.ctx;
     let mut later = Vec::new();
     // VLANs are recorded before their ports join, which could otherwise close a loop in the default VLAN.
     let [networks, bridges, vlans, tunnels, served] = SECTION_PLANNERS;
     for section in [networks, vlans, bridges, tunnels, served] {
-        let (tasks, same) = section(survey);
+        let (tasks, same) = section(host_records);
         report.unchanged += same;
         for (change, task) in tasks {
             if report.signal.is_some() {
@@ -75,30 +75,33 @@ pub(super) fn apply_network_and_link_sections(
     DeferredBridgeAddresses(later)
 }
 
-fn plan_networks(survey: &HostRecordsSnapshot<'_>, late: bool) -> SectionPlan<HostObjectTask> {
-    let (all, same) = networks::plan_changes(survey, late);
+fn plan_networks(
+    host_records: &HostRecordsSnapshot<'_>,
+    late: bool,
+) -> SectionPlan<HostObjectTask> {
+    let (all, same) = networks::plan_changes(host_records, late);
     let task = |(change, wanted): (_, Result<_>)| {
         (change, wanted.map(Box::new).map(HostObjectTask::Network))
     };
     (all.into_iter().map(task).collect(), same)
 }
 
-fn plan_bridges(survey: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
-    let items = survey.topology.bridges.iter();
-    let assessed = items.map(|item| bridges::plan_creation_or_change(survey, item));
+fn plan_bridges(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
+    let items = host_records.topology.bridges.iter();
+    let assessed = items.map(|item| bridges::plan_creation_or_change(host_records, item));
     collect_section_plan(assessed, HostObjectTask::Bridge)
 }
 
-fn plan_tunnels(survey: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
-    let items = survey.topology.tunnels.iter();
-    let assessed = items.map(|item| tunnels::plan_change(survey, item));
+fn plan_tunnels(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
+    let items = host_records.topology.tunnels.iter();
+    let assessed = items.map(|item| tunnels::plan_change(host_records, item));
     collect_section_plan(assessed, HostObjectTask::Tunnel)
 }
 
-fn plan_vlans(survey: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
-    let items = survey.topology.vlans.iter();
+fn plan_vlans(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
+    let items = host_records.topology.vlans.iter();
     collect_section_plan(
-        items.map(|item| vlans::plan_change(survey, item)),
+        items.map(|item| vlans::plan_change(host_records, item)),
         HostObjectTask::Vlan,
     )
 }
@@ -126,13 +129,13 @@ fn apply_network_or_link_change(ctx: &Context, task: &HostObjectTask) -> Result<
 }
 
 pub(super) fn dry_run_commands(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     task: &HostObjectTask,
 ) -> Result<Vec<String>> {
     match task {
-        HostObjectTask::Network(wanted) => networks::dry_run_commands(survey.ctx, wanted),
+        HostObjectTask::Network(wanted) => networks::dry_run_commands(host_records.ctx, wanted),
         HostObjectTask::Bridge(wanted) => Ok(wanted.commands.clone()),
-        HostObjectTask::Tunnel(wanted) => tunnels::dry_run_commands(survey, wanted),
-        HostObjectTask::Vlan(item) => vlans::dry_run_commands(survey, item),
+        HostObjectTask::Tunnel(wanted) => tunnels::dry_run_commands(host_records, wanted),
+        HostObjectTask::Vlan(item) => vlans::dry_run_commands(host_records, item),
     }
 }

@@ -22,19 +22,22 @@ fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> 
 
 /// The bridge or the router of a network defined in the file.
 fn bridge_or_router_of_declared_network(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     network: &NetworkItem,
 ) -> Result<LinkSpec> {
     let name = &network.name;
     let spec = &network.request.spec;
-    if spec.is_managed() && survey.are_networks_made && survey.find_network(name).is_none() {
+    if spec.is_managed()
+        && host_records.are_networks_made
+        && host_records.find_network(name).is_none()
+    {
         return Err(Error::failed(format!("network `{name}` was not made")));
     }
-    if let Some(known) = survey
+    if let Some(known) = host_records
         .find_network(name)
-        .filter(|_| survey.are_networks_made)
+        .filter(|_| host_records.are_networks_made)
     {
-        let known = network::resolve_bridge_altname(survey.ctx, known.spec.clone())?;
+        let known = network::resolve_bridge_altname(host_records.ctx, known.spec.clone())?;
         if known.bridge != spec.bridge || known.vlan != spec.vlan {
             return Err(Error::failed(format!("network `{name}` was not changed")));
         }
@@ -44,8 +47,8 @@ fn bridge_or_router_of_declared_network(
             kind: Some(LinkKind::Routed),
             name: names::host_uplink_ifname(allocation::choose_tenant_number(
                 tenant,
-                &survey.networks,
-                &survey.numbers,
+                &host_records.networks,
+                &host_records.numbers,
             )?),
         });
     }
@@ -53,9 +56,9 @@ fn bridge_or_router_of_declared_network(
         Error::usage(format!("network `{name}` names no bridge"))
             .with_hint("specify the link itself, with `network` for the addresses")
     })?;
-    let kind = match declared_bridge_kind(survey.topology, &bridge) {
+    let kind = match declared_bridge_kind(host_records.topology, &bridge) {
         Some(kind) => kind,
-        None if ovs_bridge::name_refers_to_ovs(survey.ctx, &bridge)? => LinkKind::Ovs,
+        None if ovs_bridge::name_refers_to_ovs(host_records.ctx, &bridge)? => LinkKind::Ovs,
         None => LinkKind::Bridge,
     };
     Ok(LinkSpec {
@@ -66,16 +69,16 @@ fn bridge_or_router_of_declared_network(
 
 /// Resolves an item to a request for this host. The file's networks and bridges need not exist yet.
 pub(super) fn file_item_to_attach_request(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     item: &AttachmentItem,
 ) -> Result<AttachRequest> {
-    let ctx = survey.ctx;
-    let topology = survey.topology;
+    let ctx = host_records.ctx;
+    let topology = host_records.topology;
     let mut request = item.request.clone();
     let named =
         |net: &&NetworkItem| matches!(&item.link, LinkArg::Network(name) if net.name == *name);
     let (vlan, gives_default_route) = if let Some(net) = topology.networks.iter().find(named) {
-        request.link = bridge_or_router_of_declared_network(survey, net)?;
+        request.link = bridge_or_router_of_declared_network(host_records, net)?;
         let spec = &net.request.spec;
         (spec.vlan, spec.gives_default_route())
     } else if let LinkArg::Link(link) = &item.link {

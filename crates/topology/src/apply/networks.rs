@@ -40,27 +40,27 @@ pub(super) struct NetworkEdit {
 
 /// Whether a network is served or has been. It then needs its bridge as the file has it, and comes after that.
 pub(super) fn is_applied_after_bridges(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     item: &NetworkItem,
 ) -> bool {
-    let known = survey.find_network(&item.name);
+    let known = host_records.find_network(&item.name);
     item.request.spec.is_managed() || known.is_some_and(|known| known.spec.is_managed())
 }
 
 /// Assesses the networks that are late, or the others.
 pub(super) fn plan_changes(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     late: bool,
 ) -> SectionPlan<NetworkTask> {
     let mut tasks = Vec::new();
     let mut same = 0;
     let mut compared = BTreeSet::new();
-    let items = survey.topology.networks.iter();
-    for item in items.filter(|item| is_applied_after_bridges(survey, item) == late) {
+    let items = host_records.topology.networks.iter();
+    for item in items.filter(|item| is_applied_after_bridges(host_records, item) == late) {
         let name = &item.name;
         let spec = &with_kept_access_lists_and_excludes(
-            survey,
-            survey.find_network(name),
+            host_records,
+            host_records.find_network(name),
             &item.request.spec,
         );
         let mut change = ResourceChange::new(
@@ -69,15 +69,15 @@ pub(super) fn plan_changes(
             name,
             join_with_commas(&spec.subnets),
         );
-        let wanted = match survey.find_network(name) {
+        let wanted = match host_records.find_network(name) {
             None => {
                 change.action = ChangeAction::Add;
                 Ok(NetworkTask::Add(name.clone(), Box::new(spec.clone())))
             }
-            Some(known) if specs_match(survey.ctx, &known.spec, spec) => {
-                let found =
-                    plan_router_and_nat_repairs(survey, spec, &mut compared).and_then(|repairs| {
-                        change.reasons = describe_member_updates(survey.ctx, name, known)?;
+            Some(known) if specs_match(host_records.ctx, &known.spec, spec) => {
+                let found = plan_router_and_nat_repairs(host_records, spec, &mut compared)
+                    .and_then(|repairs| {
+                        change.reasons = describe_member_updates(host_records.ctx, name, known)?;
                         change.reasons.extend_from_slice(&repairs.reasons);
                         Ok(repairs)
                     });
@@ -89,7 +89,7 @@ pub(super) fn plan_changes(
             }
             Some(known) => {
                 change.reasons = known.spec.describe_differences(spec);
-                plan_existing_network_edit(survey, name, known, spec, &mut change.reasons)
+                plan_existing_network_edit(host_records, name, known, spec, &mut change.reasons)
             }
         };
         tasks.push((change, wanted));
@@ -99,35 +99,36 @@ pub(super) fn plan_changes(
 
 /// Plans the change of a registered network, and adds its effects on this host's members to `reasons`.
 fn plan_existing_network_edit(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
     known: &NetworkRecord,
     spec: &NetworkSpec,
     reasons: &mut Vec<String>,
 ) -> Result<NetworkTask> {
-    check_ownership_allows_change(survey, name, known, spec)?;
+    check_ownership_allows_change(host_records, name, known, spec)?;
 
     let mut after = known.clone();
     after.spec.clone_from(spec);
-    if !known.spec.eq_ignoring_access_and_exit(spec) && survey.options.prune != PruneMode::Settings
+    if !known.spec.eq_ignoring_access_and_exit(spec)
+        && host_records.options.prune != PruneMode::Settings
     {
-        after.topology = survey.ctx.origin.topology_name().cloned();
+        after.topology = host_records.ctx.origin.topology_name().cloned();
     }
 
-    after.original = network_baseline_for_legacy_members(survey.ctx, name, known, spec)?;
-    reasons.extend(describe_member_updates(survey.ctx, name, &after)?);
+    after.original = network_baseline_for_legacy_members(host_records.ctx, name, known, spec)?;
+    reasons.extend(describe_member_updates(host_records.ctx, name, &after)?);
 
     let edit = NetworkEdit {
         before: known.clone(),
         after,
-        moving: list_members_given_new_link_or_route(survey, &known.spec, spec),
+        moving: list_members_given_new_link_or_route(host_records, &known.spec, spec),
     };
     Ok(NetworkTask::Change(name.clone(), Box::new(edit)))
 }
 
 /// The attachments that need not follow a network, because the file itself gives them another link or default route.
 pub(super) fn list_members_given_new_link_or_route(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Vec<AttachmentId> {
@@ -137,31 +138,32 @@ pub(super) fn list_members_given_new_link_or_route(
     }
 
     let keeps_segment = old.bridge == new.bridge && old.vlan == new.vlan;
-    for (target, items) in group_by_target(survey.topology) {
-        let place = survey.ctx.resolve_target(&target, None).ok();
-        let Some(records) = place.and_then(|it| survey.attachments.get(&it.target)) else {
+    for (target, items) in group_by_target(host_records.topology) {
+        let place = host_records.ctx.resolve_target(&target, None).ok();
+        let Some(records) = place.and_then(|it| host_records.attachments.get(&it.target)) else {
             continue;
         };
         let requests = Vec::from_iter(
             items
                 .iter()
-                .map(|item| file_item_to_attach_request(survey, item)),
+                .map(|item| file_item_to_attach_request(host_records, item)),
         );
-        for (request, index) in requests
-            .iter()
-            .zip(match_requests_to_records(survey, &requests, records))
+        for (request, index) in
+            requests
+                .iter()
+                .zip(match_requests_to_records(host_records, &requests, records))
         {
             let (Ok(request), Some(record)) = (request, index.and_then(|it| records.get(it)))
             else {
                 continue;
             };
-            let is_own = survey.is_owned_by_topology(record.topology.as_ref());
-            let may_replace = is_own || survey.options.replace || request.replace;
+            let is_own = host_records.is_owned_by_topology(record.topology.as_ref());
+            let may_replace = is_own || host_records.options.replace || request.replace;
             let changes_link =
                 request.link.name != record.link || request.vlan != record.access_vlan();
             let drops_route = record.default_route
                 && !request.default_route
-                && survey.should_prune_settings(is_own);
+                && host_records.should_prune_settings(is_own);
             if may_replace && (changes_link || keeps_segment && drops_route) {
                 moving.push(record.owner.clone());
             }
@@ -173,7 +175,7 @@ pub(super) fn list_members_given_new_link_or_route(
 /// The network as the file wants it. Access lists that the file lacks stay until they are pruned, and so do the
 /// addresses that Docker's networks have excluded, for as long as those exist.
 pub(super) fn with_kept_access_lists_and_excludes(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     known: Option<&NetworkRecord>,
     spec: &NetworkSpec,
 ) -> NetworkSpec {
@@ -196,7 +198,9 @@ pub(super) fn with_kept_access_lists_and_excludes(
         }
     }
 
-    if survey.should_prune_settings(survey.is_owned_by_topology(known.topology.as_ref())) {
+    if host_records
+        .should_prune_settings(host_records.is_owned_by_topology(known.topology.as_ref()))
+    {
         return spec;
     }
     spec.with_access_lists(
@@ -207,14 +211,14 @@ pub(super) fn with_kept_access_lists_and_excludes(
 
 /// Networks share NAT and routers, so each is compared for the first that has it.
 fn plan_router_and_nat_repairs(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     spec: &NetworkSpec,
     compared: &mut BTreeSet<ObjectId>,
 ) -> Result<PendingRepairs> {
-    let ctx = survey.ctx;
+    let ctx = host_records.ctx;
     let mut ids = Vec::new();
-    if compared.is_empty() && survey.options.prune != PruneMode::No {
-        ids = list_unused_routers_and_nat(survey)?;
+    if compared.is_empty() && host_records.options.prune != PruneMode::No {
+        ids = list_unused_routers_and_nat(host_records)?;
     }
     if spec.is_managed() {
         ids.extend(ObjectId::for_nat_and_router(spec.tenant.clone()));
@@ -232,9 +236,9 @@ fn plan_router_and_nat_repairs(
 }
 
 /// The routers and the NAT that a killed change has left, after it took their last network away.
-fn list_unused_routers_and_nat(survey: &HostRecordsSnapshot<'_>) -> Result<Vec<ObjectId>> {
-    let ctx = survey.ctx;
-    let specs = || survey.networks.iter().map(|(_, record)| &record.spec);
+fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result<Vec<ObjectId>> {
+    let ctx = host_records.ctx;
+    let specs = || host_records.networks.iter().map(|(_, record)| &record.spec);
     let mut ids = Vec::new();
     for tenant in lookup::list_tenants_with_router(ctx)? {
         if specs().any(|spec| spec.tenant.as_ref() == Some(&tenant)) {
@@ -258,12 +262,12 @@ fn list_unused_routers_and_nat(survey: &HostRecordsSnapshot<'_>) -> Result<Vec<O
 
 /// Refuses to change a network that does not belong to this topology.
 pub(super) fn check_ownership_allows_change(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
     known: &NetworkRecord,
     wanted: &NetworkSpec,
 ) -> Result<()> {
-    if survey.is_owned_by_topology(known.topology.as_ref()) || survey.options.replace {
+    if host_records.is_owned_by_topology(known.topology.as_ref()) || host_records.options.replace {
         return Ok(());
     }
     // A repeated `network add` changes access lists and the exit too.

@@ -28,7 +28,7 @@ fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
 
 /// The objects that the survey has found, each with its owner and its other users.
 fn list_objects_with_owners<'s>(
-    survey: &'s HostRecordsSnapshot<'_>,
+    host_records: &'s HostRecordsSnapshot<'_>,
 ) -> impl Iterator<
     Item = (
         NetworkBridgeOrTunnelName,
@@ -36,14 +36,14 @@ fn list_objects_with_owners<'s>(
         &'s SharedObjectOwnership,
     ),
 > {
-    let tunnels = survey.tunnels.iter().map(|record| {
+    let tunnels = host_records.tunnels.iter().map(|record| {
         (
             NetworkBridgeOrTunnelName::Tunnel(record.name.clone()),
             record.topology.as_ref(),
             &record.sharing,
         )
     });
-    let bridges = survey
+    let bridges = host_records
         .bridges
         .iter()
         .filter(|record| record.records_bridge_itself());
@@ -54,7 +54,7 @@ fn list_objects_with_owners<'s>(
             &record.sharing,
         )
     });
-    let networks = survey.networks.iter().map(|(name, record)| {
+    let networks = host_records.networks.iter().map(|(name, record)| {
         (
             NetworkBridgeOrTunnelName::Network(name.clone()),
             record.topology.as_ref(),
@@ -84,10 +84,10 @@ fn build_report_entry_for_object(
 /// Keeps their creators from removing the file's objects, except those whose change has failed. A file without a
 /// name counts as a command.
 pub(super) fn claim_shared_objects_in_file(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) {
-    let defined = list_objects_in_file(survey.topology);
+    let defined = list_objects_in_file(host_records.topology);
     let has_failed = |object: &NetworkBridgeOrTunnelName| {
         let ResourceChange { sort, name, .. } =
             build_report_entry_for_object(object, String::new());
@@ -97,18 +97,20 @@ pub(super) fn claim_shared_objects_in_file(
         })
     };
     // An export has no name, and applying it must leave each topology its objects.
-    let claims_from_topologies =
-        survey.ctx.origin.topology_name().is_some() || survey.options.prune == PruneMode::Settings;
-    let objects: Vec<_> = list_objects_with_owners(survey)
+    let claims_from_topologies = host_records.ctx.origin.topology_name().is_some()
+        || host_records.options.prune == PruneMode::Settings;
+    let objects: Vec<_> = list_objects_with_owners(host_records)
         .filter(|(object, owner, _)| {
-            !survey.is_owned_by_topology(*owner) && defined.contains(object) && !has_failed(object)
+            !host_records.is_owned_by_topology(*owner)
+                && defined.contains(object)
+                && !has_failed(object)
         })
         .filter(|(_, owner, _)| owner.is_none() || claims_from_topologies)
         .map(|(object, ..)| object)
         .collect();
 
     if let Some(first) = objects.first()
-        && let Err(error) = object_claims::claim_for_topology_or_command(survey.ctx, &objects)
+        && let Err(error) = object_claims::claim_for_topology_or_command(host_records.ctx, &objects)
     {
         report.add_result(
             build_report_entry_for_object(first, String::new()),
@@ -126,29 +128,29 @@ pub(super) struct ObjectsDroppedFromFile {
 }
 
 pub(super) fn find_objects_dropped_from_file(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
 ) -> Result<ObjectsDroppedFromFile> {
-    let defined = list_objects_in_file(survey.topology);
+    let defined = list_objects_in_file(host_records.topology);
     let undefined =
-        list_objects_with_owners(survey).filter(|(object, ..)| !defined.contains(object));
+        list_objects_with_owners(host_records).filter(|(object, ..)| !defined.contains(object));
     let mut dropped = ObjectsDroppedFromFile::default();
-    if survey.options.prune == PruneMode::All {
+    if host_records.options.prune == PruneMode::All {
         dropped.unused.extend(undefined.map(|(object, ..)| object));
         return Ok(dropped);
     }
-    let Some(name) = survey.ctx.origin.topology_name() else {
+    let Some(name) = host_records.ctx.origin.topology_name() else {
         return Ok(dropped);
     };
 
     let user = ObjectUser::Topology(name.clone());
-    let tunnels = survey.topology.tunnels.iter();
+    let tunnels = host_records.topology.tunnels.iter();
     let bridges_of_tunnels = Vec::from_iter(tunnels.filter_map(|item| {
         item.spec
             .bridge
             .clone()
             .map(NetworkBridgeOrTunnelName::Bridge)
     }));
-    let mut query = ObjectUsageReader::new(survey.ctx);
+    let mut query = ObjectUsageReader::new(host_records.ctx);
     for (object, owner, sharing) in undefined {
         let is_owner = owner == Some(name);
         let is_claimed_with_tunnel = !sharing.is_empty() && bridges_of_tunnels.contains(&object);

@@ -64,9 +64,11 @@ pub(super) fn build_plan(
 }
 
 /// The Linux bridges that the file's bridges and served networks will make, as they will be.
-fn predict_new_bridge_links(survey: &HostRecordsSnapshot<'_>) -> Result<HashMap<IfName, Link>> {
-    let ctx = survey.ctx;
-    let topology = survey.topology;
+fn predict_new_bridge_links(
+    host_records: &HostRecordsSnapshot<'_>,
+) -> Result<HashMap<IfName, Link>> {
+    let ctx = host_records.ctx;
+    let topology = host_records.topology;
     let bridge = |name: &IfName| Link {
         name: name.to_string(),
         kind: Some("bridge".into()),
@@ -81,7 +83,7 @@ fn predict_new_bridge_links(survey: &HostRecordsSnapshot<'_>) -> Result<HashMap<
     for item in topology
         .bridges
         .iter()
-        .filter(|item| !item.ovs && survey.is_bridge_to_be_created(&item.name))
+        .filter(|item| !item.ovs && host_records.is_bridge_to_be_created(&item.name))
     {
         let mut link = bridge(&item.name);
         link.mtu = item.mtu.map_or(link.mtu, |mtu| mtu.0);
@@ -91,7 +93,7 @@ fn predict_new_bridge_links(survey: &HostRecordsSnapshot<'_>) -> Result<HashMap<
     let specs = topology.networks.iter().map(|item| &item.request.spec);
     for spec in specs.filter(|spec| spec.is_managed()) {
         let Some(name) = &spec.bridge else { continue };
-        let is_missing = !survey.is_bridge_to_be_created(name)
+        let is_missing = !host_records.is_bridge_to_be_created(name)
             && links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
         if is_missing && !ovs_bridge::name_refers_to_ovs(ctx, name)? {
             all.entry(name.clone()).or_insert_with(|| bridge(name));
@@ -104,7 +106,7 @@ fn predict_new_bridge_links(survey: &HostRecordsSnapshot<'_>) -> Result<HashMap<
 }
 
 fn dry_run_target_changes(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     coming: &HashMap<IfName, Link>,
     plan: TargetChangePlan,
 ) -> Vec<ChangeWithCommands> {
@@ -120,13 +122,13 @@ fn dry_run_target_changes(
         }
     };
     let asked: Vec<_> = plan.items.iter().map(|item| &item.request).collect();
-    let mut scene = SimulatedTarget::new(survey, &place, &asked);
+    let mut scene = SimulatedTarget::new(host_records, &place, &asked);
     let changes = plan.items.into_iter().map(|item| {
         if let AttachmentAction::Refused(error) = item.verdict {
             return (item.change, Err(error));
         }
         let commands = match &mut scene {
-            Ok(scene) => scene.simulate_task_commands(survey, coming, &item),
+            Ok(scene) => scene.simulate_task_commands(host_records, coming, &item),
             Err(error) => Err(Error::failed(error.to_string())),
         };
         (item.change, commands)
@@ -143,30 +145,39 @@ struct SimulatedTarget<'a> {
 
 impl<'a> SimulatedTarget<'a> {
     fn new(
-        survey: &HostRecordsSnapshot<'_>,
-        place: &'a ResolvedTarget,
+        host_records: &HostRecordsSnapshot<'_>,
+        resolved_target: &'a ResolvedTarget,
         asked: &[&AttachRequest],
     ) -> Result<Self> {
-        let records = survey.attachments.get(&place.target).cloned();
+        let records = host_records
+            .attachments
+            .get(&resolved_target.target)
+            .cloned();
         let records = records.unwrap_or_default();
-        let veths = survey.veths.get(&place.target).cloned();
+        let veths = host_records.veths.get(&resolved_target.target).cloned();
         let veths = veths.unwrap_or_default();
-        let mut site = open_target_with_known_peer_ends(survey.ctx, place, asked, &records, veths)?;
-        survey.hide_detached_links(&place.target, &mut site.inside);
+        let mut site = open_target_with_known_peer_ends(
+            host_records.ctx,
+            resolved_target,
+            asked,
+            &records,
+            veths,
+        )?;
+        host_records.hide_detached_links(&resolved_target.target, &mut site.inside);
         Ok(Self {
             site,
             records,
-            common: HostLinksAndNetworks::from_networks(survey.networks_after_apply()),
+            common: HostLinksAndNetworks::from_networks(host_records.networks_after_apply()),
         })
     }
 
     fn simulate_task_commands(
         &mut self,
-        survey: &HostRecordsSnapshot<'_>,
+        host_records: &HostRecordsSnapshot<'_>,
         coming: &HashMap<IfName, Link>,
         item: &AttachmentTask,
     ) -> Result<Vec<String>> {
-        let ctx = survey.ctx;
+        let ctx = host_records.ctx;
         let mut request = item.request.clone();
         if let Some(record) = &item.record {
             request.ifname = Some(record.owner.ifname.clone());
@@ -175,14 +186,15 @@ impl<'a> SimulatedTarget<'a> {
             AttachmentAction::New if !request.needs_peer_nic_or_lease() => {}
             AttachmentAction::Replace => {
                 request.replace = true;
-                let mut common = HostLinksAndNetworks::from_networks(survey.networks_after_apply());
+                let mut common =
+                    HostLinksAndNetworks::from_networks(host_records.networks_after_apply());
                 if let Some(segment) =
                     predict_planned_bridge_or_router(ctx, coming, &common, &request)?
                 {
                     common.insert_planned_link(&request, segment);
                 }
                 return attach::dry_run_exact_attach(ctx, &request, common, |held| {
-                    survey.may_free_address(held)
+                    host_records.may_free_address(held)
                 });
             }
             AttachmentAction::Repair | AttachmentAction::Update => return Ok(Vec::new()),
@@ -210,7 +222,7 @@ impl<'a> SimulatedTarget<'a> {
             ctx,
             &planned.record,
             &self.common.networks,
-            |held| survey.may_free_address(held),
+            |held| host_records.may_free_address(held),
         )?;
         group::add_planned_link_to_snapshot(&mut site.inside, &planned.record, &planned.steps);
         self.records.push(planned.record);
@@ -225,7 +237,7 @@ impl<'a> SimulatedTarget<'a> {
 fn predict_planned_bridge_or_router(
     ctx: &Context,
     coming: &HashMap<IfName, Link>,
-    common: &HostLinksAndNetworks,
+    host_snapshot: &HostLinksAndNetworks,
     request: &AttachRequest,
 ) -> Result<Option<AttachPointAndMissingRules>> {
     let attach_point = match request.link.kind {
@@ -234,7 +246,7 @@ fn predict_planned_bridge_or_router(
             link.map(|link| AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)))
         }
         Some(LinkKind::Routed) => {
-            let spec = common.network_by_name(request.network.as_ref())?;
+            let spec = host_snapshot.network_by_name(request.network.as_ref())?;
             let store = ctx.store_id()?;
             let gateway = request.network.as_ref().zip(spec);
             let gateway = gateway.and_then(|(name, spec)| {

@@ -40,14 +40,14 @@ pub(super) struct PruneSet {
 
 impl PruneSet {
     /// Adds the bridges that are marked as netpipe's and have no record.
-    fn include_unrecorded_bridges(&mut self, survey: &HostRecordsSnapshot<'_>) -> Result<()> {
-        let all = links::list(&mut survey.ctx.open_host_netlink()?)?;
+    fn include_unrecorded_bridges(&mut self, host_records: &HostRecordsSnapshot<'_>) -> Result<()> {
+        let all = links::list(&mut host_records.ctx.open_host_netlink()?)?;
         let kept = all.iter().filter(|link| link.is_bridge());
         let kept = kept.filter(|link| link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK));
         let kept = kept.filter_map(|link| link.name.parse().ok());
         self.bridges.extend(kept);
-        if survey.ctx.has_ovs() {
-            let own = ovs_bridge::list(survey.ctx)?.into_iter();
+        if host_records.ctx.has_ovs() {
+            let own = ovs_bridge::list(host_records.ctx)?.into_iter();
             let own = own.filter(|found| ovs_port_owner::is_netpipe_bridge(&found.bridge));
             let own = own.filter_map(|found| found.bridge.name.parse().ok());
             self.bridges.extend(own);
@@ -56,18 +56,26 @@ impl PruneSet {
     }
 }
 
-pub(super) fn select_objects_to_prune(survey: &HostRecordsSnapshot<'_>) -> Result<PruneSet> {
-    let topology = survey.topology;
-    if matches!(survey.options.prune, PruneMode::No | PruneMode::Settings) {
+pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) -> Result<PruneSet> {
+    let topology = host_records.topology;
+    if matches!(
+        host_records.options.prune,
+        PruneMode::No | PruneMode::Settings
+    ) {
         return Ok(PruneSet::default());
     }
-    let all = survey.options.prune == PruneMode::All;
-    let is_meant = |of: Option<&TopologyName>| all || survey.is_owned_by_topology(of);
-    let dropped = ownership::find_objects_dropped_from_file(survey)?;
+    let all = host_records.options.prune == PruneMode::All;
+    let is_meant = |of: Option<&TopologyName>| all || host_records.is_owned_by_topology(of);
+    let dropped = ownership::find_objects_dropped_from_file(host_records)?;
     let mut leaving = PruneSet {
         shared: dropped.shared,
-        user: survey.ctx.origin.topology_name().filter(|_| !all).cloned(),
-        attachments: select_attachments_to_prune(survey, &is_meant),
+        user: host_records
+            .ctx
+            .origin
+            .topology_name()
+            .filter(|_| !all)
+            .cloned(),
+        attachments: select_attachments_to_prune(host_records, &is_meant),
         ..PruneSet::default()
     };
     let is_named = |name: &IfName| {
@@ -82,13 +90,13 @@ pub(super) fn select_objects_to_prune(survey: &HostRecordsSnapshot<'_>) -> Resul
         }
     }
     if all {
-        leaving.include_unrecorded_bridges(survey)?;
+        leaving.include_unrecorded_bridges(host_records)?;
     }
     // Earlier releases noted the topology of an Open vSwitch tunnel in a bridge record.
     leaving
         .bridges
         .retain(|name| !leaving.tunnels.contains(name));
-    for bridge in &survey.bridges {
+    for bridge in &host_records.bridges {
         for one in bridge
             .port_vlans
             .iter()
@@ -109,45 +117,50 @@ pub(super) fn select_objects_to_prune(survey: &HostRecordsSnapshot<'_>) -> Resul
         names.dedup();
     }
     let is_served = |name: &&NetworkName| {
-        survey
+        host_records
             .find_network(name)
             .is_some_and(|it| it.spec.is_managed())
     };
     let served = leaving.networks.iter().filter(is_served);
     leaving.served = served
-        .map(|name| (name.clone(), will_network_be_unused(survey, &leaving, name)))
+        .map(|name| {
+            (
+                name.clone(),
+                will_network_be_unused(host_records, &leaving, name),
+            )
+        })
         .collect();
     Ok(leaving)
 }
 
 /// Whether a network has no attachment that stays for now, and gets none.
 fn will_network_be_unused(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     name: &NetworkName,
 ) -> bool {
-    let mut records = survey.attachments.values().flatten();
-    let mut items = survey.topology.attachments.iter();
+    let mut records = host_records.attachments.values().flatten();
+    let mut items = host_records.topology.attachments.iter();
     !records.any(|one| one.network.as_ref() == Some(name) && !leaving.will_detach(&one.owner))
         && !items.any(|item| item.request.network.as_ref() == Some(name))
 }
 
 fn select_attachments_to_prune(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     is_meant: &dyn Fn(Option<&TopologyName>) -> bool,
 ) -> Vec<(Target, InterfaceSelector, Vec<AttachmentRecord>)> {
     let mut named: Vec<(Target, Vec<usize>)> = Vec::new();
-    for (target, items) in group_by_target(survey.topology) {
-        let place = survey.ctx.resolve_target(&target, None);
+    for (target, items) in group_by_target(host_records.topology) {
+        let place = host_records.ctx.resolve_target(&target, None);
         let name = place.map_or_else(|_| target.clone(), |place| place.target);
         let requests: Vec<_> = items
             .iter()
-            .map(|item| file_item_to_attach_request(survey, item))
+            .map(|item| file_item_to_attach_request(host_records, item))
             .collect();
-        let records = survey.attachments.get(&name).map(Vec::as_slice);
+        let records = host_records.attachments.get(&name).map(Vec::as_slice);
         let records = records.unwrap_or_default();
         let kept = if requests.iter().all(Result::is_ok) {
-            let paired = match_requests_to_records(survey, &requests, records);
+            let paired = match_requests_to_records(host_records, &requests, records);
             paired.into_iter().flatten().collect()
         } else {
             // An invalid request must not cause a removal.
@@ -156,7 +169,7 @@ fn select_attachments_to_prune(
         named.push((name, kept));
     }
     let mut leaving = Vec::new();
-    for (target, records) in &survey.attachments {
+    for (target, records) in &host_records.attachments {
         // A container may be named by its name and by its id.
         let kept = named.iter().filter(|(name, _)| name == target);
         let kept: Vec<usize> = kept.flat_map(|(_, kept)| kept).copied().collect();

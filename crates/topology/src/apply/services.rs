@@ -14,30 +14,30 @@ use netpipe_tenants::services::allocate;
 /// `survey` has the attachments as they were before the changes of `report`. Those changes are complete, so a failure
 /// is only a warning.
 pub(super) fn prune_services_left_by_backends(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     report: &ApplyReport,
 ) {
-    let dropped = list_services_left_by_backends(survey, report);
-    if dropped.is_empty() || survey.options.prune == PruneMode::No {
+    let dropped = list_services_left_by_backends(host_records, report);
+    if dropped.is_empty() || host_records.options.prune == PruneMode::No {
         return;
     }
 
-    if let Err(error) = remove_services_without_backends(survey.ctx, &dropped) {
-        survey.ctx.warn(format!(
+    if let Err(error) = remove_services_without_backends(host_records.ctx, &dropped) {
+        host_records.ctx.warn(format!(
             "a service without backends may remain until `netpipe gc`: {error}"
         ));
     }
 }
 
 fn list_services_left_by_backends(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     report: &ApplyReport,
 ) -> BTreeSet<ServiceId> {
     let mut dropped = BTreeSet::new();
     for (_, fate) in &report.changes {
         if let ChangeResult::Attached(outcome) = fate
             && let after = &outcome.record
-            && let Some(records) = survey.attachments.get(&after.owner.target)
+            && let Some(records) = host_records.attachments.get(&after.owner.target)
             && let Some(before) = records.iter().find(|record| record.owner == after.owner)
         {
             let kept = BTreeSet::from_iter(after.service_ids());

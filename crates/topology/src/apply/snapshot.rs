@@ -108,9 +108,9 @@ impl<'a> HostRecordsSnapshot<'a> {
     }
 
     /// Takes their links from what was read in a target.
-    pub fn hide_detached_links(&self, target: &Target, inside: &mut NetnsSnapshot) {
+    pub fn hide_detached_links(&self, target: &Target, netns_state: &mut NetnsSnapshot) {
         for owner in self.detached.iter().filter(|one| one.target == *target) {
-            inside.remove_link(&owner.ifname);
+            netns_state.remove_link(&owner.ifname);
         }
     }
 

@@ -35,7 +35,7 @@ fn describe_tunnel(spec: &TunnelSpec) -> String {
 
 /// The change that a tunnel needs, if any.
 pub(super) fn plan_change(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     item: &TunnelItem,
 ) -> Option<(ResourceChange, Result<TunnelTask>)> {
     let name = &item.spec.name;
@@ -50,40 +50,44 @@ pub(super) fn plan_change(
         is_exact: false,
         repairs: None,
     };
-    let Some(record) = survey.tunnels.iter().find(|record| record.name == *name) else {
+    let Some(record) = host_records
+        .tunnels
+        .iter()
+        .find(|record| record.name == *name)
+    else {
         return Some((change, Ok(wanted)));
     };
     change.action = ChangeAction::Change;
-    plan_existing_tunnel_change(survey, item, record, wanted, change)
+    plan_existing_tunnel_change(host_records, item, record, wanted, change)
 }
 
 /// The change that a recorded tunnel needs.
 fn plan_existing_tunnel_change(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     item: &TunnelItem,
     record: &TunnelRecord,
     mut wanted: TunnelTask,
     mut change: ResourceChange,
 ) -> Option<(ResourceChange, Result<TunnelTask>)> {
-    let own = survey.is_owned_by_topology(record.topology.as_ref());
+    let own = host_records.is_owned_by_topology(record.topology.as_ref());
     let doing = format!("cannot change tunnel `{}`", item.spec.name);
     let difference = tunnels::find_request_mismatch(record, &wanted.spec);
     let contradicts = difference.is_some();
     change
         .reasons
         .extend(difference.iter().map(ToString::to_string));
-    if let Some(difference) = difference.filter(|_| !own && !survey.options.replace) {
+    if let Some(difference) = difference.filter(|_| !own && !host_records.options.replace) {
         let error = difference
             .with_prefix(&doing)
             .with_hint("this topology does not own it, so `apply` also needs --replace");
         return Some((change, Err(error)));
     }
-    if contradicts && !survey.should_prune_settings(own) {
-        wanted.spec = with_existing_peers_and_vlans(survey.ctx, record, &item.spec);
+    if contradicts && !host_records.should_prune_settings(own) {
+        wanted.spec = with_existing_peers_and_vlans(host_records.ctx, record, &item.spec);
     }
 
-    if contradicts || survey.should_prune_settings(own) {
-        match exact::build_new_record_if_options_differ(survey.ctx, record, &wanted.spec) {
+    if contradicts || host_records.should_prune_settings(own) {
+        match exact::build_new_record_if_options_differ(host_records.ctx, record, &wanted.spec) {
             Ok(planned) => {
                 change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default();
             }
@@ -108,7 +112,7 @@ fn plan_existing_tunnel_change(
             .push(format!("its VLANs are {}", record.vlans.added));
     }
     let mut repairs = PendingRepairs::default();
-    if let Err(error) = repairs.add_if_drifted(survey.ctx, ObjectKind::Tunnel, record) {
+    if let Err(error) = repairs.add_if_drifted(host_records.ctx, ObjectKind::Tunnel, record) {
         return Some((change, Err(error)));
     }
     change.reasons.extend(repairs.reasons.iter().cloned());
@@ -182,18 +186,18 @@ fn dry_run_with_future_bridge(ctx: &Context, wanted: &TunnelTask) -> Result<Vec<
 }
 
 pub(super) fn dry_run_commands(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     wanted: &TunnelTask,
 ) -> Result<Vec<String>> {
-    let ctx = survey.ctx;
+    let ctx = host_records.ctx;
     let name = &wanted.spec.name;
     let mut commands = Vec::new();
     let spec = &wanted.spec;
-    let mut bridges = survey.topology.bridges.iter();
+    let mut bridges = host_records.topology.bridges.iter();
     let coming = bridges.find(|it| {
-        Some(&it.name) == spec.bridge.as_ref() && survey.is_bridge_to_be_created(&it.name)
+        Some(&it.name) == spec.bridge.as_ref() && host_records.is_bridge_to_be_created(&it.name)
     });
-    let known = survey.tunnels.iter().find(|one| one.name == *name);
+    let known = host_records.tunnels.iter().find(|one| one.name == *name);
     if let Some(record) = known.filter(|_| wanted.is_exact) {
         if coming.is_none() {
             return messages::with_error_context(&format!("cannot change tunnel `{name}`"), || {

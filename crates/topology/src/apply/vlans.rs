@@ -10,35 +10,39 @@ use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId};
 
 /// The change that a port needs, if any, with all edits that it has afterwards.
 pub(super) fn plan_change(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     item: &PortVlanItem,
 ) -> Option<(ResourceChange, Result<PortVlanItem>)> {
     let what = format!("in {}: {}", item.bridge, item.edits.added);
     let mut change = ResourceChange::new(ChangeAction::Add, ResourceKind::Vlan, &item.port, what);
-    let recorded = match vlan::read_recorded_edits_of_port(survey.ctx, &item.bridge, &item.port) {
-        Ok(recorded) => recorded,
-        Err(error) => return Some((change, Err(error))),
-    };
+    let recorded =
+        match vlan::read_recorded_edits_of_port(host_records.ctx, &item.bridge, &item.port) {
+            Ok(recorded) => recorded,
+            Err(error) => return Some((change, Err(error))),
+        };
     if !recorded.is_empty() {
         change.action = ChangeAction::Change;
     }
-    let record = survey.bridges.iter().find(|one| one.name == item.bridge);
+    let record = host_records
+        .bridges
+        .iter()
+        .find(|one| one.name == item.bridge);
     let topology = record.and_then(|one| one.vlans_of_port(&item.port)?.topology.as_ref());
     let mut wanted = item.clone();
-    if !survey.should_prune_settings(survey.is_owned_by_topology(topology)) {
+    if !host_records.should_prune_settings(host_records.is_owned_by_topology(topology)) {
         // A new PVID replaces the old one, whose tenant's frames would still leave the port.
         let mut kept = recorded.clone();
         let replaced = item.edits.added.pvid.and(recorded.added.pvid);
         kept.added.remove(&replaced.into_iter().collect());
         wanted.edits = kept.merged_with(&item.edits);
     }
-    let commands = dry_run_commands(survey, &wanted);
+    let commands = dry_run_commands(host_records, &wanted);
     let is_done = wanted.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
     (!is_done).then(|| (change, commands.map(|_| wanted)))
 }
 
 pub(super) fn dry_run_commands(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     item: &PortVlanItem,
 ) -> Result<Vec<String>> {
     let PortVlanItem {
@@ -46,16 +50,15 @@ pub(super) fn dry_run_commands(
         port,
         edits,
     } = item;
-    let is_in_file = survey.topology.bridges.iter().any(|one| {
+    let is_in_file = host_records.topology.bridges.iter().any(|one| {
         one.name == *bridge && (port == bridge || one.ports.iter().any(|it| it.name == *port))
     });
-    match vlan::require_editable_port(survey.ctx, bridge, port) {
+    match vlan::require_editable_port(host_records.ctx, bridge, port) {
         Err(error) if error.kind() == ErrorKind::NotFound && is_in_file => {
             Ok(dry_run_for_new_port(port, port == bridge, edits))
         }
-        found => {
-            found.and_then(|_| vlan::replace_port_vlans(survey.ctx, bridge, port, edits, true))
-        }
+        found => found
+            .and_then(|_| vlan::replace_port_vlans(host_records.ctx, bridge, port, edits, true)),
     }
 }
 

@@ -101,12 +101,12 @@ impl LockedProjectHooks {
         &mut self,
         position: usize,
         hook: &AttachHook,
-        place: &ResolvedTarget,
+        resolved_target: &ResolvedTarget,
     ) -> Result<AttachOutcome> {
         let ctx = &self.ctx.clone();
-        let request = self.build_request(hook, &place.target)?;
+        let request = self.build_request(hook, &resolved_target.target)?;
         let placed = AttachRequestWithNetwork::new(request, &ctx.registry()?.readable_networks()?);
-        let records = restore_links_of_recreated_container(ctx, place)?;
+        let records = restore_links_of_recreated_container(ctx, resolved_target)?;
 
         let mode = self.choose_attach_mode(position, &placed, &records);
         let reused = match mode {
@@ -344,15 +344,15 @@ impl LockedProjectHooks {
 /// Gives a recreated container the links of its predecessor, with their addresses. Returns its attachments.
 fn restore_links_of_recreated_container(
     ctx: &Context,
-    place: &ResolvedTarget,
+    resolved_target: &ResolvedTarget,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let is_inherited = |record: &AttachmentRecord| {
-        record.container != place.container && record.engine_network.is_none()
+        record.container != resolved_target.container && record.engine_network.is_none()
     };
 
     for record in registry
-        .attachments_of_target(&place.target)?
+        .attachments_of_target(&resolved_target.target)?
         .into_iter()
         .filter(is_inherited)
     {
@@ -375,7 +375,7 @@ fn restore_links_of_recreated_container(
         }
     }
 
-    let mut records = registry.attachments_of_target(&place.target)?;
+    let mut records = registry.attachments_of_target(&resolved_target.target)?;
     records.retain(|record| !is_inherited(record));
     Ok(records)
 }

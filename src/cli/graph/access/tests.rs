@@ -96,8 +96,8 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
         assert!(all[..nth].iter().all(|other| !rects_overlap(one, other)));
         assert!(one.y >= 0 && one.bottom() <= layout.height + 1 && one.right() <= layout.width);
     }
-    let touches = |(x, y): (i32, i32), place: &Rect| {
-        (x == place.x || x == place.right()) && (place.y..place.bottom()).contains(&y)
+    let touches = |(x, y): (i32, i32), area: &Rect| {
+        (x == area.x || x == area.right()) && (area.y..area.bottom()).contains(&y)
     };
     for edge in paths.edges.iter().filter(|edge| edge.from != edge.to) {
         assert!(layout.routes.iter().any(|route| {

@@ -30,7 +30,7 @@ fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Opt
 fn drift_to_repair_steps(
     record: &AttachmentRecord,
     host: &HostSideState,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
     drift: &Drift,
 ) -> Vec<Step> {
     let dev = &record.owner.ifname;
@@ -52,7 +52,7 @@ fn drift_to_repair_steps(
             Step::new_add_address(NetnsSide::Target, dev, *ip),
         ],
         Drift::Mac(name) => {
-            let before = inside.link(name).and_then(|link| link.mac);
+            let before = netns_state.link(name).and_then(|link| link.mac);
             vec![Step::SetMac {
                 name: name.clone(),
                 mac: record.mac,
@@ -131,9 +131,9 @@ pub(crate) fn plan_repair_steps(
     all: &[AttachmentRecord],
     found: &[Drift],
     host: &HostSideState,
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let mend = |one| drift_to_repair_steps(record, host, inside, one);
+    let mend = |one| drift_to_repair_steps(record, host, netns_state, one);
     let is_port_as_recorded = !found.iter().any(|one| matches!(one, Drift::Unsecured(_)));
     let mut steps = update::host_side_update_steps(is_port_as_recorded.then_some(record), record)?;
     steps.extend(found.iter().flat_map(mend));
@@ -142,8 +142,8 @@ pub(crate) fn plan_repair_steps(
     {
         steps.extend(ovs_side::plan_port_repair(record, side)?);
     }
-    if !inside.is_self_managed {
-        steps.extend(plan_ip_config_steps(record, all, found, inside)?);
+    if !netns_state.is_self_managed {
+        steps.extend(plan_ip_config_steps(record, all, found, netns_state)?);
     }
     if let HostSideState::OnNic(side) = host {
         steps.extend(side.shim_repair_steps(record));
@@ -155,9 +155,9 @@ pub(crate) fn plan_repair_steps(
 pub(crate) fn plan_peer_repair_steps(
     record: &AttachmentRecord,
     found: &[Drift],
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
 ) -> Result<Vec<Step>> {
-    let (Some(far), Some(end)) = (record.peer_view(), &site.far) else {
+    let (Some(far), Some(end)) = (record.peer_view(), &open_target.far) else {
         return Ok(Vec::new());
     };
     let of_far = found.iter().filter_map(|one| match one {
@@ -180,7 +180,7 @@ fn plan_ip_config_steps(
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
     found: &[Drift],
-    inside: &NetnsSnapshot,
+    netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &record.owner.ifname;
     let addresses = found.iter().filter_map(|one| match one {
@@ -193,12 +193,12 @@ fn plan_ip_config_steps(
         Drift::Down(name) => name == dev,
         one => matches!(one, Drift::NoRoute(..) | Drift::Overtaken(_)),
     });
-    let index = inside.link(dev).map(|link| link.index);
-    let left = cni_chain::copy_record_with_plugin_changes(record, inside);
+    let index = netns_state.link(dev).map(|link| link.index);
+    let left = cni_chain::copy_record_with_plugin_changes(record, netns_state);
     let defaults = default_routes::list_not_displaced_by_other_attachment(&left, all);
-    let configure = steps::plan_addresses_and_routes(&left, &defaults, &addresses, inside)?;
+    let configure = steps::plan_addresses_and_routes(&left, &defaults, &addresses, netns_state)?;
     let wanted = configure.into_iter().filter(|step| match step {
-        Step::AddRoute(wanted) => routes && !inside.has_route(dev, &wanted.route),
+        Step::AddRoute(wanted) => routes && !netns_state.has_route(dev, &wanted.route),
         Step::DelRoute(rival) => routes && rival.dev != *dev,
         // A later plugin may have set it. No IPv6 address can be added while IPv6 is off.
         Step::SetSysctl { setting, .. } if cni_chain::allows_chained_plugins(record) => {
@@ -215,12 +215,12 @@ fn plan_ip_config_steps(
         route,
     };
     // Gateways are reached by these.
-    let subnets = find_missing_connected_routes(record, inside).into_iter();
+    let subnets = find_missing_connected_routes(record, netns_state).into_iter();
     let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
     for step in wanted {
         if let Step::AddRoute(RouteWithIfName { route: new, .. }) = &step {
             // Somebody has changed its gateway.
-            let mut changed = inside.routes.clone();
+            let mut changed = netns_state.routes.clone();
             changed.retain(|old| {
                 Some(old.link) == index
                     && (old.destination, old.metric) == (new.destination, new.metric)

@@ -61,26 +61,26 @@ impl NetAdminRepairMode {
     fn find_drift(
         self,
         ctx: &Context,
-        site: &mut OpenTarget<'_>,
+        open_target: &mut OpenTarget<'_>,
         record: &AttachmentRecord,
         all: &[AttachmentRecord],
         host: &HostSideState,
     ) -> Result<Vec<Drift>> {
-        let whole = |inside: &NetnsSnapshot| {
+        let whole = |netns_state: &NetnsSnapshot| {
             Ok(find_attachment_drift(
                 ctx.boot_id()?,
                 record,
                 all,
                 host,
-                inside,
+                netns_state,
             ))
         };
         if self == Self::Restore {
-            return whole(&site.inside);
+            return whole(&open_target.inside);
         }
 
-        let processes = site.place.container_processes();
-        let inside = &mut site.inside;
+        let processes = open_target.place.container_processes();
+        let inside = &mut open_target.inside;
         let found = self_managed::find_drift_unless_self_managed(
             ctx,
             processes.as_ref(),
@@ -120,12 +120,12 @@ impl NetAdminRepairMode {
 /// The failed step; everything was rolled back.
 pub fn repair_attachment(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
     inside_repair: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let labelled = labels::save_lists_of_recreated_container(ctx, site.place, record)?;
+    let labelled = labels::save_lists_of_recreated_container(ctx, open_target.place, record)?;
     let record = labelled.as_ref().unwrap_or(record);
     let claimed = record.backend.is_some();
     let claimed = claimed
@@ -133,15 +133,15 @@ pub fn repair_attachment(
         .transpose()?;
     let record = claimed.as_ref().unwrap_or(record);
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
-    let is_in_place =
-        !record.awaits_engine_move() && record.is_in_netns(ctx.boot_id()?, site.inside.cookie);
-    if is_in_place && bypass_guard::sync_docker_dns_block(ctx, record, &site.place.netns)? {
+    let is_in_place = !record.awaits_engine_move()
+        && record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie);
+    if is_in_place && bypass_guard::sync_docker_dns_block(ctx, record, &open_target.place.netns)? {
         bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
     }
     let repaired = loop {
-        let outcome = try_repair_once(ctx, site, record, all, inside_repair);
+        let outcome = try_repair_once(ctx, open_target, record, all, inside_repair);
         // What the caller goes on to do is a user's request, which applies in any container.
-        site.inside.is_self_managed = false;
+        open_target.inside.is_self_managed = false;
         match outcome {
             Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => {}
             done => break done?,
@@ -150,7 +150,7 @@ pub fn repair_attachment(
     if repaired.is_some() {
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
         // Check this last, since the attachment is useful without that route.
-        policy_routing_step::reject_route_held_by_other_link(record, &site.inside)?;
+        policy_routing_step::reject_route_held_by_other_link(record, &open_target.inside)?;
     }
     Ok(repaired)
 }
@@ -158,50 +158,50 @@ pub fn repair_attachment(
 /// One repair attempt. It fails if probes are due, which are sent while no link is locked.
 fn try_repair_once(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
     inside_repair: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let host = read_host_side(ctx, &mut site.host, record)?;
-    let found = inside_repair.find_drift(ctx, site, record, all, &host)?;
+    let host = read_host_side(ctx, &mut open_target.host, record)?;
+    let found = inside_repair.find_drift(ctx, open_target, record, all, &host)?;
     if found.is_empty() {
         return Ok(None);
     }
     warn_if_firewall_blocks(ctx, &found);
-    if site.far.is_none() {
-        site.far = OpenVethPeerTarget::open_for_record(ctx, record)?;
+    if open_target.far.is_none() {
+        open_target.far = OpenVethPeerTarget::open_for_record(ctx, record)?;
     }
     if needs_new_link(record, &found) {
-        let renamed = name_clash::rename_if_ifname_taken(ctx, site, record, all)?;
-        return recreate_link(ctx, site, renamed.as_ref().unwrap_or(record), all).map(Some);
+        let renamed = name_clash::rename_if_ifname_taken(ctx, open_target, record, all)?;
+        return recreate_link(ctx, open_target, renamed.as_ref().unwrap_or(record), all).map(Some);
     }
     // Compare again under the lock of the bridge, which may have to be created.
     let lock = ctx.lock_bridge(&record.link)?;
-    let host = read_host_side(ctx, &mut site.host, record)?;
-    let found = inside_repair.find_drift(ctx, site, record, all, &host)?;
+    let host = read_host_side(ctx, &mut open_target.host, record)?;
+    let found = inside_repair.find_drift(ctx, open_target, record, all, &host)?;
     if needs_new_link(record, &found) {
         // The link vanished while we waited for the lock. Both ends go together.
         drop(lock);
-        return recreate_link(ctx, site, record, all).map(Some);
+        return recreate_link(ctx, open_target, record, all).map(Some);
     }
     if found.iter().any(|one| matches!(one, Drift::NoFiltering(_))) {
-        let bridge = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
-        vlan_filtering::check_can_enable(&mut site.host, &bridge, record.filters)?;
+        let bridge = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
+        vlan_filtering::check_can_enable(&mut open_target.host, &bridge, record.filters)?;
     }
-    check_lost_addresses_free(ctx, site, record, &found)?;
-    let mut steps = plan_repair_steps(record, all, &found, &host, &site.inside)?;
-    steps.extend(plan_peer_repair_steps(record, &found, site)?);
-    let mended = apply_repair_steps(ctx, site, record, &steps)?;
+    check_lost_addresses_free(ctx, open_target, record, &found)?;
+    let mut steps = plan_repair_steps(record, all, &found, &host, &open_target.inside)?;
+    steps.extend(plan_peer_repair_steps(record, &found, open_target)?);
+    let mended = apply_repair_steps(ctx, open_target, record, &steps)?;
     drop(lock);
-    reacquire_leases(ctx, site, mended, &found).map(Some)
+    reacquire_leases(ctx, open_target, mended, &found).map(Some)
 }
 
 /// Refuses to restore addresses that a neighbour has taken meanwhile. A moved NIC is not on the
 /// host, so it cannot probe.
 fn check_lost_addresses_free(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     found: &[Drift],
 ) -> Result<()> {
@@ -214,14 +214,14 @@ fn check_lost_addresses_free(
     if lacks.peek().is_none() || no_bridge || record.kind == LinkKind::Phys {
         return Ok(());
     }
-    let on = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
-    neighbour_probe::reject_ips_taken_before_restore(ctx, &mut site.host, record, &on, lacks)
+    let on = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
+    neighbour_probe::reject_ips_taken_before_restore(ctx, &mut open_target.host, record, &on, lacks)
 }
 
 /// Repairs an attachment in place, atomically. Returns its record with what the steps displaced.
 fn apply_repair_steps(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<AttachmentRecord> {
@@ -243,7 +243,7 @@ fn apply_repair_steps(
     if mended != *record {
         ctx.registry()?.update_attachment(record, &mended)?;
     }
-    let mut executor = site.executor(ctx);
+    let mut executor = open_target.executor(ctx);
     let outcome = executor.run_steps(steps);
     keep_or_roll_back_steps(executor, outcome, || {
         if mended == *record {
@@ -258,7 +258,7 @@ fn apply_repair_steps(
 /// Requests missing or expired leases again, once the link is repaired.
 fn reacquire_leases(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: AttachmentRecord,
     found: &[Drift],
 ) -> Result<AttachmentRecord> {
@@ -271,20 +271,20 @@ fn reacquire_leases(
     if kinds.is_empty() {
         return Ok(record);
     }
-    let mut questions = lease::dhcp_or_slaac_request_steps(&record, &kinds, &site.inside);
+    let mut questions = lease::dhcp_or_slaac_request_steps(&record, &kinds, &open_target.inside);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut questions);
-    dhcp::obtain_and_apply_leases(ctx, site, &record, &questions, None)
+    dhcp::obtain_and_apply_leases(ctx, open_target, &record, &questions, None)
 }
 
 /// Removes a record's link from the snapshot, whatever name and MAC it has by now, because the repair deletes it.
 /// Returns the addresses that it has.
 fn remove_link_from_snapshot(
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<Vec<IpAddr>> {
-    let index =
-        find_link_ignoring_name(record, &mut site.host, &site.inside)?.map(|link| link.index);
-    let inside = &mut site.inside;
+    let index = find_link_ignoring_name(record, &mut open_target.host, &open_target.inside)?
+        .map(|link| link.index);
+    let inside = &mut open_target.inside;
     let addresses = index
         .iter()
         .flat_map(|index| inside.addresses_on_link(*index));
@@ -301,15 +301,15 @@ fn remove_link_from_snapshot(
 /// Resolves and prepares the bridge or NIC for the recreated link.
 fn resolve_and_check_attach_point(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<AttachPoint> {
-    let mut found = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
+    let mut found = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
     nic::refresh_record_parent_and_mac(pending, &found)?;
-    nic::validate_parent_and_load_shim(ctx, &mut site.host, &mut found, pending)?;
+    nic::validate_parent_and_load_shim(ctx, &mut open_target.host, &mut found, pending)?;
     if record.vlan.is_some() {
-        vlan_filtering::check_can_enable(&mut site.host, &found, record.filters)?;
+        vlan_filtering::check_can_enable(&mut open_target.host, &found, record.filters)?;
     }
     Ok(found)
 }
@@ -335,13 +335,13 @@ fn add_missing_accept_rules_to_draft(
 /// The steps that remove what is left of the link. A moved NIC is returned to the host right away.
 fn plan_teardown_and_return_nic(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::from_iter(ovs::delete_port_step(record));
     match record.kind {
-        LinkKind::Phys => physical_nic::return_nic_to_host(ctx, site, record, pending)?,
+        LinkKind::Phys => physical_nic::return_nic_to_host(ctx, open_target, record, pending)?,
         _ => steps.push(teardown::delete_link_step(record)),
     }
     steps.extend(port_security::delete_nft_table_step(record));
@@ -351,40 +351,46 @@ fn plan_teardown_and_return_nic(
 /// Recreates a record's link, keeping its addresses.
 fn recreate_link(
     ctx: &Context,
-    site: &mut OpenTarget<'_>,
+    open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
 ) -> Result<AttachmentRecord> {
     let lock = ctx.lock_bridge(&record.link)?;
-    let mut pending = build_record_for_current_netns(ctx, site, record)?;
+    let mut pending = build_record_for_current_netns(ctx, open_target, record)?;
     // The network may have changed while the container was stopped.
     inherited_settings::merge_network_for_link_rebuild(ctx, &mut pending)?;
-    let mut steps = plan_teardown_and_return_nic(ctx, site, record, &mut pending)?;
-    let found = resolve_and_check_attach_point(ctx, site, record, &mut pending)?;
-    let same_netns = record.is_in_netns(ctx.boot_id()?, site.inside.cookie);
+    let mut steps = plan_teardown_and_return_nic(ctx, open_target, record, &mut pending)?;
+    let found = resolve_and_check_attach_point(ctx, open_target, record, &mut pending)?;
+    let same_netns = record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie);
     let mut unheld = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
     if same_netns {
         // The old link would answer a probe itself, perhaps with another MAC.
-        let held = remove_link_from_snapshot(site, record)?;
+        let held = remove_link_from_snapshot(open_target, record)?;
         unheld.retain(|ip| !held.contains(ip));
     }
     neighbour_probe::reject_ips_taken_before_restore(
         ctx,
-        &mut site.host,
+        &mut open_target.host,
         record,
         &found,
         unheld.into_iter(),
     )?;
     for address in &pending.addresses {
-        site.inside
-            .check_address_free(*address, &record.owner.ifname, record.same_subnet)?;
+        open_target.inside.check_address_free(
+            *address,
+            &record.owner.ifname,
+            record.same_subnet,
+        )?;
     }
     let rules = add_missing_accept_rules_to_draft(record, &found, &mut pending)?;
     // First remove what is left of the link: one end of a broken pair is useless.
-    steps.extend(plan_peer_cleanup(site, record)?);
+    steps.extend(plan_peer_cleanup(open_target, record)?);
     let defaults = default_routes::list_not_displaced_by_other_attachment(&pending, all);
-    let inside = &site.inside;
-    let far = site.far.as_ref().map(OpenVethPeerTarget::as_peer_end);
+    let inside = &open_target.inside;
+    let far = open_target
+        .far
+        .as_ref()
+        .map(OpenVethPeerTarget::as_peer_end);
     let anew = steps::plan_attachment(&pending, &defaults, &found, &rules, inside, far)?;
     steps.extend(anew);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
@@ -399,8 +405,13 @@ fn recreate_link(
         // The old link would answer for the same MAC and addresses.
         old_netns::delete_stale_link(ctx, record)?;
     }
-    let active =
-        transaction::reserve_apply_and_commit_one(ctx, site, &steps, reservation, Some(lock))??;
+    let active = transaction::reserve_apply_and_commit_one(
+        ctx,
+        open_target,
+        &steps,
+        reservation,
+        Some(lock),
+    )??;
 
     let freed = find_freed_addresses(record, &pending);
     if !freed.is_empty() {
@@ -411,8 +422,11 @@ fn recreate_link(
 
 /// Frees the name and addresses of a veth pair's far end. Returns the steps that remove its
 /// remains.
-fn plan_peer_cleanup(site: &mut OpenTarget<'_>, record: &AttachmentRecord) -> Result<Vec<Step>> {
-    let Some(far) = &mut site.far else {
+fn plan_peer_cleanup(
+    open_target: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+) -> Result<Vec<Step>> {
+    let Some(far) = &mut open_target.far else {
         return Ok(Vec::new());
     };
     let remains = veth::plan_stale_peer_deletion(record, far);
@@ -453,11 +467,11 @@ fn add_displaced_config_to_record(
 /// The pending record for the target's current namespace.
 fn build_record_for_current_netns(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let mut pending = record.clone();
-    let cookie = site.inside.cookie;
+    let cookie = open_target.inside.cookie;
     if record.kind.has_host_end() {
         let chosen = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
         if record.host_ifname == Some(chosen) {
@@ -470,17 +484,20 @@ fn build_record_for_current_netns(
     pending.detaching = false;
     pending.boot_id = ctx.boot_id()?.to_owned();
     // An engine's socket does not report the container's directory, so keep the known one.
-    if pending.container != site.place.container || site.place.described_in.is_some() {
-        pending.described_in.clone_from(&site.place.described_in);
+    if pending.container != open_target.place.container || open_target.place.described_in.is_some()
+    {
+        pending
+            .described_in
+            .clone_from(&open_target.place.described_in);
     }
-    pending.container.clone_from(&site.place.container);
-    pending.engine.clone_from(&site.place.engine);
-    pending.service.clone_from(&site.place.service);
-    if site.place.container.is_some() {
-        pending.compose.clone_from(&site.place.compose);
+    pending.container.clone_from(&open_target.place.container);
+    pending.engine.clone_from(&open_target.place.engine);
+    pending.service.clone_from(&open_target.place.service);
+    if open_target.place.container.is_some() {
+        pending.compose.clone_from(&open_target.place.compose);
     }
     pending.netns_cookie = cookie;
-    if let (Some(peer), Some(far)) = (&mut pending.peer, &site.far) {
+    if let (Some(peer), Some(far)) = (&mut pending.peer, &open_target.far) {
         peer.netns_cookie = far.inside.cookie;
         if peer.container != far.place.container || far.place.described_in.is_some() {
             peer.described_in.clone_from(&far.place.described_in);
@@ -496,7 +513,7 @@ fn build_record_for_current_netns(
         pending.dns.take_if(|dns| dns.process.is_some());
         // The listing is of an earlier run, or of another container. The agent writes a new one.
         pending.listing = None;
-        health::set_initial_status(ctx, site.place, &mut pending);
+        health::set_initial_status(ctx, open_target.place, &mut pending);
     }
     Ok(pending)
 }

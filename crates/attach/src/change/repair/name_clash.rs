@@ -20,14 +20,14 @@ use netpipe_tenants::{ConvergeScope, converge};
 /// requested explicitly. Removes what is left of its link in the old namespace.
 pub fn rename_if_ifname_taken(
     ctx: &Context,
-    site: &OpenTarget<'_>,
+    open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
 ) -> Result<Option<AttachmentRecord>> {
-    let is_taken = site.inside.link(&record.owner.ifname).is_some();
+    let is_taken = open_target.inside.link(&record.owner.ifname).is_some();
     if !is_taken
         || !can_rename_interface(record)
-        || record.is_in_netns(ctx.boot_id()?, site.inside.cookie)
+        || record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie)
     {
         return Ok(None);
     }
@@ -39,7 +39,9 @@ pub fn rename_if_ifname_taken(
     let near = all.iter().map(|other| other.owner.ifname.clone());
     let taken: Vec<IfName> = near.chain(far).collect();
     let mut after = record.clone();
-    after.owner.ifname = site.inside.first_free_ifname(site.place, &taken);
+    after.owner.ifname = open_target
+        .inside
+        .first_free_ifname(open_target.place, &taken);
     if record.host_end().is_ok() {
         let cookie = record.netns_cookie;
         if record.host_ifname == Some(names::derive_host_ifname(&record.owner, cookie)?) {

@@ -200,7 +200,7 @@ fn recover_and_reuse_existing(
 fn check_existing_port_matches_request(
     record: &NicPortRecord,
     request: &NicPortAddRequest,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
     let bridge = &record.bridge;
     let nic = &record.nic;
@@ -214,7 +214,7 @@ fn check_existing_port_matches_request(
             "take it out first: netpipe bridge port del {bridge} {nic}"
         )));
     }
-    if add_nic_to_bridge_steps(record, facts, None).is_empty() {
+    if add_nic_to_bridge_steps(record, snapshot, None).is_empty() {
         Ok(())
     } else {
         Err(
@@ -226,17 +226,17 @@ fn check_existing_port_matches_request(
 
 fn plan_enslave_nic(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     confirm: Option<(Vec<NeighbourQuery>, u32)>,
 ) -> Vec<Step> {
-    let mut steps = add_nic_to_bridge_steps(record, facts, confirm);
+    let mut steps = add_nic_to_bridge_steps(record, snapshot, confirm);
     if record.moved.is_some() {
         // Not all that are recorded: an address whose lease has ended may be another host's now.
         let new = steps.iter().filter_map(|step| match step {
             Step::Lan(HostIpConfigStep::AddAddress { address, .. }) => Some(address),
             _ => None,
         });
-        let held = facts.addresses_on_link(facts.bridge.as_ref());
+        let held = snapshot.addresses_on_link(snapshot.bridge.as_ref());
         let addresses = held.into_iter().chain(new).map(|address| address.ip.ip());
         let addresses = addresses.collect();
         steps.extend(plan_address_announcement(
@@ -268,13 +268,13 @@ fn probe_gateways_before_move(
     ctx: &Context,
     request: &NicPortAddRequest,
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Result<Option<(Vec<NeighbourQuery>, u32)>> {
     let (Some(seconds), Some(moved)) = (request.confirm, &record.moved) else {
         return Ok(None);
     };
-    let mut questions = preconditions::build_gateway_probes(moved, facts);
-    let (Some(nic), Some(mac)) = (&facts.nic, record.nic_mac) else {
+    let mut questions = preconditions::build_gateway_probes(moved, snapshot);
+    let (Some(nic), Some(mac)) = (&snapshot.nic, record.nic_mac) else {
         return Ok(None);
     };
     if questions.is_empty() {
@@ -417,14 +417,16 @@ fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Resul
 /// The steps that restore the NIC, and announce the addresses that the bridge keeps.
 fn plan_nic_restore(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     leave: bool,
 ) -> Vec<Step> {
-    let mut steps = move_ip_config_back_to_nic_steps(record, facts, leave);
+    let mut steps = move_ip_config_back_to_nic_steps(record, snapshot, leave);
     let Some(moved) = &record.moved else {
         return steps;
     };
-    let kept = facts.addresses_on_link(facts.bridge.as_ref()).into_iter();
+    let kept = snapshot
+        .addresses_on_link(snapshot.bridge.as_ref())
+        .into_iter();
     let taken = moved.addresses.iter().chain(&moved.copied);
     let kept = kept.filter(|held| !taken.clone().any(|own| own.is_same(held)));
     let kept: Vec<_> = kept.map(|address| address.ip.ip()).collect();

@@ -18,20 +18,20 @@ pub(super) fn detect_link_manager(link: Option<&Link>) -> LinkManagementState {
 /// clients hear no answer on a port, because the bridge gets the frames.
 pub(super) fn require_manager_done_with_nic(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let claim = detect_link_manager(facts.nic.as_ref());
-    let has_none = facts.nic_addresses_to_move().is_empty();
+    let claim = detect_link_manager(snapshot.nic.as_ref());
+    let has_none = snapshot.nic_addresses_to_move().is_empty();
     let name = match &claim {
         LinkManagementState::Addressed(manager) if has_none || manager.is_still_configuring() => {
             manager.name()
         }
-        LinkManagementState::Undecided if has_none && !facts.is_bridge_managed => {
+        LinkManagementState::Undecided if has_none && !snapshot.is_bridge_managed => {
             "the network manager"
         }
         _ => return Ok(()),
     };
-    if facts.is_nic_in_bridge() && has_none {
+    if snapshot.is_nic_in_bridge() && has_none {
         Ok(())
     } else {
         Err(waiting_for_manager_error(record, name))
@@ -48,12 +48,12 @@ pub(super) fn waiting_for_manager_error(record: &NicPortRecord, manager: &str) -
 
 /// Whether the host has lost its lease because the DHCP client runs on the port. The NIC has to
 /// leave the bridge until the client has a new one.
-pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, facts: &BridgeAndNicSnapshot) -> bool {
+pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
     record.lifecycle.is_active()
-        && !facts.is_bridge_managed
-        && has_lost_ipv4_lease(record, facts)
+        && !snapshot.is_bridge_managed
+        && has_lost_ipv4_lease(record, snapshot)
         && matches!(
-            detect_link_manager(facts.nic.as_ref()),
+            detect_link_manager(snapshot.nic.as_ref()),
             LinkManagementState::Addressed(_) | LinkManagementState::Undecided
         )
 }
@@ -61,16 +61,16 @@ pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, facts: &BridgeAndNicSn
 /// Refuses to take the port from a bridge whose addresses are a manager's, and so cannot go with it.
 pub(super) fn check_removal_keeps_host_online(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
     let returns_none = record
         .moved
         .as_ref()
         .is_some_and(|it| it.addresses.is_empty());
-    let claim = detect_link_manager(facts.bridge.as_ref());
+    let claim = detect_link_manager(snapshot.bridge.as_ref());
     let Some(manager) = claim
         .manager()
-        .filter(|_| returns_none && facts.is_nic_in_bridge())
+        .filter(|_| returns_none && snapshot.is_nic_in_bridge())
     else {
         return Ok(());
     };
@@ -87,17 +87,17 @@ pub(super) fn check_removal_keeps_host_online(
 /// What the user has to change so that the host's network manager and this port agree.
 pub(super) fn build_manager_reconfig_advice(
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Option<NetworkManagerAdvice> {
     let NicPortRecord { bridge, nic, .. } = record;
     let Some(moved) = &record.moved else {
-        return build_unmanage_nic_advice(facts.nic.as_ref()?, bridge, nic);
+        return build_unmanage_nic_advice(snapshot.nic.as_ref()?, bridge, nic);
     };
-    let claim = detect_link_manager(facts.nic.as_ref());
+    let claim = detect_link_manager(snapshot.nic.as_ref());
     let mut addresses = moved.addresses.iter();
     let ends = addresses.any(|it| it.ip.is_ipv4() && it.lifetime.is_some());
     let Some(manager) = claim.manager() else {
-        return (ends && !facts.is_bridge_managed).then(|| NetworkManagerAdvice {
+        return (ends && !snapshot.is_bridge_managed).then(|| NetworkManagerAdvice {
             problem: format!(
                 "the address of `{nic}` is leased, and ends unless the host's DHCP client runs on \
                  `{bridge}` from now on"
@@ -112,7 +112,7 @@ pub(super) fn build_manager_reconfig_advice(
         mac: record.nic_mac?,
         is_leased,
     };
-    let commands = manager.format_bridge_commands(facts.nic.as_ref()?, &wanted);
+    let commands = manager.format_bridge_commands(snapshot.nic.as_ref()?, &wanted);
     let when = if is_leased {
         "when its lease ends or the manager restarts"
     } else {

@@ -60,11 +60,11 @@ pub fn read_bridge_and_nic(
 pub fn build_port_record(
     ctx: &Context,
     request: &NicPortAddRequest,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     is_repair: bool,
 ) -> Result<NicPortRecord> {
-    let bridge = require_bridge(request, facts)?;
-    let nic = require_usable_nic(request, facts)?;
+    let bridge = require_bridge(request, snapshot)?;
+    let nic = require_usable_nic(request, snapshot)?;
     let was_port = nic.master == Some(bridge.index);
     if let Some(master) = nic.master.filter(|_| !was_port) {
         let master = link::get_by_index(&mut ctx.open_host_netlink()?, master);
@@ -81,10 +81,10 @@ pub fn build_port_record(
     reject_port_of_other_bridge(ctx, request)?;
     let moved = if request.take {
         Some(collect_nic_ip_config_to_move(
-            ctx, request, facts, bridge, nic, is_repair,
+            ctx, request, snapshot, bridge, nic, is_repair,
         )?)
     } else {
-        reject_nic_with_addresses(facts, nic, was_port)?;
+        reject_nic_with_addresses(snapshot, nic, was_port)?;
         None
     };
     Ok(NicPortRecord {
@@ -141,10 +141,10 @@ pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
 
 fn require_bridge<'a>(
     request: &NicPortAddRequest,
-    facts: &'a BridgeAndNicSnapshot,
+    snapshot: &'a BridgeAndNicSnapshot,
 ) -> Result<&'a Link> {
     let name = &request.bridge;
-    let bridge = facts.bridge.as_ref().ok_or_else(|| {
+    let bridge = snapshot.bridge.as_ref().ok_or_else(|| {
         Error::not_found(format!("there is no bridge `{name}`"))
             .with_hint(format!("create it first: netpipe bridge add {name}"))
     })?;
@@ -159,10 +159,10 @@ fn require_bridge<'a>(
 
 fn require_usable_nic<'a>(
     request: &NicPortAddRequest,
-    facts: &'a BridgeAndNicSnapshot,
+    snapshot: &'a BridgeAndNicSnapshot,
 ) -> Result<&'a Link> {
     let name = &request.nic;
-    let nic = facts.nic.as_ref().ok_or_else(|| {
+    let nic = snapshot.nic.as_ref().ok_or_else(|| {
         Error::not_found(format!("there is no link `{name}` on this host"))
             .with_hint("see `ip link`")
     })?;
@@ -182,11 +182,11 @@ fn require_usable_nic<'a>(
 
 /// Refuses a NIC with addresses: they stop working on a port, whose frames go to the bridge.
 fn reject_nic_with_addresses(
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     nic: &Link,
     was_port: bool,
 ) -> Result<()> {
-    let own = facts.nic_addresses_to_move().into_iter();
+    let own = snapshot.nic_addresses_to_move().into_iter();
     let own: Vec<_> = own.map(|address| address.ip.to_string()).collect();
     if own.is_empty() || was_port {
         return Ok(());
@@ -208,33 +208,33 @@ fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAdd
 fn collect_nic_ip_config_to_move(
     ctx: &Context,
     request: &NicPortAddRequest,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
     bridge: &Link,
     nic: &Link,
     is_repair: bool,
 ) -> Result<MovedNicConfig> {
-    let is_expected = is_repair || facts.is_bridge_managed;
-    if !(is_repair && facts.nic_addresses_to_move().is_empty()) {
+    let is_expected = is_repair || snapshot.is_bridge_managed;
+    if !(is_repair && snapshot.nic_addresses_to_move().is_empty()) {
         check_can_move_addresses(ctx, request, bridge)?;
     }
-    let all = facts.addresses_on_link(Some(nic)).into_iter().cloned();
+    let all = snapshot.addresses_on_link(Some(nic)).into_iter().cloned();
     let (mut copied, addresses): (Vec<_>, Vec<_>) =
         all.partition(|address| address.is_ipv6_link_local());
     if addresses.is_empty() && !is_expected {
         return Err(Error::conflict(format!("`{}` has no address", nic.name))
             .with_hint("leave --take-address out"));
     }
-    let held = facts.addresses_on_link(Some(bridge));
+    let held = snapshot.addresses_on_link(Some(bridge));
     let is_held = |own: &RawAddress| held.iter().any(|held| held.is_same(own));
     if let Some(twice) = addresses.iter().find(|own| is_held(own) && !is_expected) {
         return Err(address_already_on_bridge_error(bridge, twice));
     }
     copied.retain(|own| !is_held(own));
-    let (connected, routes) = nic_routes_to_move(facts);
+    let (connected, routes) = nic_routes_to_move(snapshot);
     reject_multipath_routes(nic, &routes)?;
     reject_if_direct_route_pinned_to_link(ctx, &request.nic)?;
-    let settings = list_sysctls_to_copy(request, facts);
-    let mut saved = facts.settings.clone();
+    let settings = list_sysctls_to_copy(request, snapshot);
+    let mut saved = snapshot.settings.clone();
     saved.retain(|now| settings.iter().any(|s| s.key == now.key));
     Ok(MovedNicConfig {
         bridge_mac: bridge.mac,
@@ -319,8 +319,11 @@ fn check_can_move_addresses(
 }
 
 /// The sysctls to copy from the NIC to the bridge, where they differ.
-fn list_sysctls_to_copy(request: &NicPortAddRequest, facts: &BridgeAndNicSnapshot) -> Vec<Sysctl> {
-    let wanted = facts.settings.iter().filter_map(|now| {
+fn list_sysctls_to_copy(
+    request: &NicPortAddRequest,
+    snapshot: &BridgeAndNicSnapshot,
+) -> Vec<Sysctl> {
+    let wanted = snapshot.settings.iter().filter_map(|now| {
         let name = now.key.rsplit('/').next()?;
         let value = sysctl::get(&format!("net/ipv6/conf/{}/{name}", request.nic))?;
         // Never disable IPv6 on the bridge: it may have addresses of its own.
@@ -333,9 +336,9 @@ fn list_sysctls_to_copy(request: &NicPortAddRequest, facts: &BridgeAndNicSnapsho
 /// The gateways behind the interface, each with the source address for probing it.
 pub fn build_gateway_probes(
     moved: &MovedNicConfig,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<NeighbourQuery> {
-    let own = facts.addresses_on_link(facts.nic.as_ref());
+    let own = snapshot.addresses_on_link(snapshot.nic.as_ref());
     let own: Vec<_> = own.into_iter().chain(&moved.copied).collect();
     let source = |gateway: IpAddr| {
         let near = own.iter().find(|address| address.ip.contains(gateway));

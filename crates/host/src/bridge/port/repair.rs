@@ -25,17 +25,17 @@ fn reenslave_nic_and_move_addresses(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &NicPortRecord,
-    facts: &BridgeAndNicSnapshot,
+    snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let next = port_record_with_new_nic_config(record, facts);
+    let next = port_record_with_new_nic_config(record, snapshot);
     if let Some(next) = &next {
         ctx.registry()?.update_record(record, next)?;
     }
     let record = next.as_ref().unwrap_or(record);
-    if add_nic_to_bridge_steps(record, facts, None).is_empty() {
+    if add_nic_to_bridge_steps(record, snapshot, None).is_empty() {
         Ok(())
     } else {
-        run_steps_or_roll_back(ctx, netlink, &plan_enslave_nic(record, facts, None))
+        run_steps_or_roll_back(ctx, netlink, &plan_enslave_nic(record, snapshot, None))
     }
 }
 

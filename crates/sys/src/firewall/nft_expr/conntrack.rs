@@ -45,43 +45,43 @@ pub enum ConntrackExpr {
 }
 
 impl ConntrackExpr {
-    pub(super) fn encode(self, list: &mut AttributeWriter) {
+    pub(super) fn encode(self, attrs: &mut AttributeWriter) {
         match self {
-            Self::Related => emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_RELATED),
-            Self::Answered => emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_ESTABLISHED),
-            Self::Untracked => emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_UNTRACKED),
+            Self::Related => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_RELATED),
+            Self::Answered => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_ESTABLISHED),
+            Self::Untracked => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_UNTRACKED),
             Self::SentBy(end) => {
-                emit_ct_load(list, NFT_CT_DIRECTION, None, 0);
-                emit_cmp(list, NFT_CMP_EQ, &[side_to_ct_direction(end)]);
+                emit_ct_load(attrs, NFT_CT_DIRECTION, None, 0);
+                emit_cmp(attrs, NFT_CMP_EQ, &[side_to_ct_direction(end)]);
             }
-            Self::Within(end, subnet) => emit_ct_subnet_match(list, end, NFT_CMP_EQ, subnet),
-            Self::Outside(end, subnet) => emit_ct_subnet_match(list, end, NFT_CMP_NEQ, subnet),
+            Self::Within(end, subnet) => emit_ct_subnet_match(attrs, end, NFT_CMP_EQ, subnet),
+            Self::Outside(end, subnet) => emit_ct_subnet_match(attrs, end, NFT_CMP_NEQ, subnet),
             Self::Ports(end, first, last) if first == last => {
-                emit_ct_port_load(list, end, 0);
-                emit_cmp(list, NFT_CMP_EQ, &first.to_be_bytes());
+                emit_ct_port_load(attrs, end, 0);
+                emit_cmp(attrs, NFT_CMP_EQ, &first.to_be_bytes());
             }
             Self::Ports(end, first, last) => {
                 for (operation, bound) in [(NFT_CMP_GTE, first), (NFT_CMP_LTE, last)] {
-                    emit_ct_port_load(list, end, 0);
-                    emit_cmp(list, operation, &bound.to_be_bytes());
+                    emit_ct_port_load(attrs, end, 0);
+                    emit_cmp(attrs, operation, &bound.to_be_bytes());
                 }
             }
             Self::HasMark(mark) => {
-                emit_ct_load(list, NFT_CT_MARK, None, 0);
-                emit_cmp(list, NFT_CMP_EQ, &mark.to_ne_bytes());
+                emit_ct_load(attrs, NFT_CT_MARK, None, 0);
+                emit_cmp(attrs, NFT_CMP_EQ, &mark.to_ne_bytes());
             }
-            Self::HasBits(bits) => emit_ct_bits_match(list, NFT_CT_MARK, bits),
+            Self::HasBits(bits) => emit_ct_bits_match(attrs, NFT_CT_MARK, bits),
             Self::AddBits(bits) => {
-                emit_ct_load(list, NFT_CT_MARK, None, 0);
-                emit_bitwise_or(list, bits);
-                emit_named_expr_element(list, "ct", |data| {
+                emit_ct_load(attrs, NFT_CT_MARK, None, 0);
+                emit_bitwise_or(attrs, bits);
+                emit_named_expr_element(attrs, "ct", |data| {
                     data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
                     data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
                 });
             }
             Self::SetMark(mark) => {
-                emit_immediate(list, &mark.to_ne_bytes());
-                emit_named_expr_element(list, "ct", |data| {
+                emit_immediate(attrs, &mark.to_ne_bytes());
+                emit_named_expr_element(attrs, "ct", |data| {
                     data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
                     data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
                 });
@@ -98,8 +98,8 @@ fn side_to_ct_direction(end: PacketSide) -> u8 {
     }
 }
 
-fn emit_ct_load(list: &mut AttributeWriter, key: u32, direction: Option<u8>, register: u32) {
-    emit_named_expr_element(list, "ct", |data| {
+fn emit_ct_load(attrs: &mut AttributeWriter, key: u32, direction: Option<u8>, register: u32) {
+    emit_named_expr_element(attrs, "ct", |data| {
         data.put_be32(NFTA_CT_DREG, NFT_REG32_00 + register);
         data.put_be32(NFTA_CT_KEY, key);
         if let Some(direction) = direction {
@@ -110,7 +110,7 @@ fn emit_ct_load(list: &mut AttributeWriter, key: u32, direction: Option<u8>, reg
 
 /// Each end's real address is the source of the direction in which it sends.
 pub(super) fn emit_ct_address_load(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     family: IpFamily,
     end: PacketSide,
     register: u32,
@@ -119,21 +119,21 @@ pub(super) fn emit_ct_address_load(
         IpFamily::V4 => NFT_CT_SRC_IP,
         IpFamily::V6 => NFT_CT_SRC_IP6,
     };
-    emit_ct_load(list, key, Some(side_to_ct_direction(end)), register);
+    emit_ct_load(attrs, key, Some(side_to_ct_direction(end)), register);
 }
 
 /// The address that the client has connected to, before any translation.
-pub(super) fn emit_original_daddr_load(list: &mut AttributeWriter, family: IpFamily) {
+pub(super) fn emit_original_daddr_load(attrs: &mut AttributeWriter, family: IpFamily) {
     let key = match family {
         IpFamily::V4 => NFT_CT_DST_IP,
         IpFamily::V6 => NFT_CT_DST_IP6,
     };
-    emit_ct_load(list, key, Some(IP_CT_DIR_ORIGINAL), 0);
+    emit_ct_load(attrs, key, Some(IP_CT_DIR_ORIGINAL), 0);
 }
 
-pub(super) fn emit_ct_port_load(list: &mut AttributeWriter, end: PacketSide, register: u32) {
+pub(super) fn emit_ct_port_load(attrs: &mut AttributeWriter, end: PacketSide, register: u32) {
     emit_ct_load(
-        list,
+        attrs,
         NFT_CT_PROTO_SRC,
         Some(side_to_ct_direction(end)),
         register,
@@ -141,15 +141,15 @@ pub(super) fn emit_ct_port_load(list: &mut AttributeWriter, end: PacketSide, reg
 }
 
 fn emit_ct_subnet_match(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     end: PacketSide,
     operation: u32,
     subnet: IpNetwork,
 ) {
-    emit_ct_address_load(list, IpFamily::from_ip(subnet.ip()), end, 0);
+    emit_ct_address_load(attrs, IpFamily::from_ip(subnet.ip()), end, 0);
     let mask = ip_to_bytes(subnet.mask());
     if mask.last() != Some(&u8::MAX) {
-        emit_bitwise_and(list, &mask);
+        emit_bitwise_and(attrs, &mask);
     }
-    emit_cmp(list, operation, &ip_to_bytes(subnet.network()));
+    emit_cmp(attrs, operation, &ip_to_bytes(subnet.network()));
 }

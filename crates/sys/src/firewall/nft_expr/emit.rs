@@ -21,13 +21,13 @@ pub(super) const ARP_SENDER_MAC_OFFSET: u32 = 8;
 const ARP_SENDER_IP_OFFSET: u32 = 14;
 
 pub(super) fn emit_address_load(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     family: IpFamily,
     end: PacketSide,
     register: u32,
 ) {
     let length = 4 * NftDataType::Address(family).register_count();
-    emit_named_expr_element(list, "payload", |data| {
+    emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
         put_payload_base_offset_len(
             data,
@@ -38,33 +38,33 @@ pub(super) fn emit_address_load(
     });
 }
 
-pub(super) fn emit_icmp_reject(list: &mut AttributeWriter, code: u8) {
-    emit_named_expr_element(list, "reject", |data| {
+pub(super) fn emit_icmp_reject(attrs: &mut AttributeWriter, code: u8) {
+    emit_named_expr_element(attrs, "reject", |data| {
         data.put_be32(NFTA_REJECT_TYPE, NFT_REJECT_ICMPX_UNREACH);
         data.put(NFTA_REJECT_ICMP_CODE, &[code]);
     });
 }
 
 /// nft has no syntax for a constant in a key, so this loads the packet's mark and replaces all its bits.
-fn emit_constant_load_via_bitwise(list: &mut AttributeWriter, number: u32, register: u32) {
-    emit_meta_load(list, NFT_META_MARK, register);
+fn emit_constant_load_via_bitwise(attrs: &mut AttributeWriter, number: u32, register: u32) {
+    emit_meta_load(attrs, NFT_META_MARK, register);
     emit_bitwise(
-        list,
+        attrs,
         NFT_REG32_00 + register,
         &[0; 4],
         &number.to_ne_bytes(),
     );
 }
 
-pub(super) fn emit_set_key_load(list: &mut AttributeWriter, key: &[SetKeyField]) {
+pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]) {
     if key.contains(&SetKeyField::SenderMac) {
-        emit_meta_load(list, NFT_META_IIFTYPE, 0);
-        emit_cmp(list, NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes());
+        emit_meta_load(attrs, NFT_META_IIFTYPE, 0);
+        emit_cmp(attrs, NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes());
     }
     let mut register = 0;
     for field in key {
         match *field {
-            SetKeyField::SenderMac => emit_named_expr_element(list, "payload", |data| {
+            SetKeyField::SenderMac => emit_named_expr_element(attrs, "payload", |data| {
                 data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
                 put_payload_base_offset_len(
                     data,
@@ -73,7 +73,7 @@ pub(super) fn emit_set_key_load(list: &mut AttributeWriter, key: &[SetKeyField])
                     6,
                 );
             }),
-            SetKeyField::NextHop(family) => emit_named_expr_element(list, "rt", |data| {
+            SetKeyField::NextHop(family) => emit_named_expr_element(attrs, "rt", |data| {
                 let key = if family == IpFamily::V4 {
                     NFT_RT_NEXTHOP4
                 } else {
@@ -82,19 +82,21 @@ pub(super) fn emit_set_key_load(list: &mut AttributeWriter, key: &[SetKeyField])
                 data.put_be32(NFTA_RT_DREG, NFT_REG32_00 + register);
                 data.put_be32(NFTA_RT_KEY, key);
             }),
-            SetKeyField::Address(family, end) => emit_address_load(list, family, end, register),
-            SetKeyField::Protocol => emit_meta_load(list, NFT_META_L4PROTO, register),
-            SetKeyField::Port(end) => emit_transport_header_load(list, 2 * end as u32, 2, register),
-            SetKeyField::Link(end) => emit_ifname_load(list, end, register),
+            SetKeyField::Address(family, end) => emit_address_load(attrs, family, end, register),
+            SetKeyField::Protocol => emit_meta_load(attrs, NFT_META_L4PROTO, register),
+            SetKeyField::Port(end) => {
+                emit_transport_header_load(attrs, 2 * end as u32, 2, register)
+            }
+            SetKeyField::Link(end) => emit_ifname_load(attrs, end, register),
             SetKeyField::Peer(family, end) => {
-                conntrack::emit_ct_address_load(list, family, end, register);
+                conntrack::emit_ct_address_load(attrs, family, end, register);
             }
             SetKeyField::ServerPort => {
-                conntrack::emit_ct_port_load(list, PacketSide::Destination, register);
+                conntrack::emit_ct_port_load(attrs, PacketSide::Destination, register);
             }
-            SetKeyField::Number(number) => emit_constant_load_via_bitwise(list, number, register),
-            SetKeyField::Random(below) => emit_numgen(list, NFT_NG_RANDOM, below, register),
-            SetKeyField::Mark => emit_meta_load(list, NFT_META_MARK, register),
+            SetKeyField::Number(number) => emit_constant_load_via_bitwise(attrs, number, register),
+            SetKeyField::Random(below) => emit_numgen(attrs, NFT_NG_RANDOM, below, register),
+            SetKeyField::Mark => emit_meta_load(attrs, NFT_META_MARK, register),
         }
         register += field.key_type().register_count();
     }
@@ -102,13 +104,13 @@ pub(super) fn emit_set_key_load(list: &mut AttributeWriter, key: &[SetKeyField])
 
 /// A map's value goes to the register `result`.
 pub(super) fn emit_set_lookup(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     set: &str,
     key: &[SetKeyField],
     result: Option<u32>,
 ) {
-    emit_set_key_load(list, key);
-    emit_named_expr_element(list, "lookup", |data| {
+    emit_set_key_load(attrs, key);
+    emit_named_expr_element(attrs, "lookup", |data| {
         data.put_str(NFTA_LOOKUP_SET, set);
         data.put_be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
         if let Some(result) = result {
@@ -118,7 +120,7 @@ pub(super) fn emit_set_lookup(
 }
 
 pub(in crate::firewall) fn emit_ifname_load(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     end: PacketSide,
     register: u32,
 ) {
@@ -126,17 +128,17 @@ pub(in crate::firewall) fn emit_ifname_load(
         PacketSide::Source => NFT_META_IIFNAME,
         PacketSide::Destination => NFT_META_OIFNAME,
     };
-    emit_meta_load(list, key, register);
+    emit_meta_load(attrs, key, register);
 }
 
 pub(super) fn emit_ifname_match(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     end: PacketSide,
     operation: u32,
     name: &str,
 ) {
-    emit_ifname_load(list, end, 0);
-    emit_cmp(list, operation, &ifname_pattern_to_bytes(name));
+    emit_ifname_load(attrs, end, 0);
+    emit_cmp(attrs, operation, &ifname_pattern_to_bytes(name));
 }
 
 pub(super) fn ifname_pattern_to_bytes(name: &str) -> Vec<u8> {
@@ -147,13 +149,13 @@ pub(super) fn ifname_pattern_to_bytes(name: &str) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn emit_socket_exists_match(list: &mut AttributeWriter) {
+pub(super) fn emit_socket_exists_match(attrs: &mut AttributeWriter) {
     // Without a socket, the load itself ends the rule.
-    emit_named_expr_element(list, "socket", |data| {
+    emit_named_expr_element(attrs, "socket", |data| {
         data.put_be32(NFTA_SOCKET_KEY, NFT_SOCKET_TRANSPARENT);
         data.put_be32(NFTA_SOCKET_DREG, NFT_REG32_00);
     });
-    emit_cmp(list, NFT_CMP_LTE, &[1]);
+    emit_cmp(attrs, NFT_CMP_LTE, &[1]);
 }
 
 /// The offset of the TTL or the hop limit in the IP header.
@@ -165,38 +167,38 @@ fn ttl_header_offset(family: IpFamily) -> u32 {
 }
 
 pub(super) fn emit_ttl_range_match(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     family: IpFamily,
     least: u8,
     most: u8,
 ) {
-    NftExpr::IsFamily(family).encode(list);
+    NftExpr::IsFamily(family).encode(attrs);
     for (operation, bound) in [(NFT_CMP_GTE, least), (NFT_CMP_LTE, most)] {
         emit_payload_load(
-            list,
+            attrs,
             NFT_PAYLOAD_NETWORK_HEADER,
             ttl_header_offset(family),
             1,
         );
-        emit_cmp(list, operation, &[bound]);
+        emit_cmp(attrs, operation, &[bound]);
     }
 }
 
-pub(super) fn emit_ttl_rewrite(list: &mut AttributeWriter, family: IpFamily, hops: u8) {
-    NftExpr::IsFamily(family).encode(list);
+pub(super) fn emit_ttl_rewrite(attrs: &mut AttributeWriter, family: IpFamily, hops: u8) {
+    NftExpr::IsFamily(family).encode(attrs);
     let checksum = (family == IpFamily::V4).then_some(10);
-    emit_network_header_rewrite(list, ttl_header_offset(family), &[hops], checksum);
+    emit_network_header_rewrite(attrs, ttl_header_offset(family), &[hops], checksum);
 }
 
 /// Writes into the network header, which may have a checksum at that offset.
 pub(super) fn emit_network_header_rewrite(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     offset: u32,
     bytes: &[u8],
     checksum: Option<u32>,
 ) {
-    emit_immediate(list, bytes);
-    emit_named_expr_element(list, "payload", |data| {
+    emit_immediate(attrs, bytes);
+    emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
         put_payload_base_offset_len(data, NFT_PAYLOAD_NETWORK_HEADER, offset, bytes.len() as u32);
         if let Some(at) = checksum {
@@ -206,20 +208,25 @@ pub(super) fn emit_network_header_rewrite(
     });
 }
 
-pub(super) fn emit_payload_match(list: &mut AttributeWriter, base: u32, offset: u32, bytes: &[u8]) {
-    emit_payload_load(list, base, offset, bytes.len() as u32);
-    emit_cmp(list, NFT_CMP_EQ, bytes);
+pub(super) fn emit_payload_match(
+    attrs: &mut AttributeWriter,
+    base: u32,
+    offset: u32,
+    bytes: &[u8],
+) {
+    emit_payload_load(attrs, base, offset, bytes.len() as u32);
+    emit_cmp(attrs, NFT_CMP_EQ, bytes);
 }
 
-pub(super) fn emit_arp_sender_match(list: &mut AttributeWriter, ip: Ipv4Addr, prefix: u8) {
-    emit_payload_load(list, NFT_PAYLOAD_NETWORK_HEADER, ARP_SENDER_IP_OFFSET, 4);
+pub(super) fn emit_arp_sender_match(attrs: &mut AttributeWriter, ip: Ipv4Addr, prefix: u8) {
+    emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, ARP_SENDER_IP_OFFSET, 4);
     let mask = !u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
-    emit_bitwise_and(list, &mask.to_be_bytes());
-    emit_cmp(list, NFT_CMP_EQ, &(ip.to_bits() & mask).to_be_bytes());
+    emit_bitwise_and(attrs, &mask.to_be_bytes());
+    emit_cmp(attrs, NFT_CMP_EQ, &(ip.to_bits() & mask).to_be_bytes());
 }
 
-fn emit_numgen(list: &mut AttributeWriter, kind: u32, below: u32, register: u32) {
-    emit_named_expr_element(list, "numgen", |data| {
+fn emit_numgen(attrs: &mut AttributeWriter, kind: u32, below: u32, register: u32) {
+    emit_named_expr_element(attrs, "numgen", |data| {
         data.put_be32(NFTA_NG_DREG, NFT_REG32_00 + register);
         data.put_be32(NFTA_NG_MODULUS, below);
         data.put_be32(NFTA_NG_TYPE, kind);
@@ -227,19 +234,19 @@ fn emit_numgen(list: &mut AttributeWriter, kind: u32, below: u32, register: u32)
 }
 
 pub(super) fn emit_connlimit(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     set: &str,
     group: ConnlimitGrouping,
     most: u32,
 ) {
     match group {
         ConnlimitGrouping::Client(family) => {
-            NftExpr::IsFamily(family).encode(list);
-            emit_address_load(list, family, PacketSide::Source, 0);
+            NftExpr::IsFamily(family).encode(attrs);
+            emit_address_load(attrs, family, PacketSide::Source, 0);
         }
-        ConnlimitGrouping::InTurn(groups) => emit_numgen(list, NFT_NG_INCREMENTAL, groups, 0),
+        ConnlimitGrouping::InTurn(groups) => emit_numgen(attrs, NFT_NG_INCREMENTAL, groups, 0),
     }
-    emit_named_expr_element(list, "dynset", |data| {
+    emit_named_expr_element(attrs, "dynset", |data| {
         data.put_str(NFTA_DYNSET_SET_NAME, set);
         data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);
         data.put_be32(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
@@ -254,8 +261,8 @@ pub(super) fn emit_connlimit(
 }
 
 /// Whether the set lacks the key that was loaded.
-pub(super) fn emit_inverted_set_lookup(list: &mut AttributeWriter, set: &str) {
-    emit_named_expr_element(list, "lookup", |data| {
+pub(super) fn emit_inverted_set_lookup(attrs: &mut AttributeWriter, set: &str) {
+    emit_named_expr_element(attrs, "lookup", |data| {
         data.put_str(NFTA_LOOKUP_SET, set);
         data.put_be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
         data.put_be32(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
@@ -264,12 +271,12 @@ pub(super) fn emit_inverted_set_lookup(list: &mut AttributeWriter, set: &str) {
 
 /// Adds or renews the key that was loaded. `state` may write an expression that each element has for itself.
 pub(super) fn emit_dynset_update(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     set: &str,
     seconds: u32,
     state: impl FnOnce(&mut AttributeWriter),
 ) {
-    emit_named_expr_element(list, "dynset", |data| {
+    emit_named_expr_element(attrs, "dynset", |data| {
         data.put_str(NFTA_DYNSET_SET_NAME, set);
         data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
         data.put_be32(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
@@ -281,34 +288,34 @@ pub(super) fn emit_dynset_update(
     });
 }
 
-pub(super) fn emit_over_rate_limit_match(list: &mut AttributeWriter, per_minute: u32, burst: u32) {
-    emit_named_expr_element(list, "limit", |data| {
+pub(super) fn emit_over_rate_limit_match(attrs: &mut AttributeWriter, per_minute: u32, burst: u32) {
+    emit_named_expr_element(attrs, "limit", |data| {
         put_rate_limit_attributes(data, per_minute, burst);
     });
 }
 
-pub(super) fn put_rate_limit_attributes(data: &mut AttributeWriter, per_minute: u32, burst: u32) {
-    data.put(NFTA_LIMIT_RATE, &u64::from(per_minute).to_be_bytes());
-    data.put(NFTA_LIMIT_UNIT, &60_u64.to_be_bytes());
-    data.put_be32(NFTA_LIMIT_BURST, burst);
-    data.put_be32(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
+pub(super) fn put_rate_limit_attributes(attrs: &mut AttributeWriter, per_minute: u32, burst: u32) {
+    attrs.put(NFTA_LIMIT_RATE, &u64::from(per_minute).to_be_bytes());
+    attrs.put(NFTA_LIMIT_UNIT, &60_u64.to_be_bytes());
+    attrs.put_be32(NFTA_LIMIT_BURST, burst);
+    attrs.put_be32(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
 }
 
-pub(super) fn emit_meta_set_to_constant(list: &mut AttributeWriter, key: u32, bytes: &[u8]) {
-    emit_immediate(list, bytes);
-    emit_meta_set_from_register(list, key);
+pub(super) fn emit_meta_set_to_constant(attrs: &mut AttributeWriter, key: u32, bytes: &[u8]) {
+    emit_immediate(attrs, bytes);
+    emit_meta_set_from_register(attrs, key);
 }
 
 /// Sets it to what the first register has.
-pub(super) fn emit_meta_set_from_register(list: &mut AttributeWriter, key: u32) {
-    emit_named_expr_element(list, "meta", |data| {
+pub(super) fn emit_meta_set_from_register(attrs: &mut AttributeWriter, key: u32) {
+    emit_named_expr_element(attrs, "meta", |data| {
         data.put_be32(NFTA_META_KEY, key);
         data.put_be32(NFTA_META_SREG, NFT_REG32_00);
     });
 }
 
-pub(super) fn emit_payload_load(list: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
-    emit_named_expr_element(list, "payload", |data| {
+pub(super) fn emit_payload_load(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
+    emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00);
         put_payload_base_offset_len(data, base, offset, length);
     });
@@ -316,46 +323,46 @@ pub(super) fn emit_payload_load(list: &mut AttributeWriter, base: u32, offset: u
 
 /// The packet has to be of the subnet's family.
 pub(in crate::firewall) fn emit_subnet_match(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     end: PacketSide,
     subnet: IpNetwork,
 ) {
-    emit_address_load(list, IpFamily::from_ip(subnet.ip()), end, 0);
+    emit_address_load(attrs, IpFamily::from_ip(subnet.ip()), end, 0);
     let mask = ip_to_bytes(subnet.mask());
     if mask.last() != Some(&u8::MAX) {
-        emit_bitwise_and(list, &mask);
+        emit_bitwise_and(attrs, &mask);
     }
-    emit_cmp(list, NFT_CMP_EQ, &ip_to_bytes(subnet.network()));
+    emit_cmp(attrs, NFT_CMP_EQ, &ip_to_bytes(subnet.network()));
 }
 
 /// Whether the connection has one of these bits in its state or status.
-pub(super) fn emit_ct_bits_match(list: &mut AttributeWriter, key: u32, bits: u32) {
-    emit_named_expr_element(list, "ct", |data| {
+pub(super) fn emit_ct_bits_match(attrs: &mut AttributeWriter, key: u32, bits: u32) {
+    emit_named_expr_element(attrs, "ct", |data| {
         data.put_be32(NFTA_CT_DREG, NFT_REG32_00);
         data.put_be32(NFTA_CT_KEY, key);
     });
-    emit_bitwise_and(list, &bits.to_ne_bytes());
-    emit_cmp(list, NFT_CMP_NEQ, &[0; 4]);
+    emit_bitwise_and(attrs, &bits.to_ne_bytes());
+    emit_cmp(attrs, NFT_CMP_NEQ, &[0; 4]);
 }
 
-pub(super) fn emit_fib_match(list: &mut AttributeWriter, result: u32, flags: u32, value: u32) {
-    emit_named_expr_element(list, "fib", |data| {
+pub(super) fn emit_fib_match(attrs: &mut AttributeWriter, result: u32, flags: u32, value: u32) {
+    emit_named_expr_element(attrs, "fib", |data| {
         data.put_be32(NFTA_FIB_DREG, NFT_REG32_00);
         data.put_be32(NFTA_FIB_RESULT, result);
         data.put_be32(NFTA_FIB_FLAGS, flags);
     });
-    emit_cmp(list, NFT_CMP_EQ, &value.to_ne_bytes());
+    emit_cmp(attrs, NFT_CMP_EQ, &value.to_ne_bytes());
 }
 
 pub(super) fn emit_port_rewrite(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     transport: L4Protocol,
     end: PacketSide,
     port: u16,
 ) {
-    emit_immediate(list, &port.to_be_bytes());
+    emit_immediate(attrs, &port.to_be_bytes());
     let checksum = if transport == L4Protocol::Tcp { 16 } else { 6 };
-    emit_named_expr_element(list, "payload", |data| {
+    emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
         put_payload_base_offset_len(data, NFT_PAYLOAD_TRANSPORT_HEADER, 2 * end as u32, 2);
         data.put_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
@@ -364,8 +371,8 @@ pub(super) fn emit_port_rewrite(
 }
 
 /// Translates to the address in the first registers, and to the port behind it.
-pub(super) fn emit_nat(list: &mut AttributeWriter, kind: u32, family: IpFamily, with_port: bool) {
-    emit_named_expr_element(list, "nat", |data| {
+pub(super) fn emit_nat(attrs: &mut AttributeWriter, kind: u32, family: IpFamily, with_port: bool) {
+    emit_named_expr_element(attrs, "nat", |data| {
         data.put_be32(NFTA_NAT_TYPE, kind);
         data.put_be32(NFTA_NAT_FAMILY, family.nfproto().into());
         data.put_be32(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00);
@@ -376,37 +383,42 @@ pub(super) fn emit_nat(list: &mut AttributeWriter, kind: u32, family: IpFamily, 
     });
 }
 
-pub(super) fn emit_verdict(list: &mut AttributeWriter, verdict: &NftVerdict) {
-    emit_named_expr_element(list, "immediate", |data| {
+pub(super) fn emit_verdict(attrs: &mut AttributeWriter, verdict: &NftVerdict) {
+    emit_named_expr_element(attrs, "immediate", |data| {
         data.put_be32(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
         data.put_nested(NFTA_IMMEDIATE_DATA, |value| verdict.encode(value));
     });
 }
 
 /// Clears the other bits of what was loaded into the first register.
-pub(super) fn emit_bitwise_and(list: &mut AttributeWriter, mask: &[u8]) {
-    emit_bitwise(list, NFT_REG_1, mask, &vec![0; mask.len()]);
+pub(super) fn emit_bitwise_and(attrs: &mut AttributeWriter, mask: &[u8]) {
+    emit_bitwise(attrs, NFT_REG_1, mask, &vec![0; mask.len()]);
 }
 
 /// Sets these bits in the number that was loaded into the first register.
-pub(super) fn emit_bitwise_or(list: &mut AttributeWriter, bits: u32) {
-    emit_bitwise(list, NFT_REG_1, &(!bits).to_ne_bytes(), &bits.to_ne_bytes());
+pub(super) fn emit_bitwise_or(attrs: &mut AttributeWriter, bits: u32) {
+    emit_bitwise(
+        attrs,
+        NFT_REG_1,
+        &(!bits).to_ne_bytes(),
+        &bits.to_ne_bytes(),
+    );
 }
 
 /// nft's `tcp option maxseg size set rt mtu`. The kernel never raises the value (`nft_exthdr_tcp_set_eval`).
-pub(super) fn emit_mss_clamp(list: &mut AttributeWriter) {
-    emit_named_expr_element(list, "rt", |data| {
+pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
+    emit_named_expr_element(attrs, "rt", |data| {
         data.put_be32(NFTA_RT_DREG, NFT_REG_1);
         data.put_be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
     });
-    emit_named_expr_element(list, "byteorder", |data| {
+    emit_named_expr_element(attrs, "byteorder", |data| {
         data.put_be32(NFTA_BYTEORDER_SREG, NFT_REG_1);
         data.put_be32(NFTA_BYTEORDER_DREG, NFT_REG_1);
         data.put_be32(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON);
         data.put_be32(NFTA_BYTEORDER_LEN, 2);
         data.put_be32(NFTA_BYTEORDER_SIZE, 2);
     });
-    emit_named_expr_element(list, "exthdr", |data| {
+    emit_named_expr_element(attrs, "exthdr", |data| {
         data.put(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
         data.put_be32(NFTA_EXTHDR_OFFSET, 2);
         data.put_be32(NFTA_EXTHDR_LEN, 2);
@@ -415,18 +427,18 @@ pub(super) fn emit_mss_clamp(list: &mut AttributeWriter) {
     });
 }
 
-pub(super) fn emit_fragment_nexthdr_match(list: &mut AttributeWriter, next: u8) {
-    emit_named_expr_element(list, "exthdr", |data| {
+pub(super) fn emit_fragment_nexthdr_match(attrs: &mut AttributeWriter, next: u8) {
+    emit_named_expr_element(attrs, "exthdr", |data| {
         data.put(NFTA_EXTHDR_TYPE, &[libc::IPPROTO_FRAGMENT as u8]);
         data.put_be32(NFTA_EXTHDR_OFFSET, 0);
         data.put_be32(NFTA_EXTHDR_LEN, 1);
         data.put_be32(NFTA_EXTHDR_DREG, NFT_REG_1);
     });
-    emit_cmp(list, NFT_CMP_EQ, &[next]);
+    emit_cmp(attrs, NFT_CMP_EQ, &[next]);
 }
 
-fn emit_bitwise(list: &mut AttributeWriter, register: u32, mask: &[u8], flipped: &[u8]) {
-    emit_named_expr_element(list, "bitwise", |data| {
+fn emit_bitwise(attrs: &mut AttributeWriter, register: u32, mask: &[u8], flipped: &[u8]) {
+    emit_named_expr_element(attrs, "bitwise", |data| {
         data.put_be32(NFTA_BITWISE_SREG, register);
         data.put_be32(NFTA_BITWISE_DREG, register);
         data.put_be32(NFTA_BITWISE_LEN, mask.len() as u32);
@@ -437,60 +449,60 @@ fn emit_bitwise(list: &mut AttributeWriter, register: u32, mask: &[u8], flipped:
     });
 }
 
-pub(super) fn emit_meta_load(list: &mut AttributeWriter, key: u32, register: u32) {
-    emit_named_expr_element(list, "meta", |data| {
+pub(super) fn emit_meta_load(attrs: &mut AttributeWriter, key: u32, register: u32) {
+    emit_named_expr_element(attrs, "meta", |data| {
         data.put_be32(NFTA_META_DREG, NFT_REG32_00 + register);
         data.put_be32(NFTA_META_KEY, key);
     });
 }
 
-pub(super) fn emit_meta_byte_match(list: &mut AttributeWriter, key: u32, value: u8) {
-    emit_meta_load(list, key, 0);
-    emit_cmp(list, NFT_CMP_EQ, &[value]);
+pub(super) fn emit_meta_byte_match(attrs: &mut AttributeWriter, key: u32, value: u8) {
+    emit_meta_load(attrs, key, 0);
+    emit_cmp(attrs, NFT_CMP_EQ, &[value]);
 }
 
 pub(super) fn emit_transport_header_load(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     offset: u32,
     length: u32,
     register: u32,
 ) {
-    emit_named_expr_element(list, "payload", |data| {
+    emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
         put_payload_base_offset_len(data, NFT_PAYLOAD_TRANSPORT_HEADER, offset, length);
     });
 }
 
-pub(super) fn emit_transport_header_match(list: &mut AttributeWriter, offset: u32, bytes: &[u8]) {
-    emit_transport_header_load(list, offset, bytes.len() as u32, 0);
-    emit_cmp(list, NFT_CMP_EQ, bytes);
+pub(super) fn emit_transport_header_match(attrs: &mut AttributeWriter, offset: u32, bytes: &[u8]) {
+    emit_transport_header_load(attrs, offset, bytes.len() as u32, 0);
+    emit_cmp(attrs, NFT_CMP_EQ, bytes);
 }
 
 pub(super) fn put_payload_base_offset_len(
-    data: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     base: u32,
     offset: u32,
     length: u32,
 ) {
-    data.put_be32(NFTA_PAYLOAD_BASE, base);
-    data.put_be32(NFTA_PAYLOAD_OFFSET, offset);
-    data.put_be32(NFTA_PAYLOAD_LEN, length);
+    attrs.put_be32(NFTA_PAYLOAD_BASE, base);
+    attrs.put_be32(NFTA_PAYLOAD_OFFSET, offset);
+    attrs.put_be32(NFTA_PAYLOAD_LEN, length);
 }
 
-pub(in crate::firewall) fn emit_cmp(list: &mut AttributeWriter, operation: u32, bytes: &[u8]) {
-    emit_named_expr_element(list, "cmp", |data| {
+pub(in crate::firewall) fn emit_cmp(attrs: &mut AttributeWriter, operation: u32, bytes: &[u8]) {
+    emit_named_expr_element(attrs, "cmp", |data| {
         data.put_be32(NFTA_CMP_SREG, NFT_REG32_00);
         data.put_be32(NFTA_CMP_OP, operation);
         data.put_nested(NFTA_CMP_DATA, |value| value.put(NFTA_DATA_VALUE, bytes));
     });
 }
 
-pub(super) fn emit_immediate(list: &mut AttributeWriter, bytes: &[u8]) {
-    emit_immediate_to_register(list, 0, bytes);
+pub(super) fn emit_immediate(attrs: &mut AttributeWriter, bytes: &[u8]) {
+    emit_immediate_to_register(attrs, 0, bytes);
 }
 
-pub(super) fn emit_immediate_to_register(list: &mut AttributeWriter, register: u32, bytes: &[u8]) {
-    emit_named_expr_element(list, "immediate", |data| {
+pub(super) fn emit_immediate_to_register(attrs: &mut AttributeWriter, register: u32, bytes: &[u8]) {
+    emit_named_expr_element(attrs, "immediate", |data| {
         data.put_be32(NFTA_IMMEDIATE_DREG, NFT_REG32_00 + register);
         data.put_nested(NFTA_IMMEDIATE_DATA, |value| {
             value.put(NFTA_DATA_VALUE, bytes);
@@ -499,11 +511,11 @@ pub(super) fn emit_immediate_to_register(list: &mut AttributeWriter, register: u
 }
 
 pub(in crate::firewall) fn emit_named_expr_element(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     name: &str,
     data: impl FnOnce(&mut AttributeWriter),
 ) {
-    list.put_nested(NFTA_LIST_ELEM, |element| {
+    attrs.put_nested(NFTA_LIST_ELEM, |element| {
         element.put_str(NFTA_EXPR_NAME, name);
         element.put_nested(NFTA_EXPR_DATA, data);
     });

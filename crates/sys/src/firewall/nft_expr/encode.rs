@@ -35,83 +35,83 @@ const UDP_HEADER_BYTES: u32 = 8;
 
 impl NftExpr {
     #[expect(clippy::too_many_lines, reason = "one arm for each term")]
-    pub(in crate::firewall) fn encode(&self, list: &mut AttributeWriter) {
+    pub(in crate::firewall) fn encode(&self, attrs: &mut AttributeWriter) {
         match *self {
-            Self::Link(end, ref name) => emit_ifname_match(list, end, NFT_CMP_EQ, name),
-            Self::NotLink(end, ref name) => emit_ifname_match(list, end, NFT_CMP_NEQ, name),
+            Self::Link(end, ref name) => emit_ifname_match(attrs, end, NFT_CMP_EQ, name),
+            Self::NotLink(end, ref name) => emit_ifname_match(attrs, end, NFT_CMP_NEQ, name),
             Self::LinkKind(end, kind) => {
-                emit_meta_load(list, [NFT_META_IIFKIND, NFT_META_OIFKIND][end as usize], 0);
-                emit_cmp(list, NFT_CMP_EQ, &ifname_pattern_to_bytes(kind));
+                emit_meta_load(attrs, [NFT_META_IIFKIND, NFT_META_OIFKIND][end as usize], 0);
+                emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(kind));
             }
             Self::Within(end, subnet) => {
-                Self::IsFamily(IpFamily::from_ip(subnet.ip())).encode(list);
-                emit_subnet_match(list, end, subnet);
+                Self::IsFamily(IpFamily::from_ip(subnet.ip())).encode(attrs);
+                emit_subnet_match(attrs, end, subnet);
             }
             Self::MayBeLoopback(end) => {
                 emit_payload_load(
-                    list,
+                    attrs,
                     NFT_PAYLOAD_NETWORK_HEADER,
                     end.ip_header_offset(IpFamily::V4),
                     1,
                 );
-                emit_cmp(list, NFT_CMP_EQ, &Ipv4Addr::LOCALHOST.octets()[..1]);
+                emit_cmp(attrs, NFT_CMP_EQ, &Ipv4Addr::LOCALHOST.octets()[..1]);
             }
             Self::IsFamily(family) => {
-                emit_meta_byte_match(list, NFT_META_NFPROTO, family.nfproto());
+                emit_meta_byte_match(attrs, NFT_META_NFPROTO, family.nfproto());
             }
             Self::Established => {
-                emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_ESTABLISHED | CT_STATE_RELATED);
+                emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_ESTABLISHED | CT_STATE_RELATED);
             }
-            Self::Invalid => emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_INVALID),
-            Self::Translated => emit_ct_bits_match(list, NFT_CT_STATUS, IPS_DST_NAT),
+            Self::Invalid => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_INVALID),
+            Self::Translated => emit_ct_bits_match(attrs, NFT_CT_STATUS, IPS_DST_NAT),
             Self::ToLocal => {
                 let local = libc::RTN_LOCAL.into();
-                emit_fib_match(list, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR, local);
+                emit_fib_match(attrs, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR, local);
             }
             Self::FromLocal => {
                 let local = libc::RTN_LOCAL.into();
-                emit_fib_match(list, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR, local);
+                emit_fib_match(attrs, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR, local);
             }
             Self::WrongWay => {
                 let flags = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF | NFTA_FIB_F_PRESENT;
-                emit_fib_match(list, NFT_FIB_RESULT_OIF, flags, 0);
+                emit_fib_match(attrs, NFT_FIB_RESULT_OIF, flags, 0);
             }
             Self::Icmp6(kind) => {
-                emit_meta_byte_match(list, NFT_META_NFPROTO, IpFamily::V6.nfproto());
-                emit_meta_byte_match(list, NFT_META_L4PROTO, libc::IPPROTO_ICMPV6 as u8);
-                emit_transport_header_match(list, 0, &[kind]);
+                emit_meta_byte_match(attrs, NFT_META_NFPROTO, IpFamily::V6.nfproto());
+                emit_meta_byte_match(attrs, NFT_META_L4PROTO, libc::IPPROTO_ICMPV6 as u8);
+                emit_transport_header_match(attrs, 0, &[kind]);
             }
             Self::Port(transport, end, port) => {
-                emit_meta_byte_match(list, NFT_META_L4PROTO, transport as u8);
-                emit_transport_header_match(list, 2 * end as u32, &port.to_be_bytes());
+                emit_meta_byte_match(attrs, NFT_META_L4PROTO, transport as u8);
+                emit_transport_header_match(attrs, 2 * end as u32, &port.to_be_bytes());
             }
             Self::In(ref set, ref key) | Self::VerdictMap(ref set, ref key) => {
                 if let Some(family) = key.iter().find_map(|field| field.family()) {
-                    Self::IsFamily(family).encode(list);
+                    Self::IsFamily(family).encode(attrs);
                 }
                 let is_map = matches!(self, Self::VerdictMap(..));
-                emit_set_lookup(list, set, key, is_map.then_some(NFT_REG_VERDICT));
+                emit_set_lookup(attrs, set, key, is_map.then_some(NFT_REG_VERDICT));
             }
             Self::MarkMap(ref map, ref key) => {
                 if let Some(family) = key.iter().find_map(|field| field.family()) {
-                    Self::IsFamily(family).encode(list);
+                    Self::IsFamily(family).encode(attrs);
                 }
-                emit_set_lookup(list, map, key, Some(NFT_REG32_00));
-                emit_meta_set_from_register(list, NFT_META_MARK);
+                emit_set_lookup(attrs, map, key, Some(NFT_REG32_00));
+                emit_meta_set_from_register(attrs, NFT_META_MARK);
             }
             Self::NotIn(ref set, ref key) => {
-                emit_set_key_load(list, key);
-                emit_inverted_set_lookup(list, set);
+                emit_set_key_load(attrs, key);
+                emit_inverted_set_lookup(attrs, set);
             }
             Self::Note(ref set, ref key, seconds) => {
-                emit_set_key_load(list, key);
-                emit_dynset_update(list, set, seconds, |data| {
+                emit_set_key_load(attrs, key);
+                emit_dynset_update(attrs, set, seconds, |data| {
                     data.put_nested(NFTA_DYNSET_EXPR, |it| it.put_str(NFTA_EXPR_NAME, "counter"));
                 });
             }
             Self::Renew(ref set, ref key, seconds) => {
-                emit_set_key_load(list, key);
-                emit_dynset_update(list, set, seconds, |_| {});
+                emit_set_key_load(attrs, key);
+                emit_dynset_update(attrs, set, seconds, |_| {});
             }
             Self::TooOften {
                 ref set,
@@ -120,8 +120,8 @@ impl NftExpr {
                 per_minute,
                 burst,
             } => {
-                emit_set_key_load(list, key);
-                emit_dynset_update(list, set, seconds, |data| {
+                emit_set_key_load(attrs, key);
+                emit_dynset_update(attrs, set, seconds, |data| {
                     data.put_nested(NFTA_DYNSET_EXPR, |inner| {
                         inner.put_str(NFTA_EXPR_NAME, "limit");
                         inner.put_nested(NFTA_EXPR_DATA, |limit| {
@@ -130,74 +130,74 @@ impl NftExpr {
                     });
                 });
             }
-            Self::Connection(connection) => connection.encode(list),
+            Self::Connection(connection) => connection.encode(attrs),
             Self::NotProtocol(number) => {
-                emit_meta_load(list, NFT_META_L4PROTO, 0);
-                emit_cmp(list, NFT_CMP_NEQ, &[number]);
+                emit_meta_load(attrs, NFT_META_L4PROTO, 0);
+                emit_cmp(attrs, NFT_CMP_NEQ, &[number]);
             }
-            Self::Protocol(number) => emit_meta_byte_match(list, NFT_META_L4PROTO, number),
+            Self::Protocol(number) => emit_meta_byte_match(attrs, NFT_META_L4PROTO, number),
             Self::Bits(offset, ref mask, ref value) => {
-                emit_transport_header_load(list, offset, mask.len() as u32, 0);
-                emit_bitwise_and(list, mask);
-                emit_cmp(list, NFT_CMP_EQ, value);
+                emit_transport_header_load(attrs, offset, mask.len() as u32, 0);
+                emit_bitwise_and(attrs, mask);
+                emit_cmp(attrs, NFT_CMP_EQ, value);
             }
             Self::Frame(at, ref bytes) => {
-                emit_payload_match(list, NFT_PAYLOAD_LL_HEADER, at, bytes);
+                emit_payload_match(attrs, NFT_PAYLOAD_LL_HEADER, at, bytes);
             }
             Self::Header(at, ref bytes) => {
-                emit_payload_match(list, NFT_PAYLOAD_NETWORK_HEADER, at, bytes);
+                emit_payload_match(attrs, NFT_PAYLOAD_NETWORK_HEADER, at, bytes);
             }
-            Self::FragmentOf(next) => emit_fragment_nexthdr_match(list, next),
+            Self::FragmentOf(next) => emit_fragment_nexthdr_match(attrs, next),
             Self::AnyHeaderBit(offset, mask) => {
-                emit_payload_load(list, NFT_PAYLOAD_NETWORK_HEADER, offset, 2);
-                emit_bitwise_and(list, &mask.to_be_bytes());
-                emit_cmp(list, NFT_CMP_NEQ, &[0; 2]);
+                emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, 2);
+                emit_bitwise_and(attrs, &mask.to_be_bytes());
+                emit_cmp(attrs, NFT_CMP_NEQ, &[0; 2]);
             }
             Self::Datagram(ref bytes) => {
                 for (at, part) in (UDP_HEADER_BYTES..)
                     .step_by(MAX_CMP_BYTES)
                     .zip(bytes.chunks(MAX_CMP_BYTES))
                 {
-                    emit_transport_header_match(list, at, part);
+                    emit_transport_header_match(attrs, at, part);
                 }
             }
-            Self::Mark(mark) => mark.encode(list),
-            Self::HasSocket => emit_socket_exists_match(list),
-            Self::Hops(family, least, most) => emit_ttl_range_match(list, family, least, most),
-            Self::ToOwnMac => emit_meta_byte_match(list, NFT_META_PKTTYPE, libc::PACKET_HOST),
-            Self::ToMac(mac) => emit_payload_match(list, NFT_PAYLOAD_LL_HEADER, 0, &mac.0),
-            Self::ArpSender(ip, prefix) => emit_arp_sender_match(list, ip, prefix),
+            Self::Mark(mark) => mark.encode(attrs),
+            Self::HasSocket => emit_socket_exists_match(attrs),
+            Self::Hops(family, least, most) => emit_ttl_range_match(attrs, family, least, most),
+            Self::ToOwnMac => emit_meta_byte_match(attrs, NFT_META_PKTTYPE, libc::PACKET_HOST),
+            Self::ToMac(mac) => emit_payload_match(attrs, NFT_PAYLOAD_LL_HEADER, 0, &mac.0),
+            Self::ArpSender(ip, prefix) => emit_arp_sender_match(attrs, ip, prefix),
             Self::NotPriority(priority) => {
-                emit_meta_load(list, NFT_META_PRIORITY, 0);
-                emit_cmp(list, NFT_CMP_NEQ, &priority.to_ne_bytes());
+                emit_meta_load(attrs, NFT_META_PRIORITY, 0);
+                emit_cmp(attrs, NFT_CMP_NEQ, &priority.to_ne_bytes());
             }
-            Self::TooMany(ref set, group, most) => emit_connlimit(list, set, group, most),
+            Self::TooMany(ref set, group, most) => emit_connlimit(attrs, set, group, most),
             Self::TooFast { per_minute, burst } => {
-                emit_over_rate_limit_match(list, per_minute, burst);
+                emit_over_rate_limit_match(attrs, per_minute, burst);
             }
-            Self::SetHops(family, hops) => emit_ttl_rewrite(list, family, hops),
+            Self::SetHops(family, hops) => emit_ttl_rewrite(attrs, family, hops),
             Self::SetArpSender(mac) => {
-                emit_network_header_rewrite(list, ARP_SENDER_MAC_OFFSET, &mac.0, None);
+                emit_network_header_rewrite(attrs, ARP_SENDER_MAC_OFFSET, &mac.0, None);
             }
             Self::SetPriority(value) => {
-                emit_meta_set_to_constant(list, NFT_META_PRIORITY, &value.to_ne_bytes());
+                emit_meta_set_to_constant(attrs, NFT_META_PRIORITY, &value.to_ne_bytes());
             }
-            Self::ClearMark => emit_meta_set_to_constant(list, NFT_META_MARK, &[0; 4]),
+            Self::ClearMark => emit_meta_set_to_constant(attrs, NFT_META_MARK, &[0; 4]),
             Self::AddMark(bits) => {
-                emit_meta_load(list, NFT_META_MARK, 0);
-                emit_bitwise_or(list, bits);
-                emit_meta_set_from_register(list, NFT_META_MARK);
+                emit_meta_load(attrs, NFT_META_MARK, 0);
+                emit_bitwise_or(attrs, bits);
+                emit_meta_set_from_register(attrs, NFT_META_MARK);
             }
-            Self::ClampMss => emit_mss_clamp(list),
+            Self::ClampMss => emit_mss_clamp(attrs),
             Self::TakeAsOwn => {
-                emit_meta_set_to_constant(list, NFT_META_PKTTYPE, &[libc::PACKET_HOST]);
+                emit_meta_set_to_constant(attrs, NFT_META_PKTTYPE, &[libc::PACKET_HOST]);
             }
-            Self::Count => emit_named_expr_element(list, "counter", |_| {}),
-            Self::SetPort(transport, end, port) => emit_port_rewrite(list, transport, end, port),
+            Self::Count => emit_named_expr_element(attrs, "counter", |_| {}),
+            Self::SetPort(transport, end, port) => emit_port_rewrite(attrs, transport, end, port),
             Self::SetPortWithoutChecksum(end, port) => {
-                emit_transport_header_match(list, 6, &[0, 0]);
-                emit_immediate(list, &port.to_be_bytes());
-                emit_named_expr_element(list, "payload", |data| {
+                emit_transport_header_match(attrs, 6, &[0, 0]);
+                emit_immediate(attrs, &port.to_be_bytes());
+                emit_named_expr_element(attrs, "payload", |data| {
                     data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
                     put_payload_base_offset_len(
                         data,
@@ -208,58 +208,58 @@ impl NftExpr {
                 });
             }
             Self::KeepDestination(family) => {
-                emit_address_load(list, family, PacketSide::Destination, 0);
-                emit_nat(list, NFT_NAT_DNAT, family, false);
+                emit_address_load(attrs, family, PacketSide::Destination, 0);
+                emit_nat(attrs, NFT_NAT_DNAT, family, false);
             }
             Self::KeepSource(family) => {
-                emit_address_load(list, family, PacketSide::Source, 0);
-                emit_nat(list, NFT_NAT_SNAT, family, false);
+                emit_address_load(attrs, family, PacketSide::Source, 0);
+                emit_nat(attrs, NFT_NAT_SNAT, family, false);
             }
             Self::Dnat(ip, port) => {
-                emit_immediate(list, &ip.octets());
-                emit_immediate_to_register(list, 1, &port.to_be_bytes());
-                emit_nat(list, NFT_NAT_DNAT, IpFamily::V4, true);
+                emit_immediate(attrs, &ip.octets());
+                emit_immediate_to_register(attrs, 1, &port.to_be_bytes());
+                emit_nat(attrs, NFT_NAT_DNAT, IpFamily::V4, true);
             }
             Self::DnatMap(family, ref map, ref key)
             | Self::DnatAddressMap(family, ref map, ref key) => {
-                Self::IsFamily(family).encode(list);
-                emit_set_lookup(list, map, key, Some(NFT_REG32_00));
+                Self::IsFamily(family).encode(attrs);
+                emit_set_lookup(attrs, map, key, Some(NFT_REG32_00));
                 let with_port = matches!(self, Self::DnatMap(..));
-                emit_nat(list, NFT_NAT_DNAT, family, with_port);
+                emit_nat(attrs, NFT_NAT_DNAT, family, with_port);
             }
             Self::SnatToDestination(family) => {
-                conntrack::emit_original_daddr_load(list, family);
-                emit_nat(list, NFT_NAT_SNAT, family, false);
+                conntrack::emit_original_daddr_load(attrs, family);
+                emit_nat(attrs, NFT_NAT_SNAT, family, false);
             }
             Self::Snat(ip) => {
-                Self::IsFamily(IpFamily::V4).encode(list);
-                emit_immediate(list, &ip.octets());
-                emit_nat(list, NFT_NAT_SNAT, IpFamily::V4, false);
+                Self::IsFamily(IpFamily::V4).encode(attrs);
+                emit_immediate(attrs, &ip.octets());
+                emit_nat(attrs, NFT_NAT_SNAT, IpFamily::V4, false);
             }
             Self::Snat6(ip) => {
-                Self::IsFamily(IpFamily::V6).encode(list);
-                emit_immediate(list, &ip.octets());
-                emit_nat(list, NFT_NAT_SNAT, IpFamily::V6, false);
+                Self::IsFamily(IpFamily::V6).encode(attrs);
+                emit_immediate(attrs, &ip.octets());
+                emit_nat(attrs, NFT_NAT_SNAT, IpFamily::V6, false);
             }
-            Self::Help(helper) => helper.encode_objref(list),
-            Self::Masquerade => emit_named_expr_element(list, "masq", |_| {}),
-            Self::NoTrack => emit_named_expr_element(list, "notrack", |_| {}),
-            Self::Accept => emit_verdict(list, &NftVerdict::Accept),
+            Self::Help(helper) => helper.encode_objref(attrs),
+            Self::Masquerade => emit_named_expr_element(attrs, "masq", |_| {}),
+            Self::NoTrack => emit_named_expr_element(attrs, "notrack", |_| {}),
+            Self::Accept => emit_verdict(attrs, &NftVerdict::Accept),
             Self::Drop => {
-                emit_named_expr_element(list, "counter", |_| {});
-                emit_verdict(list, &NftVerdict::Drop);
+                emit_named_expr_element(attrs, "counter", |_| {});
+                emit_verdict(attrs, &NftVerdict::Drop);
             }
             Self::Reject => {
-                emit_named_expr_element(list, "counter", |_| {});
-                emit_icmp_reject(list, NFT_REJECT_ICMPX_NO_ROUTE);
+                emit_named_expr_element(attrs, "counter", |_| {});
+                emit_icmp_reject(attrs, NFT_REJECT_ICMPX_NO_ROUTE);
             }
-            Self::Reset => emit_named_expr_element(list, "reject", |data| {
+            Self::Reset => emit_named_expr_element(attrs, "reject", |data| {
                 data.put_be32(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST);
             }),
-            Self::Prohibit => emit_icmp_reject(list, NFT_REJECT_ICMPX_ADMIN_PROHIBITED),
-            Self::Refuse => emit_icmp_reject(list, NFT_REJECT_ICMPX_PORT_UNREACH),
-            Self::Verdict(ref own) => emit_verdict(list, own),
-            Self::Jump(chain) => emit_verdict(list, &NftVerdict::Jump(chain.into())),
+            Self::Prohibit => emit_icmp_reject(attrs, NFT_REJECT_ICMPX_ADMIN_PROHIBITED),
+            Self::Refuse => emit_icmp_reject(attrs, NFT_REJECT_ICMPX_PORT_UNREACH),
+            Self::Verdict(ref own) => emit_verdict(attrs, own),
+            Self::Jump(chain) => emit_verdict(attrs, &NftVerdict::Jump(chain.into())),
         }
     }
 }

@@ -35,49 +35,49 @@ pub enum FwmarkExpr {
 }
 
 impl FwmarkExpr {
-    pub(super) fn encode(self, list: &mut AttributeWriter) {
+    pub(super) fn encode(self, attrs: &mut AttributeWriter) {
         match self {
             Self::SourceBehind(link) => {
-                emit_named_expr_element(list, "fib", |data| {
+                emit_named_expr_element(attrs, "fib", |data| {
                     data.put_be32(NFTA_FIB_DREG, NFT_REG32_00);
                     data.put_be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIFNAME);
                     data.put_be32(NFTA_FIB_FLAGS, NFTA_FIB_F_SADDR);
                 });
-                emit_cmp(list, NFT_CMP_EQ, &ifname_pattern_to_bytes(link));
+                emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(link));
             }
             Self::Is(mark) => {
-                emit_meta_load(list, NFT_META_MARK, 0);
-                emit_cmp(list, NFT_CMP_EQ, &mark.to_ne_bytes());
+                emit_meta_load(attrs, NFT_META_MARK, 0);
+                emit_cmp(attrs, NFT_CMP_EQ, &mark.to_ne_bytes());
             }
-            Self::Set(mark) => emit_meta_set_to_constant(list, NFT_META_MARK, &mark.to_ne_bytes()),
+            Self::Set(mark) => emit_meta_set_to_constant(attrs, NFT_META_MARK, &mark.to_ne_bytes()),
             Self::ConnectionLike(mark) => {
                 let upper = 0xffff_0000_u32;
-                emit_ct_mark_load(list);
-                emit_bitwise_and(list, &upper.to_ne_bytes());
-                emit_cmp(list, NFT_CMP_EQ, &(mark & upper).to_ne_bytes());
+                emit_ct_mark_load(attrs);
+                emit_bitwise_and(attrs, &upper.to_ne_bytes());
+                emit_cmp(attrs, NFT_CMP_EQ, &(mark & upper).to_ne_bytes());
             }
             Self::SentFrom(mac) => {
-                emit_payload_load(list, NFT_PAYLOAD_LL_HEADER, SOURCE_MAC_OFFSET, 6);
-                emit_cmp(list, NFT_CMP_EQ, &mac.0);
+                emit_payload_load(attrs, NFT_PAYLOAD_LL_HEADER, SOURCE_MAC_OFFSET, 6);
+                emit_cmp(attrs, NFT_CMP_EQ, &mac.0);
             }
             Self::ClientZone(zone) => {
-                emit_immediate(list, &zone.to_ne_bytes());
-                emit_named_expr_element(list, "ct", |data| {
+                emit_immediate(attrs, &zone.to_ne_bytes());
+                emit_named_expr_element(attrs, "ct", |data| {
                     data.put_be32(NFTA_CT_KEY, NFT_CT_ZONE);
                     data.put(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
                     data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
                 });
             }
             Self::FromConnection => {
-                emit_ct_mark_load(list);
-                emit_meta_set_from_register(list, NFT_META_MARK);
+                emit_ct_mark_load(attrs);
+                emit_meta_set_from_register(attrs, NFT_META_MARK);
             }
         }
     }
 }
 
-fn emit_ct_mark_load(list: &mut AttributeWriter) {
-    emit_named_expr_element(list, "ct", |data| {
+fn emit_ct_mark_load(attrs: &mut AttributeWriter) {
+    emit_named_expr_element(attrs, "ct", |data| {
         data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
         data.put_be32(NFTA_CT_DREG, NFT_REG32_00);
     });

@@ -241,7 +241,7 @@ pub enum NftVerdict {
 }
 
 impl NftVerdict {
-    pub(super) fn encode(&self, data: &mut AttributeWriter) {
+    pub(super) fn encode(&self, attrs: &mut AttributeWriter) {
         let (code, chain) = match self {
             Self::Accept => (NF_ACCEPT, None),
             Self::Drop => (NF_DROP, None),
@@ -249,7 +249,7 @@ impl NftVerdict {
             Self::Jump(chain) => (libc::NFT_JUMP.cast_unsigned(), Some(chain)),
             Self::Goto(chain) => (libc::NFT_GOTO.cast_unsigned(), Some(chain)),
         };
-        data.put_nested(NFTA_DATA_VERDICT, |verdict| {
+        attrs.put_nested(NFTA_DATA_VERDICT, |verdict| {
             verdict.put_be32(NFTA_VERDICT_CODE, code);
             if let Some(chain) = chain {
                 verdict.put_str(NFTA_VERDICT_CHAIN, chain);
@@ -257,8 +257,8 @@ impl NftVerdict {
         });
     }
 
-    pub(super) fn parse(data: AttributeReader<'_>) -> Option<Self> {
-        let verdict = data.find_nested(NFTA_DATA_VERDICT)?;
+    pub(super) fn parse(attrs: AttributeReader<'_>) -> Option<Self> {
+        let verdict = attrs.find_nested(NFTA_DATA_VERDICT)?;
         let chain = || verdict.find_str(NFTA_VERDICT_CHAIN).map(str::to_owned);
         match verdict.find_be32(NFTA_VERDICT_CODE)?.cast_signed() {
             libc::NF_ACCEPT => Some(Self::Accept),
@@ -285,7 +285,7 @@ pub enum NftValue {
     RangeEnd,
 }
 
-pub(super) fn encode_concatenated_values(values: &[NftValue], data: &mut AttributeWriter) {
+pub(super) fn encode_concatenated_values(values: &[NftValue], attrs: &mut AttributeWriter) {
     let mut bytes = Vec::new();
     for value in values {
         match value {
@@ -296,25 +296,26 @@ pub(super) fn encode_concatenated_values(values: &[NftValue], data: &mut Attribu
             NftValue::Link(name) => bytes.extend(name.bytes().chain([0; IFNAMSIZ]).take(IFNAMSIZ)),
             NftValue::Number(number) => bytes.extend(number.to_ne_bytes()),
             NftValue::RangeEnd => {}
-            NftValue::Verdict(verdict) => return verdict.encode(data),
+            NftValue::Verdict(verdict) => return verdict.encode(attrs),
         }
         if values.len() > 1 {
             bytes.resize(bytes.len().next_multiple_of(4), 0);
         }
     }
-    data.put(NFTA_DATA_VALUE, &bytes);
+    attrs.put(NFTA_DATA_VALUE, &bytes);
 }
 
 fn decode_concatenated_values(
     parts: &[NftDataType],
-    data: AttributeReader<'_>,
+    attrs: AttributeReader<'_>,
 ) -> Option<Vec<NftValue>> {
     let mut offset = 0;
     let read = |part: &NftDataType| {
         let start = offset;
         offset += 4 * part.register_count() as usize;
         let bytes = || {
-            data.find(NFTA_DATA_VALUE)?
+            attrs
+                .find(NFTA_DATA_VALUE)?
                 .get(start..start + part.type_id_and_len().1)
         };
         Some(match part {
@@ -329,7 +330,7 @@ fn decode_concatenated_values(
             NftDataType::Number | NftDataType::Random => {
                 NftValue::Number(u32::from_ne_bytes(bytes()?.try_into().ok()?))
             }
-            NftDataType::Verdict => NftValue::Verdict(NftVerdict::parse(data)?),
+            NftDataType::Verdict => NftValue::Verdict(NftVerdict::parse(attrs)?),
         })
     };
     parts.iter().map(read).collect()
@@ -355,11 +356,11 @@ impl SetElement {
 
     pub(super) fn encode(
         &self,
-        list: &mut AttributeWriter,
+        attrs: &mut AttributeWriter,
         with_value: bool,
         timeout: Option<Duration>,
     ) {
-        list.put_nested(NFTA_LIST_ELEM, |element| {
+        attrs.put_nested(NFTA_LIST_ELEM, |element| {
             element.put_nested(NFTA_SET_ELEM_KEY, |data| {
                 encode_concatenated_values(&self.key, data);
             });

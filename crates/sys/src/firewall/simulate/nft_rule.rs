@@ -33,13 +33,13 @@ pub(super) enum SetLookupResult {
 pub(super) type SetLookupFn<'a> = &'a mut dyn FnMut(&str, &[Option<u8>]) -> SetLookupResult;
 
 /// None for `continue`.
-pub(super) fn parse_verdict(data: AttributeReader<'_>) -> Option<NftVerdict> {
-    let code = data
+pub(super) fn parse_verdict(attrs: AttributeReader<'_>) -> Option<NftVerdict> {
+    let code = attrs
         .find_nested(NFTA_DATA_VERDICT)?
         .find_be32(NFTA_VERDICT_CODE)?;
     match code.cast_signed() {
         libc::NF_DROP | libc::NFT_JUMP | libc::NFT_GOTO | libc::NFT_RETURN => {
-            NftVerdict::parse(data)
+            NftVerdict::parse(attrs)
         }
         libc::NFT_CONTINUE | libc::NFT_BREAK => None,
         _ => Some(NftVerdict::Accept),
@@ -212,14 +212,15 @@ impl NftRegisters {
             .for_each(|(to, byte)| *to = byte);
     }
 
-    fn evaluate_bitwise(&self, data: AttributeReader<'_>) -> Option<PartlyKnownBytes> {
+    fn evaluate_bitwise(&self, attrs: AttributeReader<'_>) -> Option<PartlyKnownBytes> {
         // Operations other than 0 shift, or combine two registers.
-        let mask = find_nfta_data_value(data, 4).filter(|_| data.find_be32(6).unwrap_or(0) == 0)?;
+        let mask =
+            find_nfta_data_value(attrs, 4).filter(|_| attrs.find_be32(6).unwrap_or(0) == 0)?;
         let all = self
-            .bytes_from_register(data.find_be32(1))
+            .bytes_from_register(attrs.find_be32(1))
             .iter()
             .zip(mask)
-            .zip(find_nfta_data_value(data, 5)?);
+            .zip(find_nfta_data_value(attrs, 5)?);
         let one =
             |byte: Option<u8>, mask: u8| byte.or((mask == 0).then_some(0)).map(|it| it & mask);
         Some(
@@ -243,9 +244,9 @@ impl NftRegisters {
         Some(Ordering::Equal)
     }
 
-    fn evaluate_cmp(&self, data: AttributeReader<'_>) -> Option<bool> {
-        let order = self.compare_register(data.find_be32(1), find_nfta_data_value(data, 3)?)?;
-        Some(match data.find_be32(2)?.cast_signed() {
+    fn evaluate_cmp(&self, attrs: AttributeReader<'_>) -> Option<bool> {
+        let order = self.compare_register(attrs.find_be32(1), find_nfta_data_value(attrs, 3)?)?;
+        Some(match attrs.find_be32(2)?.cast_signed() {
             libc::NFT_CMP_EQ => order.is_eq(),
             libc::NFT_CMP_NEQ => order.is_ne(),
             libc::NFT_CMP_LT => order.is_lt(),
@@ -255,16 +256,16 @@ impl NftRegisters {
         })
     }
 
-    fn evaluate_range(&self, data: AttributeReader<'_>) -> Option<bool> {
+    fn evaluate_range(&self, attrs: AttributeReader<'_>) -> Option<bool> {
         let order =
-            |bound| self.compare_register(data.find_be32(1), find_nfta_data_value(data, bound)?);
+            |bound| self.compare_register(attrs.find_be32(1), find_nfta_data_value(attrs, bound)?);
         let is_within = order(3)?.is_ge() && order(4)?.is_le();
-        Some(is_within == (data.find_be32(2)?.cast_signed() == libc::NFT_RANGE_EQ))
+        Some(is_within == (attrs.find_be32(2)?.cast_signed() == libc::NFT_RANGE_EQ))
     }
 }
 
-fn find_nfta_data_value(data: AttributeReader<'_>, kind: u16) -> Option<&[u8]> {
-    data.find_nested(kind)?.find(NFTA_DATA_VALUE)
+fn find_nfta_data_value(attrs: AttributeReader<'_>, kind: u16) -> Option<&[u8]> {
+    attrs.find_nested(kind)?.find(NFTA_DATA_VALUE)
 }
 
 fn wrap_each_byte_as_known(bytes: &[u8]) -> PartlyKnownBytes {
@@ -280,7 +281,7 @@ fn flow_ether_type(flow: &SimulatedFlow) -> [u8; 2] {
 }
 
 fn simulate_meta_load(
-    data: AttributeReader<'_>,
+    attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,
     sees_ports: bool,
 ) -> Option<PartlyKnownBytes> {
@@ -299,7 +300,7 @@ fn simulate_meta_load(
                 .to_ne_bytes(),
         )
     };
-    Some(match data.find_be32(2)?.cast_signed() {
+    Some(match attrs.find_be32(2)?.cast_signed() {
         libc::NFT_META_PROTOCOL => wrap_each_byte_as_known(&flow_ether_type(flow)),
         libc::NFT_META_L4PROTO | libc::NFT_META_PKTTYPE if flow.is_any_packet => return None,
         libc::NFT_META_L4PROTO => wrap_each_byte_as_known(&[flow.protocol().0]),
@@ -322,14 +323,14 @@ fn simulate_meta_load(
 }
 
 fn simulate_payload_load(
-    data: AttributeReader<'_>,
+    attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,
 ) -> Option<PartlyKnownBytes> {
     let mut header: PartlyKnownBytes = vec![None; 40];
     let mut put = |at: usize, bytes: &[u8]| {
         header[at..at + bytes.len()].copy_from_slice(&wrap_each_byte_as_known(bytes));
     };
-    match (data.find_be32(2)?.cast_signed(), flow.destination_port()) {
+    match (attrs.find_be32(2)?.cast_signed(), flow.destination_port()) {
         (libc::NFT_PAYLOAD_LL_HEADER, _) => put(12, &flow_ether_type(flow)),
         _ if flow.is_any_packet => return None,
         (libc::NFT_PAYLOAD_NETWORK_HEADER, _) => {
@@ -359,12 +360,12 @@ fn simulate_payload_load(
         }
         _ => return None,
     }
-    let rest = header.get(data.find_be32(3)? as usize..)?;
-    Some(rest.get(..data.find_be32(4)? as usize)?.to_vec())
+    let rest = header.get(attrs.find_be32(3)? as usize..)?;
+    Some(rest.get(..attrs.find_be32(4)? as usize)?.to_vec())
 }
 
-fn simulate_ct_load(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
-    match data.find_be32(2)?.cast_signed() {
+fn simulate_ct_load(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
+    match attrs.find_be32(2)?.cast_signed() {
         libc::NFT_CT_STATE => Some(wrap_each_byte_as_known(
             &u32::from(flow.conntrack_state().0).to_ne_bytes(),
         )),
@@ -379,13 +380,13 @@ fn simulate_ct_load(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<P
 }
 
 fn simulate_fib_addrtype_load(
-    data: AttributeReader<'_>,
+    attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,
 ) -> Option<PartlyKnownBytes> {
     const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
     const NFTA_FIB_F_DADDR: u32 = 2;
-    let is_kind =
-        data.find_be32(2)? == NFT_FIB_RESULT_ADDRTYPE && data.find_be32(3)? & NFTA_FIB_F_DADDR != 0;
+    let is_kind = attrs.find_be32(2)? == NFT_FIB_RESULT_ADDRTYPE
+        && attrs.find_be32(3)? & NFTA_FIB_F_DADDR != 0;
     (is_kind && !flow.is_any_packet)
         .then(|| wrap_each_byte_as_known(&u32::from(flow.destination_addr_type().0).to_ne_bytes()))
 }

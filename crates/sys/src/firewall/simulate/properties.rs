@@ -17,14 +17,19 @@ use netpipe_fuzz::ValueGenerator;
 
 const RULE_HANDLE_ATTRIBUTE: u16 = 3;
 
-fn gen_flow(draw: &mut ValueGenerator<'_>) -> SimulatedFlow {
-    let is_v4 = draw.gen_bool();
-    let port = draw.pick_one(&[53, 67, 80]);
-    let input = draw.gen_string(2, "ab");
-    let output = draw.gen_string(2, "ab");
+fn gen_flow(generator: &mut ValueGenerator<'_>) -> SimulatedFlow {
+    let is_v4 = generator.gen_bool();
+    let port = generator.pick_one(&[53, 67, 80]);
+    let input = generator.gen_string(2, "ab");
+    let output = generator.gen_string(2, "ab");
     SimulatedFlow {
-        service: draw.pick_one(&[FlowProtocol::Tcp(port), FlowProtocol::Udp(port)]),
-        ..SimulatedFlow::new_routed(&input, draw.gen_ip(is_v4), &output, draw.gen_ip(is_v4))
+        service: generator.pick_one(&[FlowProtocol::Tcp(port), FlowProtocol::Udp(port)]),
+        ..SimulatedFlow::new_routed(
+            &input,
+            generator.gen_ip(is_v4),
+            &output,
+            generator.gen_ip(is_v4),
+        )
     }
 }
 
@@ -34,12 +39,12 @@ fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<RuleVerdictWit
 
 /// An expression with numbers, and with values of the type `nft_data`.
 fn encode_expression(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     name: &str,
     numbers: &[(u16, u32)],
     values: &[(u16, &[u8])],
 ) {
-    list.put_nested(1, |element| {
+    attrs.put_nested(1, |element| {
         element.put_str(1, name);
         element.put_nested(2, |data| {
             for (kind, number) in numbers {
@@ -54,72 +59,73 @@ fn encode_expression(
 
 /// Adds a condition as iptables-nft writes it, and returns its words.
 fn append_random_match(
-    list: &mut AttributeWriter,
+    attrs: &mut AttributeWriter,
     flow: &SimulatedFlow,
-    draw: &mut ValueGenerator<'_>,
+    generator: &mut ValueGenerator<'_>,
 ) -> String {
-    let payload = |list: &mut AttributeWriter, base, offset, length| {
+    let payload = |attrs: &mut AttributeWriter, base, offset, length| {
         let numbers = [(1, 1), (2, base), (3, offset), (4, length)];
-        encode_expression(list, "payload", &numbers, &[]);
+        encode_expression(attrs, "payload", &numbers, &[]);
     };
-    let (words, value): (String, Vec<u8>) = match draw.gen_below(4) {
+    let (words, value): (String, Vec<u8>) = match generator.gen_below(4) {
         0 => {
-            let (option, key) = draw.pick_one(&[("-i", 6), ("-o", 7)]);
-            let (sign, end) = draw.pick_one(&[("", "\0"), ("+", "")]);
-            let name = draw.gen_string(2, "ab");
-            encode_expression(list, "meta", &[(1, 1), (2, key)], &[]);
+            let (option, key) = generator.pick_one(&[("-i", 6), ("-o", 7)]);
+            let (sign, end) = generator.pick_one(&[("", "\0"), ("+", "")]);
+            let name = generator.gen_string(2, "ab");
+            encode_expression(attrs, "meta", &[(1, 1), (2, key)], &[]);
             (format!("{option} {name}{sign}"), (name + end).into())
         }
         1 => {
-            let way = draw.pick_one(&MatchDirection::BOTH);
-            let near = draw.gen_bool();
-            let subnet = draw.gen_subnet_around(if near { flow.source } else { flow.destination });
+            let way = generator.pick_one(&MatchDirection::BOTH);
+            let near = generator.gen_bool();
+            let subnet =
+                generator.gen_subnet_around(if near { flow.source } else { flow.destination });
             let mask = ip_to_bytes(subnet.mask());
             payload(
-                list,
+                attrs,
                 1,
                 way.packet_side().ip_header_offset(flow.family()),
                 mask.len() as u32,
             );
             let values = [(4, &mask[..]), (5, &[0; 16][..mask.len()])];
-            encode_expression(list, "bitwise", &[(1, 1), (2, 1)], &values);
+            encode_expression(attrs, "bitwise", &[(1, 1), (2, 1)], &values);
             (
                 format!("{} {subnet}", way.iptables_address_flag()),
                 ip_to_bytes(subnet.ip()),
             )
         }
         2 => {
-            let (name, number) = draw.pick_one(&[("tcp", 6), ("udp", 17)]);
-            encode_expression(list, "meta", &[(1, 1), (2, 16)], &[]);
+            let (name, number) = generator.pick_one(&[("tcp", 6), ("udp", 17)]);
+            encode_expression(attrs, "meta", &[(1, 1), (2, 16)], &[]);
             (format!("-p {name}"), vec![number])
         }
         _ => {
-            let port: u16 = draw.pick_one(&[53, 67, 80]);
-            let protocol = draw.pick_one(&["tcp", "udp"]);
-            payload(list, 2, 2, 2);
+            let port: u16 = generator.pick_one(&[53, 67, 80]);
+            let protocol = generator.pick_one(&["tcp", "udp"]);
+            payload(attrs, 2, 2, 2);
             (
                 format!("--dport {port} -m {protocol}"),
                 port.to_be_bytes().into(),
             )
         }
     };
-    let (sign, operation) = draw.pick_one(&[("", 0), ("! ", 1)]);
-    encode_expression(list, "cmp", &[(1, 1), (2, operation)], &[(3, &value)]);
+    let (sign, operation) = generator.pick_one(&[("", 0), ("! ", 1)]);
+    encode_expression(attrs, "cmp", &[(1, 1), (2, operation)], &[(3, &value)]);
     format!("{sign}{words} ")
 }
 
 /// One rule in both forms.
-fn gen_foreign_rule(flow: &SimulatedFlow, draw: &mut ValueGenerator<'_>) -> (Vec<u8>, String) {
+fn gen_foreign_rule(flow: &SimulatedFlow, generator: &mut ValueGenerator<'_>) -> (Vec<u8>, String) {
     let mut rule = AttributeWriter::default();
     let mut words = String::new();
     rule.put_str(1, "filter");
     rule.put_str(2, "FORWARD");
     rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
     rule.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
-        words = draw
+        words = generator
             .gen_vec(3, |draw| append_random_match(list, flow, draw))
             .concat();
-        let (target, code) = draw.pick_one(&[
+        let (target, code) = generator.pick_one(&[
             ("-j ACCEPT", libc::NF_ACCEPT),
             ("-j DROP", libc::NF_DROP),
             ("-j RETURN", libc::NFT_RETURN),
@@ -175,12 +181,12 @@ fn nft_and_legacy_rules_evaluate_alike() {
 
 /// A rule of netpipe's for a flow, in both forms.
 fn gen_own_rule(
-    draw: &mut ValueGenerator<'_>,
+    generator: &mut ValueGenerator<'_>,
 ) -> (SimulatedFlow, AcceptRuleMatch, Vec<u8>, String) {
-    let mut flow = gen_flow(draw);
-    let name = format!("b{}0", draw.gen_string(13, "br-.@+!#"));
+    let mut flow = gen_flow(generator);
+    let name = format!("b{}0", generator.gen_string(13, "br-.@+!#"));
     let (subject, condition) =
-        match draw.pick_one(&[None, Some(MatchDirection::From), Some(MatchDirection::To)]) {
+        match generator.pick_one(&[None, Some(MatchDirection::From), Some(MatchDirection::To)]) {
             None => {
                 flow = SimulatedFlow::new_bridged(&name, flow.source, flow.destination);
                 let bridge = IptablesSafeBridgeName::new(&name).unwrap();
@@ -196,9 +202,9 @@ fn gen_own_rule(
                 } else {
                     flow.destination
                 };
-                let subnet = RuleSubnet::new(draw.gen_subnet_around(end)).unwrap();
+                let subnet = RuleSubnet::new(generator.gen_subnet_around(end)).unwrap();
                 let condition = format!("{} {subnet}", way.iptables_address_flag());
-                match draw.pick_one(&[None, Some(("", "")), Some(("*", "+"))]) {
+                match generator.pick_one(&[None, Some(("", "")), Some(("*", "+"))]) {
                     None => (AcceptRuleMatch::Route(subnet, way), condition),
                     Some((star, plus)) => {
                         let link = if is_from { &flow.input } else { &flow.output };

@@ -10,8 +10,8 @@ const XT_CONNTRACK_STATE_DNAT: u16 = 1 << 7;
 const XT_CONNTRACK_STATE_UNTRACKED: u16 = 1 << 8;
 
 /// None if it cannot be decided.
-pub(super) fn evaluate_match(data: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<bool> {
-    let info = data.find(NFTA_MATCH_INFO)?;
+pub(super) fn evaluate_match(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<bool> {
+    let info = attrs.find(NFTA_MATCH_INFO)?;
     let byte = |at: usize| info.get(at).copied();
     let word = |at: usize| Some(u16::from_ne_bytes([byte(at)?, byte(at + 1)?]));
     let is_within = |at, port| Some((word(at)?..=word(at + 2)?).contains(&port));
@@ -20,8 +20,8 @@ pub(super) fn evaluate_match(data: AttributeReader<'_>, flow: &SimulatedFlow) ->
         Some(source && is_within(4, flow.destination_port()?)? == (inverted & 2 == 0))
     };
     match (
-        data.find_str(NFTA_MATCH_NAME)?,
-        data.find_be32(NFTA_MATCH_REV)?,
+        attrs.find_str(NFTA_MATCH_NAME)?,
+        attrs.find_be32(NFTA_MATCH_REV)?,
     ) {
         ("conntrack", 2 | 3) => {
             // Beside the state, only the flag for its older spelling `--state`.

@@ -27,9 +27,9 @@ pub(super) struct TableBatch<'a> {
 }
 
 impl<'a> TableBatch<'a> {
-    pub(super) fn new(layer: NftFamily, table: &'a str) -> Self {
+    pub(super) fn new(family: NftFamily, table: &'a str) -> Self {
         Self {
-            layer,
+            layer: family,
             table,
             requests: Vec::new(),
         }

@@ -93,24 +93,24 @@ impl NftTablePatch {
     /// Turns the pieces that were seen into the wanted ones, and leaves the rest of the table alone.
     pub fn from_diff(
         layout: NftTable,
-        seen: &NftTableSnapshot,
+        snapshot: &NftTableSnapshot,
         mut wanted: DesiredChainsAndElements,
     ) -> Self {
-        let mut deleted = BTreeSet::from_iter(seen.chains.keys().cloned());
+        let mut deleted = BTreeSet::from_iter(snapshot.chains.keys().cloned());
         deleted.retain(|name| !wanted.chains.contains_key(name));
         let mut written = Vec::from_iter(take(&mut wanted.chains));
-        written.retain(|(name, rules)| !seen.has_chain_with_rules(&layout, name, rules));
+        written.retain(|(name, rules)| !snapshot.has_chain_with_rules(&layout, name, rules));
         let changed = written.iter().map(|(name, _)| name).chain(&deleted);
-        let flushed = changed.filter(|name| seen.chains.contains_key(*name));
+        let flushed = changed.filter(|name| snapshot.chains.contains_key(*name));
 
-        let mut edit = seen.diff_elements(&wanted.elements);
+        let mut edit = snapshot.diff_elements(&wanted.elements);
         let differs = |set: &String| edit.gone.iter().chain(&edit.new).any(|it| it.set == *set);
         let ranges = layout.sets.iter().filter(|set| set.has_ranges);
         let refilled = BTreeSet::from_iter(ranges.map(|set| set.name.clone()).filter(differs));
         if !refilled.is_empty() {
             edit.gone.retain(|it| !refilled.contains(&it.set));
             let is_new =
-                |it: &SetElement| refilled.contains(&it.set) || !seen.elements.contains(it);
+                |it: &SetElement| refilled.contains(&it.set) || !snapshot.elements.contains(it);
             edit.new = wanted.elements.into_iter().filter(is_new).collect();
         }
         Self {

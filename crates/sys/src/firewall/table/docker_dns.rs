@@ -107,12 +107,12 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
     let address = std::net::IpAddr::from(server).into();
     let both = |(transport, port)| {
         let rule = |chain, end, from, (target, revision, range): XtTarget| {
-            let expressions = |list: &mut AttributeWriter| {
-                nft_expr::emit_subnet_match(list, end, address);
-                NftExpr::Port(transport, end, from).encode(list);
-                NftExpr::Count.encode(list);
+            let expressions = |attrs: &mut AttributeWriter| {
+                nft_expr::emit_subnet_match(attrs, end, address);
+                NftExpr::Port(transport, end, from).encode(attrs);
+                NftExpr::Count.encode(attrs);
                 // A target has the attributes of a match.
-                nft_expr::emit_named_expr_element(list, "target", |data| {
+                nft_expr::emit_named_expr_element(attrs, "target", |data| {
                     data.put_str(NFTA_TARGET_NAME, target);
                     data.put_be32(NFTA_MATCH_REV, revision);
                     data.put(NFTA_MATCH_INFO, &range);

@@ -47,7 +47,7 @@ impl OpenNftTable {
 
     /// The time until an element expires; none if it is missing.
     pub fn time_until_expiry(&mut self, element: &SetElement) -> KernelResult<Option<Duration>> {
-        let key = |data: &mut AttributeWriter| encode_concatenated_values(&element.key, data);
+        let key = |attrs: &mut AttributeWriter| encode_concatenated_values(&element.key, attrs);
         self.reader()
             .get_set_element(&element.set, key, &parse_time_to_expiry)
     }

@@ -28,11 +28,11 @@ impl NftTableSnapshot {
     /// Reads the chains of a small table that have rules, and on request its sets and their elements. None if the
     /// table is missing, or the kernel has no nf_tables.
     pub fn read(
-        layer: NftFamily,
+        family: NftFamily,
         name: &'static str,
         with_sets: bool,
     ) -> KernelResult<Option<Self>> {
-        let Some(mut table) = OpenNftTable::open_in_family(layer, name, false)? else {
+        let Some(mut table) = OpenNftTable::open_in_family(family, name, false)? else {
             return Ok(None);
         };
         let mut seen = Self::default();
@@ -79,13 +79,13 @@ impl OpenNftTable {
     }
 
     pub(super) fn open_in_family(
-        layer: NftFamily,
+        family: NftFamily,
         name: &'static str,
         is_quiet: bool,
     ) -> KernelResult<Option<Self>> {
         let found =
             NfnetlinkSocket::open_optionally_ignored_by_agent(is_quiet).and_then(|mut nf| {
-                let head = nf.table_reader(layer as u8, name).get_table(&|table| {
+                let head = nf.table_reader(family as u8, name).get_table(&|table| {
                     let owner = table
                         .find(NFTA_TABLE_USERDATA)
                         .and_then(parse_userdata_comment);
@@ -95,7 +95,7 @@ impl OpenNftTable {
                 })?;
                 Ok(head.map(|(owner, flags, size)| Self {
                     nf,
-                    layer,
+                    layer: family,
                     name,
                     owner,
                     is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
@@ -172,7 +172,7 @@ impl OpenNftTable {
         set: &NftSet,
         key: &[NftValue],
     ) -> KernelResult<Option<SetElement>> {
-        let key = |data: &mut AttributeWriter| encode_concatenated_values(key, data);
+        let key = |attrs: &mut AttributeWriter| encode_concatenated_values(key, attrs);
         let decode = |element: AttributeReader<'_>| set.parse_element(element);
         self.reader().get_set_element(&set.name, key, &decode)
     }

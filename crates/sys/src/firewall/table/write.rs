@@ -155,11 +155,11 @@ impl NftTable {
         Self::delete_in_family(NftFamily::Inet, name)
     }
 
-    pub fn delete_in_family(layer: NftFamily, name: &'static str) -> KernelResult<bool> {
-        let Some(mut table) = OpenNftTable::open_in_family(layer, name, false)? else {
+    pub fn delete_in_family(family: NftFamily, name: &'static str) -> KernelResult<bool> {
+        let Some(mut table) = OpenNftTable::open_in_family(family, name, false)? else {
             return Ok(false);
         };
-        let mut batch = TableBatch::new(layer, name);
+        let mut batch = TableBatch::new(family, name);
         batch.delete_table();
         batch.commit(&mut table.nf).map(|()| true)
     }
@@ -174,14 +174,14 @@ impl SetElementChanges {
 
     pub fn apply_in_family(
         &self,
-        layer: NftFamily,
+        family: NftFamily,
         table: &str,
         is_quiet: bool,
     ) -> KernelResult<()> {
         if *self == Self::default() {
             return Ok(());
         }
-        let mut batch = TableBatch::new(layer, table);
+        let mut batch = TableBatch::new(family, table);
         batch.delete_elements(&self.gone);
         batch.add_elements(&self.new, None);
         batch.commit(&mut NfnetlinkSocket::open_optionally_ignored_by_agent(

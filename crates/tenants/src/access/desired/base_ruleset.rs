@@ -90,7 +90,7 @@ pub fn base_chain_and_set_count() -> usize {
 /// All that an attachment's lists depend on to stop a packet. The chains of the `kept` subnets exist, and only get
 /// their jumps.
 pub fn build_base_ruleset(
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     lan: &HostLanAddresses,
     kept: &[(AccessDirection, IpNetwork)],
@@ -104,11 +104,11 @@ pub fn build_base_ruleset(
     inbound.extend(container_list_dispatch_rules(AccessDirection::In));
     outbound.extend(container_list_dispatch_rules(AccessDirection::Out));
     let mut defaults = Vec::new();
-    for (_, spec) in served.networks_of_tenant(tenant) {
+    for (_, spec) in managed_networks.networks_of_tenant(tenant) {
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
         for subnet in &spec.subnets {
             for (direction, rules) in access_lists_to_nft_rules(
-                served.for_tenant(tenant),
+                managed_networks.for_tenant(tenant),
                 lists,
                 IpFamily::from_ip(subnet.ip()),
             ) {

@@ -23,11 +23,11 @@ use netpipe_sys::firewall::{
 
 /// Whether a network of the tenant, or one of these attachments, has a list.
 pub fn has_access_lists<'r>(
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     records: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> bool {
-    let mut networks = served.networks_of_tenant(tenant);
+    let mut networks = managed_networks.networks_of_tenant(tenant);
     networks.any(|(_, it)| it.inbound.is_some() || it.outbound.is_some())
         || (records.into_iter()).any(|it| it.inbound.is_some() || it.outbound.is_some())
 }
@@ -77,7 +77,7 @@ impl AccessTableInputs<'_> {
     /// their subnets.
     fn preserve_lost_network_defaults(
         &self,
-        seen: &mut NftTableSnapshot,
+        snapshot: &mut NftTableSnapshot,
     ) -> Vec<(AccessDirection, IpNetwork)> {
         let networks = self.served.networks_of_tenant(self.tenant);
         let known = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
@@ -91,7 +91,7 @@ impl AccessTableInputs<'_> {
             is_used.then_some((direction, subnet))
         };
         let mut kept = Vec::new();
-        seen.chains.retain(|chain, _| {
+        snapshot.chains.retain(|chain, _| {
             let found = default(chain);
             kept.extend(found);
             found.is_none()
@@ -102,7 +102,7 @@ impl AccessTableInputs<'_> {
     /// The wanted table, or none if nothing needs one. The pieces that have to stay as they are go out of `seen`.
     pub fn build_desired_ruleset(
         &self,
-        seen: &mut NftTableSnapshot,
+        snapshot: &mut NftTableSnapshot,
     ) -> Option<DesiredChainsAndElements> {
         let local = self.local_attachments_by_address();
         // A container whose record is lost or unreadable keeps its lists, as it keeps its port.
@@ -110,16 +110,17 @@ impl AccessTableInputs<'_> {
         let unknown = BTreeSet::from_iter(unknown.copied());
         let mut is_needed = has_access_lists(self.served, self.tenant, local.values().copied());
         for chain in unknown.iter().copied().flat_map(chain_names_for_address) {
-            is_needed |= seen.chains.remove(&chain).is_some();
+            is_needed |= snapshot.chains.remove(&chain).is_some();
         }
         for (ip, record) in local.iter().filter(|(ip, _)| self.routes.contains_key(*ip)) {
-            is_needed |= preserve_lost_network_chains(seen, self.served, record, *ip);
+            is_needed |= preserve_lost_network_chains(snapshot, self.served, record, *ip);
         }
-        let kept = self.preserve_lost_network_defaults(seen);
+        let kept = self.preserve_lost_network_defaults(snapshot);
         if !is_needed && kept.is_empty() {
             return None;
         }
-        seen.elements
+        snapshot
+            .elements
             .retain(|it| member_address_in_element(it).is_none_or(|ip| !unknown.contains(&ip)));
         let far = self
             .far
@@ -127,7 +128,7 @@ impl AccessTableInputs<'_> {
             .map(|(ip, it)| (*ip, AddressOwnerAndNames::new(it, false)));
         let mut holdings = BTreeMap::from_iter(far);
         if !self.is_current {
-            let known = AddressOwnerAndNames::parse_map_elements(&seen.elements).into_iter();
+            let known = AddressOwnerAndNames::parse_map_elements(&snapshot.elements).into_iter();
             holdings.extend(known.filter(|(_, it)| !it.holder.is_local()));
         }
         holdings.retain(|ip, _| !unknown.contains(ip));

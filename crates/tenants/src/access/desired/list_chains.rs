@@ -63,7 +63,7 @@ pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
 /// outside those subnets needs a copy of them.
 pub fn add_desired_chains_for_attachment_ip(
     pieces: &mut DesiredChainsAndElements,
-    served: &ManagedNetworks,
+    managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
@@ -73,7 +73,7 @@ pub fn add_desired_chains_for_attachment_ip(
     let network = record
         .network
         .as_ref()
-        .and_then(|name| served.networks.get(name));
+        .and_then(|name| managed_networks.networks.get(name));
     let is_outside = network.is_some_and(|spec| !spec.subnets.iter().any(|it| it.contains(ip)));
     let lists = record.own_access_lists().with_defaults(
         network
@@ -90,7 +90,9 @@ pub fn add_desired_chains_for_attachment_ip(
         let itself = SetElement::new(backend_hairpin_set(family).name, &key, &[]);
         pieces.elements.insert(itself);
     }
-    for (direction, rules) in access_lists_to_nft_rules(served.for_tenant(tenant), lists, family) {
+    for (direction, rules) in
+        access_lists_to_nft_rules(managed_networks.for_tenant(tenant), lists, family)
+    {
         let chain = chain_name_for_ip_or_subnet(direction, ip);
         let verdict = NftValue::Verdict(NftVerdict::Goto(chain.clone()));
         let map = address_to_chain_map(direction, family).name;
@@ -104,26 +106,27 @@ pub fn add_desired_chains_for_attachment_ip(
 /// If the record of an attachment's network is lost or unreadable, takes the address's copies of that network's lists
 /// out of `seen`, so that they stay. Returns whether it has any.
 pub fn preserve_lost_network_chains(
-    seen: &mut NftTableSnapshot,
-    served: &ManagedNetworks,
+    snapshot: &mut NftTableSnapshot,
+    managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) -> bool {
     let network = record.network.as_ref();
-    if network.is_none_or(|name| served.networks.contains_key(name)) {
+    if network.is_none_or(|name| managed_networks.networks.contains_key(name)) {
         return false;
     }
     let own = [record.inbound.is_some(), record.outbound.is_some()];
     let mut has_any = false;
     for (direction, has_own) in AccessDirection::BOTH.into_iter().zip(own) {
         if !has_own
-            && seen
+            && snapshot
                 .chains
                 .remove(&chain_name_for_ip_or_subnet(direction, ip))
                 .is_some()
         {
             let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
-            seen.elements
+            snapshot
+                .elements
                 .retain(|it| it.set != map || it.key != [NftValue::Address(ip)]);
             has_any = true;
         }

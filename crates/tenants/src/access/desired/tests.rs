@@ -82,7 +82,7 @@ fn sample_attachment(host: &str, name: &str, address: &str, more: &Json) -> Atta
 
 /// The table of a router that has `db` at 10.0.0.5, with a list.
 fn build_sample_ruleset(
-    seen: &mut NftTableSnapshot,
+    snapshot: &mut NftTableSnapshot,
     change: impl FnOnce(&mut AccessTableInputs<'_>),
 ) -> Option<DesiredChainsAndElements> {
     let (served, tenant): (_, TenantName) = (ManagedNetworks::default(), "acme".parse().unwrap());
@@ -102,7 +102,7 @@ fn build_sample_ruleset(
         is_current: true,
     };
     change(&mut facts);
-    facts.build_desired_ruleset(seen)
+    facts.build_desired_ruleset(snapshot)
 }
 
 fn ruleset_to_kernel_table(pieces: DesiredChainsAndElements) -> NftTableSnapshot {

@@ -90,11 +90,15 @@ impl BackendsByFrontend {
 
     /// Their elements and chains. The chains in `seen` for other numbers of backends stay, because a change of one
     /// front cannot tell whether another front needs them.
-    pub fn build_chains_and_elements(&self, seen: &NftTableSnapshot) -> DesiredChainsAndElements {
+    pub fn build_chains_and_elements(
+        &self,
+        snapshot: &NftTableSnapshot,
+    ) -> DesiredChainsAndElements {
         let mut pieces = DesiredChainsAndElements::default();
         let mut counts = self.distinct_backend_counts();
         counts.extend(
-            seen.chains
+            snapshot
+                .chains
                 .keys()
                 .filter_map(|name| backend_count_in_chain_name(name)),
         );

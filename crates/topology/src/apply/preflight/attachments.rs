@@ -30,19 +30,19 @@ struct RequestedAttachment<'s> {
 }
 
 pub(super) fn check_networks_and_ports(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     problems: &mut FileProblems,
 ) -> Result<()> {
-    let all = list_requested_attachments(survey, problems);
-    let holders = list_remaining_port_owners(survey, leaving, &all)?;
-    let networks = survey.networks_after_apply();
-    let coming = collect_bridge_tunnel_and_nat_ips(survey.topology);
+    let all = list_requested_attachments(host_records, problems);
+    let holders = list_remaining_port_owners(host_records, leaving, &all)?;
+    let networks = host_records.networks_after_apply();
+    let coming = collect_bridge_tunnel_and_nat_ips(host_records.topology);
     let mut earlier: Vec<&RequestedAttachment<'_>> = Vec::new();
     for one in &all {
-        let checked = check_request_fits_network(survey.ctx, &one.request, &networks)
+        let checked = check_request_fits_network(host_records.ctx, &one.request, &networks)
             .and_then(|()| reject_duplicate_ports(one, &earlier))
-            .and_then(|()| reject_ports_in_use(survey, one, &holders, &coming));
+            .and_then(|()| reject_ports_in_use(host_records, one, &holders, &coming));
         problems.ok_or_add(one.item.spot, &one.item.path, checked);
         earlier.extend((!one.request.publish.is_empty()).then_some(one));
     }
@@ -51,34 +51,37 @@ pub(super) fn check_networks_and_ports(
 
 /// In the order of the file. One whose link is missing fails with its target, and is left out here.
 fn list_requested_attachments<'s>(
-    survey: &'s HostRecordsSnapshot<'_>,
+    host_records: &'s HostRecordsSnapshot<'_>,
     problems: &mut FileProblems,
 ) -> Vec<RequestedAttachment<'s>> {
     let mut all = Vec::new();
-    let networks = survey.networks_after_apply();
+    let networks = host_records.networks_after_apply();
     let tenant_of = |request: &AttachRequest| {
         let mut all = networks.iter();
         let (_, spec) = all.find(|(name, _)| Some(name) == request.network.as_ref())?;
         spec.tenant.clone()
     };
-    for (target, items) in group_by_target(survey.topology) {
-        let name = survey
+    for (target, items) in group_by_target(host_records.topology) {
+        let name = host_records
             .ctx
             .resolve_target(&target, None)
             .map_or(target, |place| place.target);
-        let records = survey.attachments.get(&name).map_or(&[][..], Vec::as_slice);
+        let records = host_records
+            .attachments
+            .get(&name)
+            .map_or(&[][..], Vec::as_slice);
         let requests: Vec<_> = items
             .iter()
-            .map(|item| file_item_to_attach_request(survey, item))
+            .map(|item| file_item_to_attach_request(host_records, item))
             .collect();
-        let pairs = match_requests_to_records(survey, &requests, records);
+        let pairs = match_requests_to_records(host_records, &requests, records);
         for ((request, at), item) in requests.into_iter().zip(pairs).zip(items) {
             let record = at.and_then(|at| records.get(at));
             match request {
                 Ok(mut request) => {
                     if let Some(record) = record {
                         request.config.services =
-                            attachment_plan::desired_services(survey, &request, record);
+                            attachment_plan::desired_services(host_records, &request, record);
                     }
                     all.push(RequestedAttachment {
                         item,
@@ -104,13 +107,13 @@ fn list_requested_attachments<'s>(
 
 /// The attachments that keep their ports. One that the file makes anew has only those of the file.
 fn list_remaining_port_owners(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     all: &[RequestedAttachment<'_>],
 ) -> Result<Vec<AttachmentRecord>> {
     let is_remade = |one: &&RequestedAttachment<'_>| {
         one.record.is_some_and(|it| {
-            attachment_plan::will_overwrite_conflicting_settings(survey, &one.request, it)
+            attachment_plan::will_overwrite_conflicting_settings(host_records, &one.request, it)
         })
     };
     let remade: Vec<_> = all
@@ -119,11 +122,18 @@ fn list_remaining_port_owners(
         .filter_map(|one| one.record)
         .collect();
     let mut holders = Vec::new();
-    for record in survey.ctx.registry()?.attachments_publishing_ports()? {
+    for record in host_records
+        .ctx
+        .registry()?
+        .attachments_publishing_ports()?
+    {
         let goes = leaving.will_detach(&record.owner)
             || remade.iter().any(|one| one.owner == record.owner);
         // An attach frees what a crash or a removed container has left.
-        if !goes && !record.is_unfinished() && !address::is_owner_gone(survey.ctx, &record.owner)? {
+        if !goes
+            && !record.is_unfinished()
+            && !address::is_owner_gone(host_records.ctx, &record.owner)?
+        {
             holders.push(record);
         }
     }
@@ -200,7 +210,7 @@ fn reject_duplicate_ports(
 }
 
 fn reject_ports_in_use(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     one: &RequestedAttachment<'_>,
     holders: &[AttachmentRecord],
     coming: &BTreeSet<IpAddr>,
@@ -214,12 +224,13 @@ fn reject_ports_in_use(
     ports.retain(|port| !known.is_some_and(|own| own.publish.contains(port)));
     let others = holders.iter();
     publish::reject_ports_of_other_attachments(
-        survey.ctx,
+        host_records.ctx,
         &ports,
         service,
         others.filter(|it| one.record.is_none_or(|own| own.owner != it.owner)),
     )?;
-    let mut ports = fabric_port::check_ports_against_other_hosts(survey.ctx, &ports, service)?;
+    let mut ports =
+        fabric_port::check_ports_against_other_hosts(host_records.ctx, &ports, service)?;
     ports.retain(|port| port.address.is_none_or(|ip| !coming.contains(&ip)));
-    publish::check_host_ip_and_port_available(survey.ctx, &ports)
+    publish::check_host_ip_and_port_available(host_records.ctx, &ports)
 }

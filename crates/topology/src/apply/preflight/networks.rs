@@ -21,15 +21,15 @@ type NamedNetworkRecord = (NetworkName, NetworkRecord);
 /// The complete networks in the order in which they are applied: registered ones first, since they may give up
 /// what a new one needs. One with a mistake stays as it is.
 pub(super) fn fill_in_subnets_vlans_and_gateways(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     problems: &mut FileProblems,
 ) -> Vec<NetworkItem> {
-    let mut items = survey.topology.networks.clone();
-    copy_exit_to_tenant_specs(survey, &mut items, problems);
-    let is_new = |item: &NetworkItem| survey.find_network(&item.name).is_none();
-    items.sort_by_cached_key(|item| (is_applied_after_bridges(survey, item), is_new(item)));
-    let mut all = survey.networks.clone();
+    let mut items = host_records.topology.networks.clone();
+    copy_exit_to_tenant_specs(host_records, &mut items, problems);
+    let is_new = |item: &NetworkItem| host_records.find_network(&item.name).is_none();
+    items.sort_by_cached_key(|item| (is_applied_after_bridges(host_records, item), is_new(item)));
+    let mut all = host_records.networks.clone();
     all.retain(|(name, _)| !leaving.is_network_removed_early(name));
     all.extend(
         items
@@ -41,7 +41,7 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
         if is_new(item) {
             all.retain(|(name, _)| *name != item.name);
         }
-        let done = complete_and_check_spec(survey, leaving, item, &all);
+        let done = complete_and_check_spec(host_records, leaving, item, &all);
         if let Some(spec) = problems.ok_or_add(item.spot, &format!("networks.{}", item.name), done)
         {
             all.retain(|(name, _)| *name != item.name);
@@ -58,7 +58,7 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
 /// Gives all networks of a tenant the exit that one of them names. An exit that the file lacks stays, unless pruning
 /// covers all networks that have it.
 fn copy_exit_to_tenant_specs(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     items: &mut [NetworkItem],
     problems: &mut FileProblems,
 ) {
@@ -77,12 +77,13 @@ fn copy_exit_to_tenant_specs(
             problems.add(item.spot, &format!("networks.{}.exit", item.name), error);
         }
     }
-    for (name, NetworkRecord { spec, topology, .. }) in &survey.networks {
-        let is_covered =
-            survey.options.prune != PruneMode::Settings || items.iter().any(|it| it.name == *name);
+    for (name, NetworkRecord { spec, topology, .. }) in &host_records.networks {
+        let is_covered = host_records.options.prune != PruneMode::Settings
+            || items.iter().any(|it| it.name == *name);
         if let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone())
             && !(is_covered
-                && survey.should_prune_settings(survey.is_owned_by_topology(topology.as_ref())))
+                && host_records
+                    .should_prune_settings(host_records.is_owned_by_topology(topology.as_ref())))
         {
             exits.entry(tenant).or_insert(exit);
         }
@@ -164,45 +165,46 @@ fn link_ips_and_vlans_as_fake_networks(
 }
 
 fn complete_and_check_spec(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     item: &NetworkItem,
     all: &[NamedNetworkRecord],
 ) -> Result<NetworkSpec> {
-    let ctx = survey.ctx;
+    let ctx = host_records.ctx;
     let name = &item.name;
-    let known = survey.find_network(&item.name);
+    let known = host_records.find_network(&item.name);
     let mut request = item.request.clone();
     if known.is_none() && request.spec.is_managed() {
-        use_bridge_ip_as_gateway_or_reject(survey.topology, &mut request)?;
+        use_bridge_ip_as_gateway_or_reject(host_records.topology, &mut request)?;
     }
     let is_open = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
     let spec = if is_open {
-        let links = link_ips_and_vlans_as_fake_networks(survey.topology, request.auto_vlan);
+        let links = link_ips_and_vlans_as_fake_networks(host_records.topology, request.auto_vlan);
         resolve_request::complete_network_spec(ctx, name, request, &[all, &links].concat())?
     } else {
         resolve_request::complete_network_spec(ctx, name, request, all)?
     };
     // The addresses that pruning frees are still taken, so the operation itself has the last word.
-    let may_ask = is_applied_after_bridges(survey, item) && !leaving.will_detach_from_network(name);
+    let may_ask =
+        is_applied_after_bridges(host_records, item) && !leaving.will_detach_from_network(name);
     let may_ask = may_ask
         && !spec
             .exit
             .as_ref()
-            .is_some_and(|it| is_exit_link_or_ip_in_file(survey.topology, it));
-    let wanted = with_kept_access_lists_and_excludes(survey, known, &spec);
+            .is_some_and(|it| is_exit_link_or_ip_in_file(host_records.topology, it));
+    let wanted = with_kept_access_lists_and_excludes(host_records, known, &spec);
     match known {
         Some(known) if specs_match(ctx, &known.spec, &wanted) => {}
         Some(known) if may_ask => {
-            check_ownership_allows_change(survey, name, known, &wanted)?;
-            check_members_can_follow_edit(survey, leaving, name, known, &wanted)?;
+            check_ownership_allows_change(host_records, name, known, &wanted)?;
+            check_members_can_follow_edit(host_records, leaving, name, known, &wanted)?;
         }
         // Otherwise the file's own attachments would leave a network that then cannot follow them.
         Some(known)
-            if !is_applied_after_bridges(survey, item)
-                && check_ownership_allows_change(survey, name, known, &wanted).is_ok() =>
+            if !is_applied_after_bridges(host_records, item)
+                && check_ownership_allows_change(host_records, name, known, &wanted).is_ok() =>
         {
-            check_members_can_follow_edit(survey, leaving, name, known, &wanted)?;
+            check_members_can_follow_edit(host_records, leaving, name, known, &wanted)?;
         }
         None if may_ask => network::validate_new_network(ctx, name, &spec)?,
         _ => {}
@@ -212,19 +214,23 @@ fn complete_and_check_spec(
 
 /// Refuses a change of a network that its members could not follow, apart from those that the file moves or prunes.
 fn check_members_can_follow_edit(
-    survey: &HostRecordsSnapshot<'_>,
+    host_records: &HostRecordsSnapshot<'_>,
     leaving: &PruneSet,
     name: &NetworkName,
     known: &NetworkRecord,
     wanted: &NetworkSpec,
 ) -> Result<()> {
-    let ctx = survey.ctx;
-    let mut moving = list_members_given_new_link_or_route(survey, &known.spec, wanted);
-    let owners = survey.attachments.values().flatten().map(|it| &it.owner);
+    let ctx = host_records.ctx;
+    let mut moving = list_members_given_new_link_or_route(host_records, &known.spec, wanted);
+    let owners = host_records
+        .attachments
+        .values()
+        .flatten()
+        .map(|it| &it.owner);
     moving.extend(owners.filter(|it| leaving.will_detach(it)).cloned());
     let released = network_update::validate_network_change(ctx, name, known, wanted, &moving)?;
     // A command easily omits a tenant that was only implied.
-    if survey.options.prune == PruneMode::Settings {
+    if host_records.options.prune == PruneMode::Settings {
         network_update::reject_unmanaging_if_docker_uses(ctx, name, &known.spec, wanted)?;
     }
 
