@@ -151,7 +151,7 @@ fn a_crate_that_is_too_large_or_states_no_limits_is_found() {
         String::from_utf8(output.stderr).unwrap()
     };
     let with_lines = |count: usize| format!("{header}{}", "\n".repeat(count - 2));
-    assert_eq!(check(&with_lines(30_000)), "");
-    assert!(check(&with_lines(30_001)).contains("crates/new/src has 30001 lines"));
+    assert_eq!(check(&with_lines(35_000)), "");
+    assert!(check(&with_lines(35_001)).contains("crates/new/src has 35001 lines"));
     assert!(check("//! A crate.\n\n// It must not.\n").contains("crates/new/src/lib.rs"));
 }
